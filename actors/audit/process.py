@@ -130,7 +130,8 @@ class AuditLog(Process):
         self._writer.check()
 
     async def _send_audit(self, batch: Batch) -> None:
-        await self._append(batch)  # The log appends its own entries directly.
+        # This process owns the log, so it appends its own entries without a request.
+        await self._append(batch)
 
     @handles(AuditClient.append)
     @handles(AuditClient.enter)
@@ -258,7 +259,7 @@ class AuditLog(Process):
 
     async def _compress_on(self, path: Path) -> None:
         """Compress closed segments, first the existing ones and then each new one. An uncompressed segment is still valid."""
-        done, trouble = 0, ""  # All segments before this entry are compressed.
+        done, trouble = 0, ""  # All segments before the entry number `done` are compressed.
         while True:
             await asyncio.sleep(COMPRESS_AGAIN_S if trouble else COMPRESS_EVERY_S)
             try:

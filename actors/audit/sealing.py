@@ -48,7 +48,7 @@ class Sealer:
     def _open_keys(self) -> dict[str, str]:
         """Map the idempotency key of each unfinished effect to the form in which that key was logged.
 
-        An effect must end under the key that it began with, and older logs hold keys unmasked.
+        An effect's end must be logged with the same form of the key as its start, and older logs hold keys in plain text.
         """
         with suppress(AIPError, OSError):
             disclose, begun = (

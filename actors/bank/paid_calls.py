@@ -162,7 +162,7 @@ class PaidCalls:
 
     @handles(BankClient.sent)
     async def _sent(self, sale: str) -> None:
-        # The answer does not wait for this record: after a crash here, the payer can fetch the answer again.
+        # Do not wait for the disk: if a crash loses this record, the payer can merely fetch the answer again.
         self._books.write(self._books.close(sale))
         if (answered := self._answered.pop(sale, None)) is not None:
             answered.set()
@@ -206,7 +206,7 @@ class PaidCalls:
         await books.journal.durable()
         outcome = await facilitator.settle(settlement.request, settlement.payer, settlement.network)
         if is_first and outcome.state is State.UNKNOWN:
-            # Retry once, as the official server does: settlement may need only a few more seconds.
+            # Retry once, as the official x402 server does: the settlement may need only a few more seconds.
             is_first = False
             outcome = await facilitator.settle(settlement.request, settlement.payer, settlement.network)
         now = bank.clock()

@@ -67,7 +67,7 @@ class Bank(Process):
         self.task(with_room(self._upkeep))
 
     async def closing(self) -> None:
-        # Runs pause while the platform is down.
+        # Charge all runs for their slots now, since runs use no slots while the platform is down.
         self.books.write(slots.pay_others(self.books, (), self.clock()))
         await self._sales.cell.leave(0.0)
         await self._paid_calls.close()
@@ -103,7 +103,7 @@ class Bank(Process):
         return answers
 
     def _apply(self, payment: Payment, decided: list[Written] | AIPError) -> Receipt | ErrorRecord:
-        """Apply a journaled payment to the ledger and the audit log, and return its receipt or error."""
+        """Apply a payment's journal records (`decided`) to the ledger and audit them. Return the receipt, or the refusal."""
         if isinstance(decided, AIPError):
             return to_record(decided)
         source, target = payment.source, payment.target

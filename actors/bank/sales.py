@@ -45,10 +45,11 @@ from .stakes import PromiseBroken, Stakes
 
 TIMEOUT_S_MAX = 3_600.0  # The maximum timeout of a sale. It equals the limit for one delivery attempt.
 GRACE_S = 30.0  # Money stays reserved for this long after the call's timeout.
-DEPTH, DEPTH_MAX = "sales", 4  # The label and limit for nested sales. The limit stops cycles.
+# The message label that counts nested sales, and the limit of that count, which stops cycles.
+DEPTH, DEPTH_MAX = "sales", 4
 ATTEMPTS_MAX = 1_000  # The maximum number of attempts with one idempotency key.
 TYPES_FOR_S = 1.0  # Agent types are cached this long, so a new version is sold after at most this delay.
-TYPES_MAX = 10_000  # The maximum number of agent types in that cache.
+TYPES_MAX = 10_000  # The maximum number of cached agent types.
 
 
 class PriceTooHigh(Refused):
@@ -92,7 +93,7 @@ class Sales:
         timeout_s = min(timeout_s, TIMEOUT_S_MAX)
         name = _name(buyer, offer, key)
         id, is_paid = self._payment(name)
-        if is_paid:  # The answer is only fetched again, so the seller's stake is not at risk.
+        if is_paid:  # A repeated call only fetches the paid answer again, so no penalty applies.
             sold = msgspec.structs.replace(sold, stake=0)
         books, now, account = self._books, self._bank.clock(), account_of(buyer)
         pays, stake = sold.usd_micro > 0 and not is_paid, None

@@ -101,10 +101,15 @@ class Stakes:
         """Raise `OfferClosed` if the stake is too small to cover the penalty for another call."""
         stake, usd_micro = self._books.balance(stake_of(offer)), PENALTY_TIMES * sold.usd_micro
         if sold.stake and stake.usd_micro - stake.held < usd_micro:
-            raise OfferClosed(f"the stake of {offer} has less than the {dollars(usd_micro)} that back a call")
+            raise OfferClosed(
+                f"the stake of {offer} has less than the {dollars(usd_micro)} needed for a call's penalty"
+            )
 
     def back(self, offer: str, sold: Offer, buyer: str, payment: str, until: float) -> Entry | None:
-        """Return the part of the stake to hold for a call, or None if the sale was already compensated. Raises `OfferClosed`."""
+        """Return the ledger entry that holds a call's possible penalty from the seller's stake.
+
+        Return None if the buyer was already compensated for this sale. Raises `OfferClosed`.
+        """
         books, now = self._books, self._bank.clock()
         sale, _, attempt = payment.rpartition(".")
         if any(books.paid(f"{sale}.{number} stake") for number in range(1, int(attempt))):
@@ -144,7 +149,8 @@ class Stakes:
                 took_ms = round(1e3 * (time.monotonic() - began))
                 message = f"{offer} did not answer within {sold.within_s:g} s"
                 raise PromiseBroken(message, reason=LATE, took_ms=took_ms, **proof) from None
-            except AgentFailed as failed:  # The agent's own process may have rejected the return value.
+            # The agent's process may already have found that the answer violates its schema.
+            except AgentFailed as failed:
                 if failed.details.get("type") != "return":
                     raise
                 raise _invalid(offer, failed.message, proof) from None

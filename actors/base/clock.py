@@ -24,7 +24,7 @@ from aip.storage.settings import Home
 from ..ipc.paths import CONTROL, NodePaths
 from ..ipc.peers import by_name
 
-# The number of time requests at startup. The first also opens the connection, and the fastest reply is used.
+# The number of time requests at startup. Only the fastest reply is used, and the first is slow because it opens the connection.
 QUESTIONS_FIRST = 4
 # Clocks drift apart by less than a millisecond in this interval. If the control node's clock is changed, the next lease renewal
 # is refused, and the node agent synchronises at once.
@@ -69,7 +69,8 @@ class ClockSync:
             try:
                 await self.sync()
             except (TimeoutError, AIPError, NotSent, CellLost):
-                # The clock keeps running. The lease and the node sync report an unreachable control node.
+                # Keep the last known offset. An unreachable control node is reported elsewhere, by the node's lease renewal and
+                # file sync.
                 continue
 
     def ahead_s(self) -> float:

@@ -31,7 +31,7 @@ class ProcessHost(ABC):
     """Runs the processes of one platform."""
 
     is_embedded: (
-        bool  # The processes share an application's interpreter, so none of them can be killed by a signal.
+        bool  # Whether the processes run inside an application's interpreter, where no signal can kill them.
     )
 
     # Processes
@@ -99,7 +99,10 @@ class ProcessHost(ABC):
 
     @abstractmethod
     async def until_deployed(self) -> None:
-        """Return once the stored plans match the code that the cells would run."""
+        """Wait until cells may handle messages.
+
+        An embedded host must first update the stored plans to the application's current code.
+        """
 
 
 EMBEDDED: dict[str, ProcessHost] = {}  # The hosts in this interpreter, by the ids of their platforms.
@@ -114,7 +117,10 @@ def host_for(site: NodePaths) -> ProcessHost:
 
 
 def on_node(ray_node: str, **how: Any) -> Mapping[str, Any]:
-    """Return the Ray options that place an actor on this node. By default, Ray may not fall back to another node."""
+    """Return the Ray options that place an actor on `ray_node`, by default without a fallback to another node.
+
+    `how` holds further arguments for `NodeAffinitySchedulingStrategy`.
+    """
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     return {"scheduling_strategy": NodeAffinitySchedulingStrategy(ray_node, **{"soft": False, **how})}

@@ -101,7 +101,7 @@ class MetricsReporter:
             except (AIPError, NotSent, CellLost):
                 return  # The node agent is down or restarted; the next report includes these numbers.
             except TimeoutError:
-                pass  # The node agent may still receive the report, so it is not sent again.
+                pass  # The report may still arrive, and sending its numbers again would count them twice.
             self._tally.arrived(report)
 
     def _own(self) -> Iterator[Measure]:

@@ -26,7 +26,7 @@ class OpenRuns:
     async def read(self) -> list[RunRow]:
         live: dict[str, RunView] = {}
         for run in (await OrchestratorClient(self._peers, timeout_s=ASK_S).status())["active_runs"]:
-            # On failure, the run's journal is read instead.
+            # If the run's process does not answer, its status is read from its journal below.
             with suppress(AIPError, NotSent, CellLost, OSError):
                 live[run] = await asyncio.wait_for(RunClient(self._peers, run).short.once(), ASK_S)
         runs = RunList(self._index.rows, self._home, lambda names: self._index.rows_of(names, live.get))

@@ -228,7 +228,7 @@ class Process:
         """Finish pending work while the endpoint is still open."""
 
     def places(self) -> tuple[str, ...]:
-        """Return the targets by which a kill order can address this process's location."""
+        """Return the kill order targets that name where this process runs, such as `node:NAME`."""
         return (f"node:{self.site.node}",)
 
     def counts(self) -> tuple[int, int, int, int]:
@@ -244,9 +244,10 @@ class Process:
     ) -> tuple[bytes, Position]:
         if not self._opened:
             raise NotOpen(f"{self.name} is not open yet")
-        # Like GOAWAY on a socket (`ipc/link.py`), this lets the sender retry with the replacement process.
+        # `NotOpen` tells the sender to retry with the process that replaces this one, as GOAWAY does on a socket
+        # (`ipc/link.py`).
         if self._has_gone_away:
-            raise NotOpen(f"{self.name} is leaving")
+            raise NotOpen(f"{self.name} is shutting down")
         endpoint = self.endpoint_of(name or self.name)
         assert endpoint.verifier is not None
         try:
@@ -261,9 +262,9 @@ class Process:
             try:
                 await self.label_sync.catch_up(position)
             except (AIPError, NotSent, CellLost) as error:
-                raise NotOpen(f"{self.name} cannot fetch the labels that {position[0]} has seen") from error
+                raise NotOpen(f"{self.name} cannot fetch the data labels of {position[0]}") from error
             if self.endpoint_of(name or self.name) is not endpoint:
-                raise NotOpen(f"{name} has left meanwhile")
+                raise NotOpen(f"{name} shut down while the request was waiting")
         answer = await handler(payload)
         return answer, self.label_sync.position()
 
@@ -338,9 +339,9 @@ class Process:
             await next_tick(self.beat_s)
 
     async def _watch_node_agent(self) -> None:
-        """Kill the node agent if it freezes.
+        """Kill the node agent if it freezes, and on the control node also the orchestrator.
 
-        Also watch the orchestrator, because a frozen orchestrator cannot start the new node agent that would kill it.
+        Normally the node agent kills a frozen orchestrator. But if both freeze, neither can replace the other.
         """
         node, frozen_s = self.site.node, self.site.limits.frozen_s
 

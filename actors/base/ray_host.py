@@ -89,10 +89,11 @@ class RayHost(ProcessHost):
         """Accept every run."""
 
     def check_pool(self, pool: PoolSpec) -> None:
-        """Accept every pool."""
+        """Raise nothing, since Ray can host every pool."""
 
     def opening_cell(self, site: NodePaths, pool: PoolSpec, code_root: str) -> None:
-        # Agents need this for `Home.find`. An external Ray and other nodes do not set it, and ~/.aip may be another platform's.
+        # `Home.find` reads this variable in agents. An external Ray cluster and other nodes do not set it, and the default,
+        # ~/.aip, may belong to another platform.
         os.environ["AIP_HOME"] = site.root
         if code_root:
             if code_root not in sys.path:
@@ -102,7 +103,7 @@ class RayHost(ProcessHost):
                 code_root, bool(pool.is_explicit), environment.workdir, environment.scratch_files
             ).install()
         loop = asyncio.get_running_loop()
-        # With this executor, `asyncio.to_thread` calls can be abandoned too.
+        # This executor has spare threads, so that a hanging `asyncio.to_thread` call can be abandoned.
         loop.set_default_executor(executor_of(site.limits))
         contain(loop)
         capture(site.home.runs, clock_of(site))

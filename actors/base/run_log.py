@@ -97,10 +97,10 @@ def erase_lines(runs: Path, run: str, person: str) -> int:
 def remove_lines(
     runs: Path, run: str, is_meant: Callable[[dict[str, Any]], bool], *, dry_run: bool = False
 ) -> int:
-    """Remove the matching lines from a run's log, and return their number. Writers continue in the new file.
+    """Remove the lines that `is_meant` selects from a run's log, and return their number. Writers continue in the new file.
 
-    A last line truncated by a crash is passed to `is_meant` as `text`, with `cut` set. An encrypted truncated line cannot be
-    searched, although the key would reveal its text, so it is always removed.
+    If a crash truncated the last line, `is_meant` gets `{"text": LINE, "cut": True}`. A truncated line that is encrypted is
+    always removed: it cannot be searched here, but someone with the key could still recover its text.
     """
     opened, count = line_opener(log_path(runs, run)), 0
 
@@ -191,7 +191,8 @@ class RunLogs:
             "text": text[:LINE_CHARS_MAX],
         }
         if owner := next(filter(None, map(conversation_owner, callers)), ""):
-            entry["owner"] = owner  # The line may reveal content of that person's conversation.
+            # A caller is this person's conversation, whose content the line may reveal.
+            entry["owner"] = owner
         elif person:
             entry["person"] = person
         try:
@@ -202,7 +203,8 @@ class RunLogs:
                 raise
 
     def _append(self, run: str, line: bytes) -> None:
-        with self._lock:  # Another thread may reuse the descriptor for another run.
+        # Otherwise another thread could close the file, and reuse its descriptor for another run.
+        with self._lock:
             file = self._open(run)
             if not file.has_room(LOG_BYTES_MAX // 2):
                 self._files.pop(run).close()
@@ -267,7 +269,8 @@ class RunLogs:
 
 def _writer(path: Path) -> LineWriter:
     path.parent.mkdir(parents=True, exist_ok=True)
-    # Only the control node has a run's specification. Other nodes remove idle logs (`actors/nodes/sync.py`).
+    # Worker nodes remove idle logs (`actors/nodes/sync.py`), so pin the file there. They are recognised by the missing
+    # specification file, which only the control node has.
     return LineWriter(path, is_pinned=not path.with_name(SPEC_FILE).exists())
 
 

@@ -26,7 +26,7 @@ class Child:
     arguments: tuple[Any, ...] = ()
     options: Mapping[str, Any] = field(default_factory=dict)
     welcome: Callable[[Any], Awaitable[None]] | None = None  # Called with a new actor before it opens.
-    # Returns more Ray options at each start, since the eligible nodes may have changed.
+    # Called at each start for the Ray options that choose the node, since the eligible nodes may have changed.
     place: Callable[[], Awaitable[Mapping[str, Any]]] | None = None
 
 

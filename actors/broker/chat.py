@@ -92,7 +92,7 @@ class BrokerChat:
             raise UsageError("a message needs an agent or a conversation", hint="name one of them")
         agent = agent or messages.chats.get(sender, conversation).agent
         await project.journal.keep_up()
-        # Admitting an empty batch loads the agent placement, which the guard needs.
+        # This call admits nothing, but makes the broker load the agents' locations, which the guard needs.
         await self._store.admitted([])
         record = await self._store.types.current(who.tenant, agent)
         if not chats.is_for_chat(record.manifest):
@@ -108,7 +108,8 @@ class BrokerChat:
         ):
             head = messages.chats.head(sender, conversation)
             await project.files.check_readable(sender, head.key if head else "", prompt)
-        # This code does not await until the write, so the second of two requests with the same history starts a branch.
+        # Nothing is awaited from here to the journal write. So if two requests have the same history, the second sees the first
+        # one's turn, and starts a branch.
         now = broker.clock()
         is_new = message.id not in messages  # A known id means that this request is a repeat.
         known = None if fresh and is_new else _sent_before(messages, sender, message.key, now)
@@ -135,7 +136,8 @@ class BrokerChat:
                     trunk = same[0]
             if place is None:
                 new_chat_id = new_id("c", now, broker.rng)
-                # A fresh key ensures that the agent of a deleted conversation with the same id is never reused.
+                # The agent's key comes from a new random id, so a conversation that reuses the id of a deleted conversation
+                # gets a new agent.
                 address = f"{record.name}/{conversation_key(who.person, f'chat {new_chat_id}')}"
                 title = chats.first_title([*(exchange.prompt for exchange in given), prompt])
                 id = new_chat_id if trunk else conversation or new_chat_id
@@ -172,7 +174,10 @@ class BrokerChat:
     def _pass_labels(
         self, project: ProjectMessages, chat: Chat, trunk: Chat | None, given: Sequence[Exchange]
     ) -> None:
-        """Copy data labels into a conversation from other conversations whose answers appear in the client's history."""
+        """Give `chat` the data labels of the conversations that its history was copied from.
+
+        These are `trunk`, from which it forks, and the conversations whose answers appear in `given`, the client's history.
+        """
         labels, to = self._store.guard.policy.labels, unversioned(chat.address)
         if trunk is not None:
             labels.pass_on(unversioned(trunk.address), to)
@@ -236,7 +241,7 @@ class BrokerChat:
         target = _turn_of(chat, turn)
         if all(chat.turns[at] is not target for at in chat.branch()):
             project.turns.stop(turn)
-        # If another turn has overtaken this one, the stream may have been opened for that other turn.
+        # A turn has `pauses` if a later turn has overtaken it. The closed stream may then have been opened for that later turn.
         elif not target.pauses:
             project.turns.leave(chat, target, stops)
 
@@ -279,7 +284,8 @@ class BrokerChat:
         first = chat_order.blocker(chat, turn) or turn
         is_at_work = turn.state in OPEN and first.state not in WAITS
         behind = log.after(cursor)
-        # After a broker crash, a reader may be ahead of the new attempt, which is producing the same output again.
+        # Reset an unknown cursor, unless it is merely ahead of the log: after a broker crash, the new attempt produces the same
+        # output again and will reach it.
         if behind is None and not (is_at_work and cursor.position > log.end.position):
             cursor = Cursor()
             events.append({"type": "reset", "cursor": str(cursor)})
@@ -350,7 +356,7 @@ class BrokerChat:
         for answer in answers:
             if answer.id not in waiting:
                 _check_repeated(project, turn, answer)
-            # This raises the refusal now, before any of the other answers takes effect.
+            # The caller may not answer this interrupt, so `_decide` raises, before any other answer takes effect.
             elif not waiting[answer.id]["mine"]:
                 await self._decide(who, project, turn, answer)
             else:
@@ -451,13 +457,14 @@ class BrokerChat:
             project, chat = self._find(who, conversation)
             if not (turns := _of_chat(project.messages, mark)):
                 break
-            await project.delivery.erase(turns)  # One of these turns may have set a timer meanwhile.
+            await project.delivery.erase(turns)  # These turns may have set a new timer, so repeat the loop.
         ids = _of_chat(project.messages, mark)
         project.delivery.write(project.messages.chats.delete(chat))
         await project.delivery.erase(ids)
         await project.files.erase_released()
         await project.journal.compact()
-        if first:  # A timer may have been in transit when its turn was cancelled.
+        # Erase again: a timer may have been on its way to the first partition when its turn was cancelled.
+        if first:
             await first.erase_of_chat(who.tenant, mark)
 
     @handles(PartitionClient.erase_of_chat)
@@ -469,7 +476,10 @@ class BrokerChat:
 
 
 def _of_chat(messages: Messages, mark: str) -> list[str]:
-    """Return the ids of the messages to a conversation's agent, and of the timers that the agent has set."""
+    """Return the ids of the messages to a conversation's agent, and of the timers that the agent has set.
+
+    `mark` is the hash that identifies the conversation in its agent's address.
+    """
     return [
         message.id
         for message, _ in messages.listed()
@@ -527,7 +537,7 @@ def _place(
     place = chat_branches.find(known, sender, user, agent, given, prompt, now) if given else None
     if place is None:
         return None, None
-    # A program that forks a conversation continues each fork by its id.
+    # Without a front end (`branch`), a history that diverges starts a new conversation, which the program continues by its id.
     goes_on = branch or (
         place.known == len(given) and not place.reach and (place.is_last or place.repeats(prompt))
     )
@@ -538,7 +548,7 @@ def _place(
 def _give_way(project: ProjectMessages, chat: Chat, *, is_front_end: bool, is_named: bool) -> None:
     """Stop the earlier turns that the user abandoned by sending the newest turn.
 
-    A turn that has reported that it is waiting is stopped only if the new turn replaces it.
+    A turn that has told its reader that it waits, such as for an approval, is stopped only if the newest turn replaces it.
     """
     earlier = chat.open_turns()[:-1]
     on_branch = {chat.turns[at].id for at in chat.branch()} if earlier else ()
@@ -549,7 +559,8 @@ def _give_way(project: ProjectMessages, chat: Chat, *, is_front_end: bool, is_na
                 project.turns.stop(turn.id)
         elif is_left or is_named or turn.has_waited or not is_front_end:
             project.turns.stop(turn.id)
-        else:  # A program may have requested several answers at once, and may still be reading this one.
+        # The client may have requested several answers at once, so stop this turn only if it has no reader.
+        else:
             project.turns.leave(chat, turn, stops=True)
 
 

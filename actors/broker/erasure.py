@@ -36,7 +36,8 @@ class BrokerErasure:
             message.id
             for message, progress in project.messages.listed()
             if (message.sender == sender or message.run in of_runs or person_of(message.credential) == person)
-            and not is_of(message.recipient, person)  # These are erased with their conversations.
+            # Messages to the person's conversations are erased with those.
+            and not is_of(message.recipient, person)
             and (progress.state in ENDED or not message.keep_s)
         ]
         await project.delivery.erase(ids)

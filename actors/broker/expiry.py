@@ -79,7 +79,7 @@ class BrokerExpiry:
         for project in list(self._projects.values()):
             messages, busy = project.messages, await self._busy_elsewhere(before_s)
             if self._partitions.others and (ids := _ended(messages, left - _busy(messages, before_s))):
-                # Their conversations may be in another partition.
+                # Drop these messages even if another partition stores their conversations.
                 project.delivery.write(*map(messages.forget, ids))
                 await project.journal.compact()
             selected = (chat for chat in _idle(messages, before_s, busy) if _mark(chat) in left)
@@ -91,7 +91,7 @@ class BrokerExpiry:
                 await project.files.erase_released()
                 await project.journal.compact()
             await project.journal.durable()
-        # A conversation that still exists has been used again. All others have expired, possibly before a crash.
+        # Report the conversations that are gone, including any deleted before a crash. Those that still exist were used again.
         keys = (
             key for project in self._projects.values() if left for key in project.messages.chats.agent_keys()
         )

@@ -1,7 +1,8 @@
 """Requests that list, retry and dismiss messages that need a person's attention (`aip.messaging.failures`).
 
-A retry is a new message that keeps the original's idempotency key for its work, so the work resumes from its recorded steps.
-The retry's own key is derived from the original's id, so a repeated request or a concurrent redelivery creates no second retry.
+A retry is a new message. Its work runs under the original's idempotency key, and so resumes from its recorded steps. The key
+that deduplicates the new message is derived from the original's id, so a repeated request creates no second retry, and neither
+does an event that is redelivered at the same time.
 """
 
 from __future__ import annotations
@@ -114,7 +115,7 @@ class FailedWork:
             self._broker.feed.note(kind, ids[0], {name: value for name, value in detail.items() if value})
 
     async def redelivered(self, project: ProjectMessages, id: str) -> str:
-        """Resume the message of an event that was delivered again.
+        """Retry or wake the message `id`, because the external event that caused it was delivered again.
 
         Return the id of the message or of its retry. A denied message is not retried.
         """
@@ -126,7 +127,7 @@ class FailedWork:
                 (result,) = await self._retried(project, [id], message.budget)
                 if isinstance(result, str):
                     return result
-                # A retryable error makes the sender try again. After any other error the message stays a dead letter.
+                # Raising makes the event's sender deliver it again. After a permanent error the message stays a dead letter.
                 if result.retryable:
                     raise result
         elif id in messages:
@@ -165,7 +166,7 @@ class FailedWork:
         again = messages.again(id, self._broker.clock(), self._broker.rng, budget)
         if fresh and again.cancels:
             raise UsageError(
-                f"message {id} is the clean-up of {again.cancels.id}, and needs the records of that work",
+                f"message {id} cannot start fresh: it cleans up after {again.cancels.id}, and needs its recorded steps",
                 hint="leave out --fresh",
             )
         return msgspec.structs.replace(again, work="", key=f"{id}/{FRESH}") if fresh else again
@@ -212,7 +213,10 @@ def _dead_letters(project: ProjectMessages, chosen: Selection) -> list[str]:
 
 
 def _wake(project: ProjectMessages, chosen: Selection) -> int:
-    """Wake the first few messages of each stalled group, and return their number. If they succeed, they wake the others."""
+    """Retry a few of the stalled messages that `chosen` selects, for each cause and agent. Return how many were woken.
+
+    If these succeed, the other messages of their group are woken too.
+    """
     messages, count = project.messages, 0
     for ids in [list(ids) for group, ids in messages.delayed.members.items() if is_chosen(group, chosen)]:
         woken = 0

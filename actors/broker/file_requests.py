@@ -83,7 +83,7 @@ class FileRequests:
         """Return the file store, the sender name and the chat key of the person on whose behalf the work is done."""
         claims = self._store.guard.policy.credentials.of(work).claims
         if not claims.person or claims.project != work.tenant:
-            raise NotFound("this work is done for no person, so it has no files")
+            raise NotFound("files are unavailable: this call is not made on behalf of a person")
         project, sender = self._store.of_person(work.tenant, claims.person)
         conversation = dict(work.labels).get("conversation", "")
         return project.files, sender, _chat_of(project, sender, conversation, work.conversation)
@@ -92,7 +92,7 @@ class FileRequests:
     async def _store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None:
         files, sender, chat = self.owner(work)
         await files.put(sender, file := File(name, data), is_read)
-        if not chat or self.owner(work)[2]:  # Do not retain the file if the chat was deleted meanwhile.
+        if not chat or self.owner(work)[2]:  # The chat key is empty now if the chat was deleted meanwhile.
             files.hold(sender, chat, [file.link])
 
     @handles(BrokerClient.read_file)
@@ -117,5 +117,5 @@ def _chat_of(project: ProjectMessages, sender: str, conversation: str, session: 
     """Return the key of the chat whose files this work may use, or "" outside chats."""
     if chat := project.messages.chats.head(sender, conversation):
         return chat.key
-    # Messages and timers sent by a chat's agent carry only its session.
+    # Messages and timers sent by a chat's agent have no conversation id. Their `session` is the chat's key.
     return session if conversation_owner(session) and project.files.holds_any(sender, session) else ""

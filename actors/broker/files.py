@@ -56,7 +56,7 @@ class PeopleFiles:
     def __init__(
         self, root: Path, clock: Callable[[], float] = time.time, is_own: Callable[[str], bool] = bool
     ) -> None:
-        """`is_own` tests whether a person's folder belongs to this partition, which alone may change it."""
+        """`is_own` tests whether a person's folder belongs to this broker partition. Other folders are never changed."""
         self._root, self._clock, self._is_own = root, clock, is_own
         self._disk = ThreadPoolExecutor(1, "files")
         self._parsers = ThreadPoolExecutor(PARSERS_MAX, "parser")

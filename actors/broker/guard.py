@@ -135,7 +135,7 @@ class TypeCache:
             return self._types[kind].manifest
         if self._read_at < 0:
             raise PlatformUnavailable(f"the registry did not answer whether {kind!r} is deployed")
-        if is_well_known(kind):  # A well-known type is deployed by its first message.
+        if is_well_known(kind):  # Built-in types, such as memory, are deployed only by their first message.
             return {"type": kind, "open_ended": True, "capabilities": {}}
         raise NotFound(f"no agent type {kind!r} is deployed", hint="see `aip agents list`")
 
@@ -195,7 +195,10 @@ class BrokerGuard:
         return checked
 
     def checked(self, alike: Sequence[NewMessage]) -> list[Message | AIPError]:
-        """Do the same as `admit` for messages that share their `_parties` and whose sender is already verified."""
+        """Check messages from a verified sender. Return each as a `Message`, or the error that refuses it.
+
+        All messages in `alike` have the same sender, recipient, tenant, credential, budget and run.
+        """
         sender, recipient, tenant, credential, budget, run = _parties(alike[0])  # All share these strings.
         kind, judged = described_type(recipient), judged_recipient(recipient, tenant)
         now, rng = self._broker.clock(), self._broker.rng
@@ -277,7 +280,7 @@ class BrokerGuard:
             raise SenderNotAllowed(f"{peer.name} may not send as {sender}{f' for {run}' if run else ''}")
         if budget and budget.partition("/")[0] not in (run, project_account(tenant)):
             raise SenderNotAllowed(
-                f"{sender} would pay from {budget}, which is not an account of its run or project"
+                f"{sender} may not pay from {budget}, which is not an account of its run or project"
             )
 
     def _check(
@@ -306,7 +309,7 @@ class BrokerGuard:
 
 
 def _envelope(message: Message, judged: str, credential: str, now: float) -> Envelope:
-    """Return the envelope that the guard checks for a message."""
+    """Return the envelope that the guard checks for a message. `judged` is the recipient's address for that check."""
     return Envelope(
         message.id,
         Kind.CALL,

@@ -55,8 +55,8 @@ class KeptEffects:
     async def _keep(self, offers: list[Offer]) -> list[bool | ErrorRecord]:
         peer = PEER.get()
         if peer is not None and peer.name != EffectsClient.process:
-            raise SenderNotAllowed(f"{peer.name} does not queue effects")
-        ids: list[str] = []  # "" for an effect that may be sent now.
+            raise SenderNotAllowed(f"{peer.name} may not queue effects: only the effect gateway may")
+        ids: list[str] = []  # One message id per offer, or "" if its effect need not be queued.
         offered: dict[str, Message] = {}
         for offer in offers:
             message = self._message(offer)
@@ -70,7 +70,8 @@ class KeptEffects:
         known = {id: first for id, offer in offered.items() if (first := self._known(offer)) is not None}
         fresh = [offer for id, offer in offered.items() if id not in known]
         kept = dict(zip((offer.id for offer in fresh), await self._store.keep(fresh), strict=True))
-        for id, first in known.items():  # The agent repeated the effect, or a crash lost the first reply.
+        # Already queued: the agent repeated the effect, or a crash lost the reply.
+        for id, first in known.items():
             await self._store.project(first.tenant).journal.durable()
             effect = _kept.decode(offered[id].payload)
             if effect.request != _kept.decode(first.payload).request:
@@ -136,7 +137,9 @@ class KeptEffects:
         async with self._places.acquire(message.recipient):
             while True:
                 if self._broker.clock() >= message.kept_until:
-                    raise NotTaken(f"not sent: {self._away.get(message.recipient, 'its time is over')}")
+                    raise NotTaken(
+                        f"not sent: {self._away.get(message.recipient, 'its time in the queue has run out')}"
+                    )
                 try:
                     await self._gateway.send_kept((effect, message.credential))
                 except NotTaken as error:
@@ -148,10 +151,11 @@ class KeptEffects:
                     await asyncio.sleep(error.details.get("retry_after_s", LOOK_EVERY_S))
                     continue
                 except Killed as refusal:
-                    # The refusal is permanent: the effect's stamp is void, and lifting an order would not help (K10).
+                    # Without `level`, the cell's signing key was revoked. That is permanent: lifting the kill order would not
+                    # help (K10).
                     if "level" not in refusal.details:
                         raise
-                    raise PlatformUnavailable("a kill order holds it back") from None
+                    raise PlatformUnavailable("the effect was not sent: a kill order holds it back") from None
                 else:
                     self._away.pop(message.recipient, None)
                     return

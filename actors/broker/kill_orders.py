@@ -37,7 +37,10 @@ class OrderWaits:
         self._epochs: dict[ProjectMessages, int] = {}
 
     def outcome(self, messages: Messages, message: Message, error: Killed | DeadlineExceeded) -> AIPError:
-        """Return the error that ends an attempt: the original one, or one that makes the message wait."""
+        """Return the error to record for a failed attempt.
+
+        If the message should wait for a kill order to end, this is an error that schedules a retry. Otherwise it is `error`.
+        """
         standing, progress = self._check.orders.standing, messages.get(message.id)[1]
         if message.run and self._has_ended(message.run):
             return error
@@ -51,10 +54,11 @@ class OrderWaits:
         order = standing.get(str(error.details.get("target")))
         is_awaited = message.id in messages.chats or person_waits(message)
         may_wait = not is_awaited or progress.since is not None or bool(progress.answers)
-        # Other nodes learn a moment later that an order was lifted. Anything that the order invalidated stays invalid.
+        # The order was lifted, but the refusing node may not know that yet, so retry. A credential that the order revoked stays
+        # invalid.
         if order is None:
             return PlatformUnavailable(error.message, may_last=True) if may_wait else error
-        # An agent's `ctx.stop` is permanent.
+        # An order that an agent issued with `ctx.stop` ends the message instead of making it wait.
         is_of_agent = not order.by.startswith(MAY_STOP_ANYTHING) and "/" in order.by
         if not is_of_agent and (may_wait or message.accepted_at <= order.at <= progress.at):
             return self._sleep(order, AGAIN_S)

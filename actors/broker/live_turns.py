@@ -65,7 +65,8 @@ class LiveTurns:
         """Return the encoded arguments for a turn's attempt. An agent without a `history` parameter keeps its own history."""
         if "history" not in parameters(manifest):
             return message.payload
-        if "history" in (arguments := codec.decode(message.payload)):  # This message resumes an earlier turn.
+        # The retry of an earlier turn brings its own history.
+        if "history" in (arguments := codec.decode(message.payload)):
             return message.payload
         if message.cancels:
             history = self._chats.history_in(message.sender, message.conversation, message.cancels.id)
@@ -74,9 +75,10 @@ class LiveTurns:
         return codec.encode({**arguments, "history": history})
 
     def labels(self, id: str) -> list[tuple[str, str]]:
-        """Return the labels for a turn's attempt.
+        """Return the message labels for an attempt at the chat turn `id`.
 
-        They are `LIVE`, plus `SHORTENED` if the history was truncated and `REPLACED` if it has branches.
+        `LIVE` holds the number of characters that earlier attempts produced. `REPLACED` lists the earlier turns on other
+        branches, if any. `SHORTENED` is set if the history lacks its oldest turns.
         """
         chat, place = self._chats.place(id)
         on_branch = set(chat.branch(place))
@@ -158,7 +160,8 @@ class LiveTurns:
 
     def _give_up(self, id: str) -> None:
         self.stop(id)
-        self._wait(id, stops=False)  # The turn may have finished by itself without being read.
+        # Remember the turn as unread, since it may have finished before it was stopped.
+        self._wait(id, stops=False)
 
     def attend(self, id: str) -> None:
         if timer := self.left.pop(id, None):

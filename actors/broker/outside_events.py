@@ -39,7 +39,7 @@ class OutsideEvents:
     def __init__(
         self, broker: Process, store: MessageStore, hand_out: Callable[[ProjectMessages, str, Written], bool]
     ) -> None:
-        """`hand_out` journals the lease of a message if the guard still allows the message."""
+        """`hand_out` journals that a queued event is leased to its consumer, and returns False if the guard refuses that."""
         self._broker, self._store, self._hand_out = broker, store, hand_out
         self._runs = OpenRuns(broker)
 
@@ -71,7 +71,7 @@ class OutsideEvents:
 
     def _project_of(self, work: Envelope) -> ProjectMessages:
         if self._store.guard.policy.credentials.of(work).claims.project != work.tenant:
-            raise Denied("this work does not belong to the project whose events it waits for")
+            raise Denied("the caller may not wait for the events of another project")
         return self._store.project(work.tenant)
 
     def _audit(self, kind: str, id: str, name: str, work: Envelope) -> None:
@@ -104,9 +104,9 @@ class OutsideEvents:
                 await asyncio.wait_for(self._store.has_event_news.wait(), LOOK_AGAIN_S if is_open else None)
 
     async def _wake(self, project: ProjectMessages) -> None:
-        """Wake the work that waits for events.
+        """Wake the messages and runs that wait for external events.
 
-        The queues stay in `event_queues`, because the woken work may end before it claims its event.
+        A queue whose waiters were woken is checked again later, because a waiter may end before it claims its event.
         """
         looked_at, project.event_queues = project.event_queues, set()
         try:
@@ -125,7 +125,8 @@ class OutsideEvents:
         messages, count = project.messages, self._count(project, queue)
         ids = list(islice(project.waits.waiting_for(queue), count))
         if ids or count < min(WOKEN_MAX, len(list(islice(unclaimed(messages, queue, math.inf), WOKEN_MAX)))):
-            project.event_queues.add(queue)  # Check again later, since a kill order may also end.
+            # Check again later: a waiter may not claim its event, or a kill order may be lifted.
+            project.event_queues.add(queue)
         self._resume(project, ids)
         return count > len(ids)
 

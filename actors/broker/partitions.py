@@ -176,7 +176,7 @@ class Partitions:
             raise self._other(0)
 
         async def answer() -> bytes:
-            PEER.set(None)  # The first partition has checked the caller, with the same handler.
+            PEER.set(None)  # Skip the caller check: the first partition has made it before forwarding.
             return await handler(payload)
 
         return await asyncio.create_task(answer(), context=contextvars.copy_context())

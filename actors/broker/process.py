@@ -174,7 +174,8 @@ class Broker(Process):
     async def _expire_outdated(self) -> None:
         while True:
             for project in self.store.projects.values():
-                self.task(self._expire(project))  # In a separate task, a full disk fails only this attempt.
+                # In its own task, so that a full disk does not end this loop.
+                self.task(self._expire(project))
             await asyncio.sleep(EXPIRE_EVERY_S)
 
     async def _expire(self, project: ProjectMessages) -> None:
@@ -317,13 +318,16 @@ class Broker(Process):
             gathered.append(part)
             size_bytes += len(data)
             if size_bytes > limit:
-                raise InvalidPayload(f"the answer has more than {limit} bytes", hint="write files instead")
+                raise InvalidPayload(
+                    f"the answer has more than {limit} bytes",
+                    hint="write large results to files instead of returning them",
+                )
         return codec.encode(joined(gathered), self.site.limits)
 
     async def _publish(self, message: Message, credential: str) -> bytes:
         """Send a message to the subscribers of its topic. Return each subscriber with its message id or its error.
 
-        A retry reaches only the remaining subscribers, since the others already have a copy under the same key.
+        If this is retried, a subscriber that already has a copy gets no second one, since each copy has an idempotency key.
         """
         subscribers = self.store.project(message.tenant).messages.topics.of(message.recipient)
         await self.store.types.read(subscriber.to for subscriber in subscribers)
@@ -358,7 +362,10 @@ class Broker(Process):
 
 
 def _as_sent_by(client: str, message: Message, payload: bytes, approved: Sequence[Grant]) -> Grants:
-    """Return a message's approvals. An approval of the message itself is extended to the call that delivers it."""
+    """Return the approvals for the call by which `client` delivers a message.
+
+    The call has another sender and so another digest. An approval of the message is therefore copied to the call's digest.
+    """
     original, call = (
         digest(message.run, sender, message.recipient, message.capability, sent)
         for sender, sent in ((message.sender, message.payload), (client, payload))

@@ -178,7 +178,7 @@ class ProjectMessages:
         try:
             headers, body = form_named(webhook.form)(view, notification.id, self._clock(), webhook.config)
         except Exception as error:
-            raise NotDelivered(f"no request could be made: {error}", final=True) from error
+            raise NotDelivered(f"the webhook's request could not be built: {error}", final=True) from error
         await self._sender.post(message.tenant, webhook.url, headers, body)
 
 

@@ -40,7 +40,7 @@ class _Journal(NamedTuple):
     journal: StateJournal
 
     async def store(self) -> None:
-        # This record changes nothing, and gives the snapshot a new index.
+        # Append a record that changes nothing, so that the new snapshot gets a higher journal index than the previous one.
         self.journal.append((webhooks.REMOVED, b""))
         await self.journal.compact()
         await self.journal.durable()
@@ -97,7 +97,10 @@ def _open(stack: AsyncExitStack, path: Path, holder: str) -> _Journal:
 
 
 def _remove_empty(path: Path, gone: Path) -> None:
-    """Remove an empty journal. It is renamed first, since a half-deleted journal would count as damaged at the next start."""
+    """Remove the empty journal at `path`.
+
+    It is renamed to `gone` first, since a half-deleted journal would count as damaged at the next start.
+    """
     path.rename(gone)
     sync_folder(path.parent)
     shutil.rmtree(gone)
@@ -133,7 +136,7 @@ async def _move(journals: Mapping[int, _Journal], count: int) -> None:
 
 
 def _batch(source: MovableMessages, senders: list[str]) -> Iterator[Chat]:
-    """Yield the next batch of these people's conversations, and pop from `senders` each person who has no more."""
+    """Yield about `BATCH_BYTES` of the conversations of `senders`. Pop each sender whose conversations were all yielded."""
     size_bytes = 0
     while senders:
         for head in source.chats.of(senders[-1]):

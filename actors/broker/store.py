@@ -82,7 +82,8 @@ class MessageStore:
         )
         project.messages.may_be_durable = self.types.may_be_durable
         project.messages.on_trail = self._has_trail.set
-        self._has_trail.set()  # The trail begins with the latest changes of the journal.
+        # Audit the journal's most recently ended messages, which a crash may have kept from the log.
+        self._has_trail.set()
         return project
 
     @handles(BrokerClient.send)
@@ -98,7 +99,7 @@ class MessageStore:
     async def admitted(self, given: Sequence[NewMessage]) -> list[Message | AIPError]:
         if not self.cell.is_there:
             async with self.joined():
-                pass  # Connecting the client cell loads the agent placement, which the guard needs.
+                pass  # Connecting tells the broker where agents run, which the guard needs.
         if self.guard.placement.membership.is_closed and PEER.get() == VISITOR:
             async with self.joined() as cell:
                 await cell.gate.admit(self._broker.site.limits.call_timeout_s)

@@ -42,7 +42,8 @@ class BrokerTriggers:
             record, trigger = find(await store.types.records(is_fresh=True), tenant, service, name)
         person = trigger_id("webhook" if trigger.webhook else "cron", service, name)
         causes = occurrence_of(trigger.webhook, event), event["id"]
-        # Older journals store every event under its own id, so that key is checked too.
+        # `id` identifies the change that the event reports. Older journals used the event's own id (`former_id`), so both are
+        # checked.
         id, former_id = (hashlib.sha256(f"{name} {cause}".encode()).hexdigest()[:24] for cause in causes)
         if trigger.delivers:
             # This imports CEL, which most brokers never need.
@@ -56,7 +57,7 @@ class BrokerTriggers:
             claims = Claims(person, Role.named(trigger.role).included, (), tenant)
             new = cell.new_message(to, arguments, capability, by=person, person=claims, tenant=tenant, key=id)
         project = store.project(tenant)
-        # Match by key alone, since a redelivered event may differ and the plan may have changed.
+        # Detect a duplicate by its idempotency key alone, since a redelivered event's content or the plan may have changed.
         for key in dict.fromkeys((new.key, new.key.removesuffix(id) + former_id)):
             if existing := project.messages.with_key(key) or project.messages.events.message(key):
                 return await self._failed_work.redelivered(project, existing)

@@ -1,12 +1,15 @@
-"""Stores workspaces. Their objects are kept among a person's files, and their steps in the artifact store's holder file.
+"""Stores workspaces, the versioned folders of agents.
 
-    the workspace of    is held by            until
+File contents are objects in a person's artifact store. A workspace's changes ("steps") are logged in its holder file, which
+also lists the objects to retain. HASH is the hash at the end of the agent's address.
+
+    workspace of        holder                retained until
     a chat              its conversation      the conversation is deleted or expires
-    a task              `work-MARK.RUN`       `KEPT_DAYS` after its last change, if the run has ended
-    other work          `work-MARK`           `KEPT_DAYS` after its last change
+    a task              `work-HASH.RUN`       `KEPT_DAYS` after its last change, if the run has ended
+    other work          `work-HASH`           `KEPT_DAYS` after its last change
 
-A step and the holds on its objects are written in one append, after the objects are durable. The append runs on the event loop,
-so that the conversation cannot be deleted between the check and the write.
+A step and the references to its objects are written in one append, after the objects are durable. The append runs on the event
+loop, so that the conversation cannot be deleted between the check that it exists and the write.
 """
 
 from __future__ import annotations
@@ -36,11 +39,11 @@ class _Place(NamedTuple):
     files: PeopleFiles
     sender: str
     holder: str
-    branch: list[str]  # The branch's turn ids, for `StepLog`.
+    branch: list[str]  # The ids of the chat turns whose changes make up this version of the workspace.
 
 
 class _HolderFile(NamedTuple):
-    """The parsed content of a holder's file, valid while the file has `size_bytes`."""
+    """The cached content of a workspace's log file. It is valid while the file's size equals `size_bytes`."""
 
     size_bytes: int
     log: StepLog
@@ -48,7 +51,10 @@ class _HolderFile(NamedTuple):
 
 
 class BrokerWorkspaces:
-    """Handles workspace requests. `owner` returns the file store, sender and chat key for a message."""
+    """Handles workspace requests.
+
+    Given a message, the function `owner` returns its person's file store, that person's sender name, and its chat's key.
+    """
 
     def __init__(self, store: MessageStore, owner: Owner) -> None:
         self._store, self._owner = store, owner
@@ -58,7 +64,7 @@ class BrokerWorkspaces:
         files, sender, key = self._owner(work)
         labels, chats = dict(work.labels), self._store.project(work.tenant).messages.chats
         chat = chats.find(sender, labels.get("conversation", ""))
-        if key and chat is None:  # A timer of a chat's agent carries only its session.
+        if key and chat is None:  # A timer's message has no conversation id, so find its chat by key.
             head = next(
                 (
                     candidate
@@ -71,7 +77,7 @@ class BrokerWorkspaces:
         if chat is None:
             run = f".{work.run}" if "attempt" in labels else ""
             return _Place(files, sender, f"{WORK}{work.recipient[-HASH_CHARS:]}{run}", [NO_TURN])
-        # Work that is not a turn continues from the last turn.
+        # If no chat turn has this id, as for a timer, the workspace of the last turn is used.
         wanted = labels.get(BEFORE) or labels.get("message")
         place = next((at for at, turn in enumerate(chat.turns) if turn.id == wanted), None)
         branch = [chat.turns[at].id for at in chat.branch(place)]

@@ -61,15 +61,15 @@ from ..records.pool import PoolSpec, is_sandboxed, node_of_cell
 from .outcomes import CellOutcomes
 from .watchdog import LOOK_EVERY_S, Watchdog
 
-# The name is a string, so that a cell need not import the plan parser.
+# The class is named by a string, because importing it would load the plan parser into every cell.
 TOOL_SERVER = "aip.protocols.mcp.tool_server:ToolServer"
 REPORT_EVERY_S = 1.0
 REPORTED_WITHIN_S = 2.0  # The timeout for the final canary report. The supervisor gives a cell 15 s to exit.
 # The time allowed for final answers and hand-overs: the first frame to another node can take more than a second.
 FLUSH_S = 4.0
 LISTED_MAX = 10_000
-# A call through Ray costs the control node more than the few steps that it carries, so a cell with many turns batches its
-# requests.
+# A cell on a worker node with this many turns batches its requests for this long. Each Ray call costs the control node more
+# than handling the few requests in it.
 MANY_TURNS, GATHER_S = 100, 0.05
 # A cell whose threads are all blocked reports at least this load, since another cell would bring further threads.
 BUSY_WITHOUT_THREADS = 0.75
@@ -101,7 +101,8 @@ def _holds(condition: str, arguments: Any) -> bool:
 class CellProcess(Process):
     role = "cell"
     waits_for_replicas = False
-    beat_s = LOOK_EVERY_S  # The watchdog measures from the last heartbeat.
+    # The watchdog measures stalls from the last heartbeat, so beat as often as it checks.
+    beat_s = LOOK_EVERY_S
 
     def __init__(self, site: Any, name: str, generation: int, pool: PoolSpec) -> None:
         super().__init__(site, name, generation)
@@ -110,7 +111,8 @@ class CellProcess(Process):
         self._takes_frames = False
         self._folders: dict[str, str] = {}  # Local code folders by digest.
         self._environment = Environment(**(pool.environment or {}))
-        # This is deferred, so that a missing secret fails each call with an error that names it, and the cell still starts.
+        # The pool's environment variables are set at first use. So the cell starts even if a secret is missing, and each call
+        # fails with an error that names the secret.
         self._enter_environment = cache(self._environment.enter)
 
     async def opened(self) -> None:
@@ -183,7 +185,8 @@ class CellProcess(Process):
         if self.pool.rehearses:
             from .rehearsal import Confinement
 
-            self._enter_environment()  # The rehearsal's sandboxes inherit these variables.
+            # Set the pool's environment variables now, for the sandboxes to inherit.
+            self._enter_environment()
             self._confinement = Confinement(
                 self, self.pool, self.cell, self.policy, self.placement, self.ledger, self.steps
             )
@@ -193,7 +196,7 @@ class CellProcess(Process):
             )
         self._outcomes = owned(CellOutcomes(self.cell), CellOutcomes.close)
         self.methods |= handlers_of(self._outcomes)
-        if not self.site.is_control:  # The control node's agent relays each frame to a reader.
+        if not self.site.is_control:  # Batch streamed text, since the control node must relay each frame.
             self.cell.router.frames.text_gather_s = GATHER_S
         self.cell.start()
         self._cell_drain = CellDrain(self.cell)
@@ -251,7 +254,7 @@ class CellProcess(Process):
         """Send heartbeats that renew this cell's leases in the registry and report its load to the orchestrator."""
         registry, orchestrator = RegistryClient(self.peers), OrchestratorClient(self.peers)
         reported: set[str] = set()
-        reputation = 0  # The revision of the reputation scores that the policy currently uses.
+        reputation = 0  # The revision number of the reputation scores that this cell has.
         at, used_s = time.monotonic(), runnable_s()
         while True:
             before, at, used_before_s, used_s = at, time.monotonic(), used_s, runnable_s()
@@ -318,7 +321,7 @@ class CellProcess(Process):
     async def _fetch_server_folder(self, config: Mapping[str, Any]) -> None:
         """Fetch a tool server's bundle if this node lacks its plan's folder (`ServerConfig.working_folder`)."""
         if config.get("packed") and not await asyncio.to_thread(os.path.isdir, config["folder"]):
-            with contextlib.suppress(NotFound):  # The server's start then reports the missing folder.
+            with contextlib.suppress(NotFound):  # The tool server reports a missing folder when it starts.
                 await self._here(Path(config["packed"]).parts[0])
 
     def _data_dir(self) -> Path:

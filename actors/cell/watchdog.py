@@ -31,7 +31,7 @@ from ..records.health import HealthPage
 
 LOOK_EVERY_S = 0.1
 PAUSE_S = (
-    # This much time without CPU use between two checks means that the process was paused, and no agent is to blame.
+    # If the process used no CPU for this long, it was suspended, and no agent is blamed for the stall.
     2.0
 )
 EXIT_BLOCKED = 77
@@ -110,7 +110,7 @@ class Watchdog:
             held_s = hold.seen(agent, now, self._beat)
             if not held_s and now - max(self._beat, touched) > self._fatal_s / 2:
                 touched = now
-                self._page.touch()  # Otherwise the node agent would kill a cell that is only overloaded.
+                self._page.touch()  # Signal liveness, or the node agent would kill a merely overloaded cell.
             if held_s >= self._warn_s and agent != named:
                 named = agent
                 text = f"{agent} blocks its cell's loop at {where}"

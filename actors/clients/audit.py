@@ -41,7 +41,7 @@ class AuditClient(Client):
 
     @idempotent
     async def enter(self, batch: Batch) -> None:
-        """Do the same as `append`, with a named argument for clients."""
+        """Write a batch, as `append` does. This request takes `batch` as a named argument, for clients."""
 
     @idempotent
     async def checkpoint(self) -> Checkpoint:
@@ -49,7 +49,7 @@ class AuditClient(Client):
 
     @idempotent
     async def erase(self, person: str, by: str, reason: str) -> Erased:
-        """Destroy a person's key."""
+        """Destroy the key that encrypts a person's data in the audit log, which makes that data unreadable."""
 
     @idempotent
     async def retain(self, keep_days: float, short: bool = ..., by: str = ...) -> Dropped:

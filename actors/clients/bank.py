@@ -151,4 +151,4 @@ class BankClient(OnDemandClient):
 
     @idempotent
     async def pay_slots(self, running: list[str]) -> None:
-        """Durably pay for the slots of all runs that are not in `running`."""
+        """Durably charge each run that is not in `running` for the agent slots that it used, and release its unused money."""

@@ -51,7 +51,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
 
     effect: bytes
     credential: str
-    may_leave: bool = False  # If set, the broker queues the effect only if it must wait.
+    may_leave: bool = False  # If set, the effect is queued only if it cannot be sent at once.
     away: str = ""  # The reason why the receiver is unreachable, or "".
 
 
@@ -78,7 +78,10 @@ class Who(NamedTuple):
 
 
 class Origin(TypedDict):
-    """The origin of a message: the person it is sent for, the key of the chat whose files it may use, and its work."""
+    """The context of a message: the person it is sent for, the key of the chat whose files it may use, and the call itself.
+
+    `work` is the idempotency key under which the message is handled.
+    """
 
     person: str
     chat: str
@@ -144,7 +147,8 @@ class BrokerClient(OnDemandClient):
             named = self._first._partition(other.details["partition"])
         except PlatformUnavailable:
             if self is not self._first:
-                self._first._count = 1  # The platform may have restarted with fewer partitions.
+                # Reset the partition count: the platform may have restarted with fewer.
+                self._first._count = 1
             raise
         return await OnDemandClient.retrying(named, request, payload, timeout_s)
 
@@ -165,7 +169,8 @@ class BrokerClient(OnDemandClient):
                 sent.append(refusal)
         answers: list[str | AIPError] = []
         try:
-            for pending in sent:  # Most finish together with the first, so `gather` would only add overhead.
+            # Most futures finish together, so awaiting them in order is cheaper than `gather`.
+            for pending in sent:
                 try:
                     answers.append(pending if isinstance(pending, AIPError) else await pending)
                 except AIPError as refusal:
@@ -295,13 +300,16 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def has_work_of(self, run: str) -> bool:
-        """Return whether any message to this service has an unfinished clean-up, or would need a clean-up."""
+        """Return whether the service `run` has unfinished messages that need a clean-up if cancelled, or are clean-ups.
+
+        A clean-up is the message that lets an agent tidy up after its durable work was cancelled.
+        """
 
     @idempotent
     async def end_work_of(self, run: str, since_s: float) -> dict[str, str]:
-        """Refuse those messages to a service that need a clean-up.
+        """End the unfinished messages to the service `run` whose agents must clean up after a cancellation.
 
-        Return the clean-ups that are unfinished or have failed since `since_s`.
+        Return the state of each clean-up message, by id, that is unfinished or has failed since `since_s`.
         """
 
     @idempotent
@@ -379,7 +387,7 @@ class BrokerClient(OnDemandClient):
     ) -> list[str]:
         """Apply `action` to messages that a restore put on hold, and return the ids of those that were on hold.
 
-        `until_s` applies only when the action resolves a timer.
+        With the action `resolve`, a repeating timer skips its occurrences up to `until_s`.
         """
 
     @idempotent
@@ -404,13 +412,16 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def waits(self, reader: Reader, query: WaitQuery) -> WaitPage:
-        """Return a page of the waits of messages. The query's cost does not depend on the total number of waits."""
+        """Return a page of the approvals, questions and other things that messages are waiting for.
+
+        The query's cost does not depend on how many there are in total.
+        """
 
     @idempotent
     async def waiting_sums(self, keys: list[str]) -> list[tuple[str, int, int]]:
-        """Return (key, count, amount) for the waiting calls that would add to the rule totals in `keys`.
+        """Return how much the calls that await approval would add to the running totals of policy rules.
 
-        A key may appear more than once.
+        `keys` identifies the totals. Each row is (key, number of calls, amount), and a key may appear in several rows.
         """
 
     @idempotent
@@ -447,9 +458,9 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def expire_chats(self, marks: list[str], before_s: float) -> list[str]:
-        """Delete the conversations identified by `marks` that are still idle, with their messages.
+        """Delete the given conversations and their messages, if they have been idle since `before_s`.
 
-        Return the marks of the conversations that no longer exist.
+        `marks` holds the hashes that identify the conversations. Return the hashes of those that no longer exist.
         """
 
     @idempotent
@@ -470,10 +481,15 @@ class BrokerClient(OnDemandClient):
     ) -> TurnView:
         """Accept a chat turn. `message` carries the prompt as its payload, and has no recipient.
 
-        `context` is prepended to the prompt for this turn only. `branch` means that a front end sends the turn: it follows the
-        end of `history`, and stops the turns that the user has abandoned. With `fresh`, the message's key moves from an earlier
-        turn to a new turn with the message's `id`. A `run` implies `fresh` if that earlier turn failed, or another run read it
-        to its end. A `user` can continue only conversations that the same user began.
+        `context` is prepended to the prompt for this turn only. A `user` can continue only conversations that the same user
+        began.
+
+        With `branch`, which front ends set, the turn follows the end of `history`, and turns that the user has abandoned are
+        stopped.
+
+        If an earlier turn has the message's idempotency key, that turn is returned. With `fresh`, a new turn takes the key over
+        instead. `run` identifies the client's request. If given, it implies `fresh` when the earlier turn failed, or when
+        another request has read that turn to its end.
         """
 
     @idempotent
@@ -482,16 +498,17 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def chat_effect(self, work: Envelope, id: str, name: str) -> None:
-        """Record that an agent is starting an effect for this work's chat turn.
+        """Record that an agent is starting the effect `id`, in the chat turn that the message `work` belongs to.
 
-        An empty `name` means that the effect was not performed.
+        `name` is the effect's name. An empty `name` records instead that the effect was not performed.
         """
 
     @idempotent
     async def chat_leave(self, who: Who, conversation: str, turn: str, stops: bool) -> None:
         """Report that a turn's reader has disconnected.
 
-        Unless a reader reconnects, the turn is stopped: soon if `stops` is set, and otherwise when the next message arrives.
+        Unless a reader reconnects, the turn is stopped: within seconds if `stops` is set, and otherwise when the person sends
+        the conversation's next message.
         """
 
     @idempotent
@@ -502,9 +519,10 @@ class BrokerClient(OnDemandClient):
     async def chat_events(
         self, who: Who, conversation: str, turn: str, after: str, told: str, wait: bool, ticket: str = ...
     ) -> ChatNews:
-        """Long-poll for a turn's events after a cursor, for at most `WAIT_S`. Pass `told` from the previous reply.
+        """Long-poll for a turn's events after the cursor `after`, for at most `WAIT_S`.
 
-        `ticket` identifies the passage of live text that the reader is streaming. A different passage also ends the wait.
+        `told` comes from the previous reply, and keeps an interrupt or retry from being reported twice. `ticket` identifies the
+        text that the reader is streaming directly from a cell. The poll also returns when the agent begins another such text.
         """
 
     @idempotent
@@ -543,9 +561,9 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def decided(self, id: str, digest: str, tenant: str) -> tuple[bytes, bool]:
-        """Return a message's encoded `Decided` (or encoded None), and whether the message belongs to a conversation.
+        """Return a person's decision on the request `digest` of a message, and whether the message belongs to a conversation.
 
-        Raises `NotFound`.
+        The decision is a msgpack-encoded `Decided`, or an encoded None if there is none. Raises `NotFound`.
         """
 
     @idempotent

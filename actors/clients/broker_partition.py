@@ -10,7 +10,7 @@ from ..ipc.request import Client, idempotent
 class PartitionClient(Client):
     process = BROKER
 
-    # From the first partition to the others
+    # Requests from the first partition to the other partitions
 
     @idempotent
     async def holds(self, id: str) -> bool:
@@ -24,7 +24,7 @@ class PartitionClient(Client):
     async def wake_for_events(self, tenant: str, counts: dict[str, int]) -> list[str]:
         """Wake up to the given number of messages waiting on each event queue. Return the queues that had waiting messages."""
 
-    # From the others to the first
+    # Requests from the other partitions to the first partition
 
     @idempotent
     async def look_for_events(self, tenant: str, queues: list[str]) -> None:
@@ -40,4 +40,7 @@ class PartitionClient(Client):
 
     @idempotent
     async def erase_of_chat(self, tenant: str, mark: str) -> None:
-        """Cancel the messages and timers of a conversation's agent, and remove them from the disk."""
+        """Cancel the messages and timers of a conversation's agent, and remove them from the disk.
+
+        `mark` is the hash that identifies the conversation.
+        """

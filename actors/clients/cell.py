@@ -1,7 +1,7 @@
 """Requests to a cell, by its name.
 
-Runs and clients have cells too, which answer `deliver`. Their processes answer `membership`.
-A guarded server answers `membership`, `agents`, `agent` and `breakers`.
+Other processes answer some of these requests too. Runs and clients answer `deliver` and `membership`. An MCP server under `aip
+guard` answers `membership`, `agents`, `agent` and `breakers`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,10 @@ class CellClient(Client):
 
     @idempotent
     async def passage(self, ticket: str, is_last: bool) -> str:
-        """Return the text of a streamed passage after its first piece (`LiveText.read`)."""
+        """Return the text that an agent has streamed under `ticket` so far, except the first piece (`LiveText.read`).
+
+        `is_last` also disconnects the text's readers.
+        """
 
     @idempotent
     async def breakers(self) -> list[BreakerView]:

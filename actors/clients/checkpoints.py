@@ -22,7 +22,7 @@ class ShardCheckpoints:
     """Implements `Checkpoints` through the shard's process. Activations, effect intents and outcomes are each batched."""
 
     def __init__(self, peers: Peers, *, soon: bool = False) -> None:
-        """With `soon`, effect records reach the disk shortly after the reply instead of before it, and outcomes are batched."""
+        """With `soon`, the shard confirms effect records before they are on disk, and outcomes are batched for longer."""
         shard = ShardClient(peers)
         self._soon = soon
         self._save, self._release, self._doubt = shard.save, shard.release, shard.doubt
@@ -49,7 +49,10 @@ class ShardCheckpoints:
     def begin_for(
         self, cell: str, agent: str, incarnation: int, key: str, idempotent: bool
     ) -> asyncio.Future[EffectGrant]:
-        """Begin an effect on behalf of `cell`, which must own the agent. An empty `cell` stands for this process."""
+        """Record the intent to perform an effect, for an `agent` that `cell` must be hosting.
+
+        An empty `cell` means the calling process.
+        """
         return self._begins.submit((agent, incarnation, key, idempotent, cell))
 
     async def _begin_all(self, intents: list[Intent]) -> list[EffectGrant | AIPError]:
@@ -78,11 +81,11 @@ class ShardCheckpoints:
 
 
 class NodeCellCheckpoints(ShardCheckpoints):
-    """Checkpoints for a node cell. Its agents are active on several nodes at once, so they store nothing at the shard."""
+    """Checkpoints for a cell whose agents have an instance on each of several nodes. They store nothing at the shard."""
 
     async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
-        # This incarnation number is never higher than the agent's number on the control node.
+        # Use the lowest incarnation, so that this instance never outranks the agent's instance on the control node.
         return Activated(1)
 
     async def release(self, agent: str, incarnation: int) -> None:
-        """Do nothing, since the agent was never held at the shard."""
+        """Do nothing, since `activate` did not register the agent with the checkpoint shard."""

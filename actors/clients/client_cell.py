@@ -1,7 +1,7 @@
 """The cell of a client: a process without Ray that calls agents.
 
-It hosts no agents. It has an endpoint for replies, the kill fence and an audit feed, so that its messages are checked and
-recorded like those of agents. A call that has to wait for an approval or a time continues as a durable message
+It hosts no agents. It has an endpoint for replies, reads the kill orders and writes to the audit log, so that its messages are
+checked and recorded like those of agents. A call that has to wait for an approval or a time continues as a durable message
 (`waiting_calls.py`).
 """
 
@@ -232,8 +232,8 @@ class ClientCell:
     async def _hand_over(self, call: Envelope, waits: AIPError) -> Any:
         from . import waiting_calls
 
-        # These clients do not turn the call into a durable message: the broker already has one, and a sale is paid only for an
-        # answer.
+        # The calls of the broker and the bank do not become durable messages. The broker is already delivering such a message,
+        # and the bank charges for a sale only if it gets the answer.
         if self.name.startswith(INNER_CLIENTS):
             raise waits
         sender = sender_of(person_of(call.credential) or self._credentials.owner)
@@ -280,7 +280,7 @@ class ClientCell:
             except InputNeeded as needed:
                 needed.details["idempotency_key"] = envelope.idempotency_key or envelope.id
                 raise
-            except Upgraded as moved:  # An agent that has moved has sent no part, so a retry is safe.
+            except Upgraded as moved:  # This is raised before the first part, so a retry repeats no output.
                 if move == MOVES_MAX:
                     raise
                 target = moved.details["address"]
@@ -382,7 +382,10 @@ class ClientCell:
         await asyncio.gather(*map(check, {call.cell for call in router.calls if call.cell}))
 
     async def _catch_up(self, target: str) -> None:
-        """Fetch the membership if it lacks the target's type, since the pushed update may be late or lost."""
+        """Fetch the current list of cells and agent types if the cached list lacks the type of `target`.
+
+        The orchestrator pushes updates, but they may be late or lost.
+        """
         kind = target.partition("/")[0]
         if kind not in self.placement.membership.types and not is_well_known(kind):
             adopt(self.placement, self._cell, await self._join())
@@ -396,7 +399,7 @@ class ClientCell:
             self._waking[address] = asyncio.ensure_future(self._wake_now(address))
 
     async def _wake_now(self, address: str) -> None:
-        """Ask the orchestrator to start the processes that the agent needs, at most once per `WAKE_AGAIN_S` and address."""
+        """Ask the orchestrator to start the processes that the agent needs, then pause to limit repeats for its address."""
         try:
             await self.orchestrator.wake.within(TIMEOUT_S)(address)
             await asyncio.sleep(WAKE_AGAIN_S)
@@ -414,7 +417,7 @@ class ClientCell:
         try:
             await self._feed.flush()
         except AIPError:
-            # The platform is gone; the log will show the gap when this client returns.
+            # The platform is down, so these audit entries are lost. Count the loss for the audit log.
             self._feed.dropped += 1
         finally:  # This also runs if the client has timed out.
             await self._endpoint.close()

@@ -60,7 +60,10 @@ class EffectsClient(Client):
 
     @idempotent
     async def send_kept(self, effect_and_credential: tuple[KeptEffect, str], /) -> None:
-        """Send an effect that the broker has queued. The effect is not lost if effects.yaml is unreadable."""
+        """Send an effect that the broker has queued.
+
+        While effects.yaml is unreadable, raise `NotTaken`, so that it stays queued.
+        """
 
     @idempotent
     async def describe(self, connector: str, request: Any) -> str: ...
@@ -79,10 +82,10 @@ class EffectsClient(Client):
 
 
 class StampedEffects:
-    """Implements `Effects` for one generation of one cell, by sending stamped requests to the gateway.
+    """Implements `Effects` for one generation of one cell, by sending requests to the effect gateway.
 
-    The cell's key is issued when the cell opens. If a kill order revokes the key, a new one is issued only after that order is
-    relaxed. Until then, the cell's stamps carry the revoked key and are refused.
+    Each request carries a stamp, a proof of origin that is signed with the cell's key. The key is issued when the cell opens.
+    If a kill order revokes the key, requests are refused until that order is relaxed and a new key is issued.
     """
 
     def __init__(
@@ -112,7 +115,7 @@ class StampedEffects:
         self._revision = revision
         self._issue()
         self._places = KeyedSemaphore(AT_ONCE)
-        self._count = 0  # Makes each stamp under one key unique.
+        self._count = 0  # A request counter, which makes each signed request unique.
 
     def _issue(self) -> None:
         self._issued = self._check.orders.epoch
@@ -162,9 +165,9 @@ class StampedEffects:
             raise DeadlineExceeded(f"not done: it timed out while queued for {connector}") from None
 
     def _issued_for(self, stamp: Stamp) -> Stamp:
-        """Return the stamp with the key's epoch added.
+        """Return `stamp` with `issued` set to the kill order epoch in which this cell's signing key was issued.
 
-        First issue a new key if a kill order revoked the old one and has since been relaxed.
+        If a kill order revoked the key and no longer applies, issue a new key first.
         """
         envelope = stamp.as_envelope()
         void = self._check.credential(envelope, self._issued) is not None

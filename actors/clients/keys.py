@@ -57,18 +57,21 @@ class KeeperClient(Client):
 
     @at_most_once
     async def keys(self, action: Encoded, /) -> Encoded:
-        """Send one of the requests below. The encoded request holds its arguments, and its name under `action`."""
+        """Carry any other request of this client to the key keeper.
+
+        `action` is an encoded mapping of the request's arguments, with the request's name under the key "action".
+        """
 
     @idempotent
     async def sign(self, public: bytes, document: Signable) -> bytes: ...
 
     @idempotent
     async def nodes(self) -> dict[str, dict[str, str]]:
-        """Return the nodes that respond, by key and holder."""
+        """Return `{key name: {holder name: node}}` for each secret-shared key. Only the share holders that respond are listed."""
 
     @at_most_once
     async def spread(self, holders: int, without: Sequence[str], by: str) -> list[KeyRow]:
-        """Split the issuing key into secret shares, and distribute them to the holders."""
+        """Split the platform's issuing key into secret shares, and distribute the shares to `holders` share holders."""
 
     @at_most_once
     async def refresh(self, holders: int, without: Sequence[str], by: str) -> list[KeyRow]:
@@ -84,4 +87,7 @@ class HolderClient(Client):
 
     @at_most_once
     async def holder(self, request: Encoded, /) -> Encoded:
-        """Handle a `threshold/requests.py` request for a holder's folder (`consensus.folder`). Only the keeper may send it."""
+        """Handle a request about the key shares that this node stores (`threshold/requests.py`).
+
+        Only the key keeper may send it. The shares are in the folder that the setting `consensus.folder` names.
+        """

@@ -1,4 +1,4 @@
-"""Requests to the kill switch. Kill orders need no request: they are written to the fence (`kill/service.py`)."""
+"""Requests to the kill switch. Kill orders are not among them: their issuers write them directly (`kill/service.py`)."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ class KillClient(Client):
 
     @idempotent
     async def lease(self, renewal: Renewal, /) -> Grant:
-        """Renew a node's lease. Return at once if there are changes, otherwise after `wait_s`.
+        """Renew a node's lease. Return at once if the kill orders have changed, or else after `renewal.wait_s`.
 
-        Orders that were raised on the node are durable when this returns.
+        Kill orders that were issued on the node are durable when this returns.
         """
 
     @idempotent

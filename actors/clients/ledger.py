@@ -42,10 +42,11 @@ from .run import RunClient
 
 WAITS = ErrorRecord(
     "waits", "other calls have reserved this budget"
-)  # This is a reply to a hold, and is never raised.
-# The reply code of a granted hold that the platform's ledger must grant too. Its details contain the plan's `Account`.
+)  # The ledger's reply to a budget reservation that must wait. It is never raised.
+# The reply code by which a run's ledger grants a reservation, provided that the platform's ledger grants it too. The reply's
+# details contain the plan's `Account`.
 SHARED = "shared"
-# The pause between polls, during which the holds that no longer have to wait are requested again.
+# The pause between two polls for waiting reservations. Those that the last poll reported as ready are retried meanwhile.
 LISTEN_AGAIN_S = 0.02
 ASK_AGAIN_S = 10.0  # A waiting hold is requested again this often, since a restarted ledger has forgotten it.
 
@@ -59,7 +60,8 @@ class Reserve(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="r"):
     turn: str = ""
     agent: str = ""
     callers: tuple[str, ...] = ()
-    # The platform's ledger needs the person's pseudonym, and the plan's account unless a project pays.
+    # These fields are only for the platform's ledger. `person` is a pseudonym. `shared` is the plan's account, or None if a
+    # project pays.
     person: str = ""
     shared: Account | None = None
     former: str = ""  # The pseudonym that an earlier version of AIP used for the person.
@@ -121,7 +123,7 @@ class PayerClient(Client):
 
     @idempotent
     async def decided_holds(self, account: str, holder: str) -> list[str]:
-        """Long-poll briefly for the names of a cell's holds that no longer have to wait."""
+        """Long-poll briefly for the names of those budget reservations of the cell `holder` that no longer have to wait."""
 
     @idempotent
     async def split(self, account: str, part: str, limits: dict[str, int]) -> None:
@@ -161,7 +163,7 @@ class _Holds:
     async def _send(self, changes: list[CellChange]) -> Sequence[ErrorRecord | None]:
         try:
             return await self._change(changes)
-        # Return errors as values, since the turn that requested a release may have ended.
+        # Return the error instead of raising it, since no turn may be left to await the result.
         except AIPError as error:
             return [to_record(error)] * len(changes)
 
@@ -177,7 +179,7 @@ class _Holds:
         return refusal
 
     async def _listen(self, account: str) -> None:
-        with suppress(AIPError):  # Each hold gets this error when it is requested again.
+        with suppress(AIPError):  # A waiting reservation is retried later, and then gets the error itself.
             while self._waiting:
                 for name in await self._decided(account, self._holder):
                     if (decided := self._waiting.pop(name, None)) is not None:
@@ -208,8 +210,8 @@ class LedgerClient:
         self._numbers = count(1)
         root = PlatformLedgerClient(peers)
         self._platform = _Holds(root.shared_holds, root.decided_shared_holds, holder, lambda: self.gather_s)
-        # The open holds and their ledgers, keyed by (account, person, amounts) and then by turn. Equal holds are
-        # interchangeable.
+        # The open reservations: (account, person, amounts) -> turn -> [(name, ledgers that granted it)]. Reservations with the
+        # same key are interchangeable.
         self._holds: dict[
             tuple[str, str, frozenset[tuple[str, int]]], dict[str, list[tuple[str, list[_Holds]]]]
         ] = {}
@@ -232,13 +234,14 @@ class LedgerClient:
                 or CURRENT.get() is None
             ):
                 raise
-        await self.hold(account, amounts, person)  # Wait for budget that other calls have only reserved.
+        # Unlike a lease, a hold waits for other calls to free their reserved budget.
+        await self.hold(account, amounts, person)
         self.unhold(account, amounts, amounts, person)
 
     def _is_shared(self, account: str, amounts: Mapping[str, int]) -> bool:
-        """Return whether the platform's ledger limits any of these units. That ledger grants no leases.
+        """Return whether any unit in `amounts` is limited at the platform's ledger, and so cannot be spent from a lease.
 
-        For a run, these limits are known from the first lease that it grants.
+        For a run's account, the answer is known only once the run has granted its first lease.
         """
         if account.startswith(PROJECT_PAYS):
             return USD in amounts
@@ -261,7 +264,7 @@ class LedgerClient:
                 ledgers.append(self._ledger(account))
                 answer = await ledgers[0].reserve(hold)
                 if answer is not None and answer.code != SHARED and self.leases.find(account) is not None:
-                    # Returning the unused part of this cell's lease may make room for the hold.
+                    # Give this cell's unused leased budget back to the ledger, and try again.
                     await self._ask(account, None)
                     answer = await ledgers[0].reserve(hold)
             if answer is not None and answer.code == SHARED:
@@ -302,7 +305,7 @@ class LedgerClient:
         self._counted = self._platform.changes.submit(used)
 
     async def flush(self, timeout_s: float) -> None:
-        """Wait until the spending report has all costs."""
+        """Wait until the platform's ledger has received this cell's costs for the spending report, or until `timeout_s`."""
         if self._counted is not None:
             await asyncio.wait([self._counted], timeout=timeout_s)
 
@@ -359,7 +362,7 @@ class LedgerClient:
 
     async def close(self, account: str) -> None:
         """Report the spending of a turn to the ledger, before the turn is answered."""
-        # Each future is for the turn's own releases, or for later releases in the same batch or the next.
+        # Releases are sent in order, so awaiting the latest one at each ledger also covers this turn's releases.
         releases = self._released.get((account, False)), self._released.get((account, True))
         if self.leases.find(account) is not None:
             await self._ask(account, None)

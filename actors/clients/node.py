@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class NodeTotals(TypedDict):
-    """A node's metric totals as (name, value, label), its processes, and the address that Prometheus scrapes."""
+    """A node's metrics: the totals (`series`), the usage of each process, and the address that Prometheus scrapes."""
 
     series: list[tuple[str, float, str]]
     processes: list[ProcessRow]
@@ -39,7 +39,10 @@ class NodeClient(Client):
 
     @idempotent
     async def sightings(self, known: int, /) -> list[Fact]:
-        """Return the labels that sessions on the node have seen, skipping the first `known` (`ipc/label_sync.py`)."""
+        """Return the node's records of which session has seen which data label, except the first `known` records.
+
+        See `ipc/label_sync.py`.
+        """
 
     @idempotent
     async def witness(self, old_size: int, proof: list[bytes], note: str, key: str) -> Cosignature:
@@ -63,7 +66,7 @@ class SyncRequest(msgspec.Struct, frozen=True):
 
     node: str
     policy: str = ""  # The fingerprint of the node's policy.
-    known: dict[str, int] = {}  # The size of the node's copy of each spawn file of other nodes.
+    known: dict[str, int] = {}  # The size of this node's copy of each other node's log of spawned agents.
     spawns: tuple[Piece, ...] = msgspec.field(default=(), name="births")
     logs: tuple[Piece, ...] = ()
 

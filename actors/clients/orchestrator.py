@@ -56,11 +56,15 @@ class SweepReport(msgspec.Struct):
     run_ids: list[str] = []
     kept: dict[str, str] = {}  # Expired runs that are still needed, each with the reason.
     problems: dict[str, str] = {}  # For each kind of data, the error that stopped its removal.
-    files: Amount = msgspec.field(default_factory=Amount)  # Files in the stores that expire by age.
+    # Other files that were older than their retention period.
+    files: Amount = msgspec.field(default_factory=Amount)
 
 
 class OrchestratorClient(Client):
-    """The client of the orchestrator. A request with `is_bound` raises `QuotaExceeded` if the run exceeds its project's quota."""
+    """The client of the orchestrator.
+
+    `is_bound=True` subjects a request to its project's quota: it raises `QuotaExceeded` if the run would exceed the quota.
+    """
 
     process = "orchestrator"
     late_types = {
@@ -115,9 +119,9 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def keep_node_agents(self, nodes: list[str], everywhere: bool) -> tuple[list[str], list[str]]:
-        """Keep node agents on these nodes until the next call, and with `everywhere` on all ordinary nodes too.
+        """Keep node agents running on `nodes` until the next call. `everywhere` adds all ordinary nodes (not `gpu` or `edge`).
 
-        Return those nodes, and the nodes that are leaving.
+        Return (the usable nodes among these, the nodes that are draining).
         """
 
     @idempotent
@@ -140,7 +144,7 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def declared(self) -> list[PoolSpec]:
-        """Return all pools, each a version of some code, in the order of their declaration."""
+        """Return all pools in the order of their declaration. A pool is the group of cells for one version of a code folder."""
 
     @idempotent
     async def wake(self, address: str) -> None:
@@ -175,7 +179,10 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def lodge(self, cell: str, inside: dict[str, int], runs: list[str]) -> list[ErrorRecord | None]:
-        """Record a cell's agent counts by run, and admit or refuse one more agent for each of these `runs`."""
+        """Record a cell's number of agents in each run (`inside`), and ask to start one more agent for each entry of `runs`.
+
+        Return None for each admitted agent, and the refusal for each other.
+        """
 
     @idempotent
     async def budgets(self, tenant: str | None = ...) -> list[BudgetStatus]:
@@ -191,7 +198,10 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def count_spending(self, sums: list[tuple[int, str, int]]) -> None:
-        """Raise the ledger's totals to match a newer audit log. Each entry of `sums` has a period's end, a name and a total."""
+        """Increase the ledger's spending totals to those found in the audit log, which is newer after a restore.
+
+        Each entry of `sums` is (end of the budget period, name of the total, amount).
+        """
 
     @idempotent
     async def project_use(self, tenant: str) -> Use:
@@ -239,11 +249,11 @@ class OrchestratorClient(Client):
         preflight: bool = ...,
         is_watched: bool = ...,
     ) -> str:
-        """Update this plan's service to the submitted specification, or start it if it is not running. Return its run.
+        """Update the service of the plan in `spec`, or start the service if it is not running. Return its run id.
 
         Unless `of_others` is set, the service must belong to the submitter. `preflight` tests the new agents first. With
-        `is_watched`, an update that has typos is refused, and an update whose work fails is rolled back. Raises `UsageError`
-        and `Denied`.
+        `is_watched`, an update that introduces misspelled names is refused, and the update is rolled back if the new agents'
+        turns fail. Raises `UsageError` and `Denied`.
         """
 
     @idempotent
@@ -256,7 +266,8 @@ class OrchestratorClient(Client):
     ) -> None:
         """Restart a run's process, which resumes from its journal.
 
-        The run waits in the run queue, unless a timer or `cancel` revives it.
+        `verb` is the person's command that needs the run, or "" if a timer wakes it. For any command except `cancel`, the run
+        must get slots from the run queue first. Raises `RunQueued` if it has to wait for them.
         """
 
     @idempotent
@@ -265,7 +276,7 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def recode(self, spec: RunSpec, by: str) -> None:
-        """Continue a run with different code. Its process is stopped first, since it has read the old specification."""
+        """Continue a run with the code in `spec`. The run's process is stopped first, since it caches the old specification."""
 
     @idempotent
     async def run_ended(self, run: str, state: str, wake_at: float = ...) -> None:
@@ -351,7 +362,7 @@ class OnDemandClient(Client, ABC):
     """The client of a process that is started at its first use, and again after an outage."""
 
     _is_started = False
-    # The deadline for the process's startup. Only the first reply may take longer than the request timeout.
+    # The time by which the process must have started. Until the first reply, requests may wait this long despite their timeout.
     _up_by_s: float | None = None
 
     def as_started(self) -> Self:
@@ -373,7 +384,8 @@ class OnDemandClient(Client, ABC):
         try:
             answer = await super().retrying(request, payload, timeout_s)
         except PlatformUnavailable:
-            self._is_started = False  # The orchestrator may have ended before it started the process.
+            # Request the start again next time: the orchestrator may have exited first.
+            self._is_started = False
             raise
         self._up_by_s = 0.0
         return answer

@@ -50,7 +50,8 @@ class ProxyLedger:
 
     def __init__(self, peers: Callable[[], Peers], cell: str) -> None:
         self.names = map(f"{cell}+{{}}".format, count(1))
-        self.left: dict[str, dict[str, int]] = {}  # By account, for policies.
+        # The remaining budget by account and unit, which policies read.
+        self.left: dict[str, dict[str, int]] = {}
         self._peers = peers
         self._changes: Batcher[Change, ErrorRecord | None] = Batcher(self._send, lambda _: 1)
         self._last: asyncio.Future[ErrorRecord | None] | None = None
@@ -107,7 +108,8 @@ class SharedBudget:
         try:
             refusal = await self._ledger.submit(Hold(name, self.terms, amounts))
         except asyncio.CancelledError:
-            self.settle(name, {})  # Release the hold, since the ledger may have granted it.
+            # Release the reservation: it may have been granted despite the cancellation.
+            self.settle(name, {})
             raise
         if refusal is None:
             return name

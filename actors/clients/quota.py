@@ -41,7 +41,7 @@ class AgentQuota:
             await self._admissions.submit((address, run))
 
     async def keep(self) -> None:
-        """Report the cell's agent counts once a second, even if no agent asks to start."""
+        """Report this cell's number of agents to the orchestrator once a second, forever."""
         while True:
             await asyncio.sleep(REPORT_EVERY_S)
             try:

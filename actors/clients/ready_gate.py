@@ -43,7 +43,9 @@ class ReadyGate:
             async with asyncio.timeout(timeout_s):
                 refusal = await self.refusal()
         except TimeoutError:
-            raise DeadlineExceeded("the audit log did not start in time", hint="see `aip status`") from None
+            raise DeadlineExceeded(
+                "the platform is not ready: the audit log did not start in time", hint="see `aip status`"
+            ) from None
         if refusal is not None:
             raise from_record(to_record(refusal))
         return timeout_s - (time.monotonic() - began_s)

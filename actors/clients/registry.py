@@ -40,14 +40,17 @@ class RegistryClient(Client):
     async def declare(
         self, name: str, pool: str, manifest: dict[str, Any], in_plans_only: bool = ..., behind: str = ...
     ) -> None:
-        """Declare a type as the newest version of its name or, with `behind`, as a canary next to the current version."""
+        """Register the agent type `name` as the newest version of its agent.
+
+        If `behind` names another version, that version stays the newest, and this type runs beside it as a canary.
+        """
 
     @idempotent
     async def make_newest(self, name: str) -> None:
-        """Make a type the newest version of its name, so that addresses without a digest resolve to it.
+        """Make the versioned type `name` the version that addresses without a code digest resolve to.
 
-        After an interrupted upgrade the registry may not know the type. Another version then keeps the name and forwards
-        messages.
+        Do nothing if the registry does not know the type, as after an interrupted upgrade. Such addresses then resolve to
+        another version, which forwards their messages.
         """
 
     @idempotent
@@ -71,7 +74,10 @@ class RegistryClient(Client):
 
     @idempotent
     async def find(self, capability: str, person: str = ...) -> list[tuple[str, Beta]]:
-        """Return the addresses of the agents with a capability, each with the evidence for its weakest reputation factor."""
+        """Return (address, reputation) for each agent with a capability.
+
+        The reputation is the beta distribution of the agent's worst-rated factor, such as reliability or quality.
+        """
 
     @idempotent
     async def beat(
@@ -104,7 +110,12 @@ class RegistryClient(Client):
 
     @idempotent
     async def lower_bounds(self, agents: dict[str, str], person: str) -> dict[str, int]:
-        """Return the weights of voters and bidders: the lower bound of each reputation in thousandths, at least 1."""
+        """Return each agent's weight in votes and auctions.
+
+        `agents` maps names to addresses, and the result has the same names.
+
+        A weight is the lower confidence bound of the agent's reputation, in thousandths, and at least 1.
+        """
 
     @idempotent
     async def reputations(self, project: str = ..., person: str = ...) -> list[ReputationRow]:

@@ -81,7 +81,7 @@ def is_confirmed(home: Home, within_s: float) -> bool:
 
 
 def send_rest(platform: PlatformRecord, on_progress: Callable[[str], None]) -> None:
-    """Sign the audit log and replicate the last changes, before a platform shuts down."""
+    """Sign an audit checkpoint and send the remaining changes to the replicas, before `platform` shuts down."""
 
     async def send(peers: Peers) -> None:
         await AuditClient(peers).checkpoint.once()

@@ -49,7 +49,7 @@ class RegistryResolver:
         self._models: dict[str, asyncio.Task[list[Any] | AIPError]] = {}  # By run.
         self._asking: dict[
             str, asyncio.Task[Names | AIPError]
-        ] = {}  # All agents of the cell share one request.
+        ] = {}  # The request in flight for each run's agent addresses, which all agents of the cell share.
 
     async def resolve(self, capability: str, person: str = "") -> str:
         cached = self._known.get((capability, person))

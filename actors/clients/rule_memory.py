@@ -22,7 +22,10 @@ class RuleMemoryClient(Client):
 
     @idempotent
     async def change_memory(self, tenant: str, changes: Sequence[Change]) -> dict[str, int]:
-        """Journal changes durably. If one of them is a `Reserve`, return the resulting sums."""
+        """Durably apply changes to the state of policy rules.
+
+        After a `Reserve`, return the rules' running totals by their keys.
+        """
 
     @idempotent
     async def forget_conversations(

@@ -43,9 +43,9 @@ class RunClient(Client):
 
     @idempotent
     async def view(self, after: int = ..., wait_s: float = ...) -> RunView:
-        """Return the run's view once it has changed since version `after` and the next update is due. Wait at most `wait_s`.
+        """Return the run's status once it is newer than version `after`. Wait at most `wait_s`.
 
-        A run that is no longer running returns its view at once.
+        Replies are rate-limited, so a change may be reported with a delay. A run that is no longer running answers at once.
         """
 
     @idempotent
@@ -101,4 +101,7 @@ class RunClient(Client):
 
     @idempotent
     async def council_decided(self, decision: Encoded, /) -> None:
-        """Durably record a council's `Decision`. It is ignored if no gate task is waiting for it. Raises `NotProven`."""
+        """Durably record a council's `Decision`, or ignore it if no task waits for it.
+
+        Raises `NotProven` if it is not authentic.
+        """

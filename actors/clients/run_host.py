@@ -8,9 +8,9 @@ from ..ipc.request import Client, idempotent
 class RunHostClient(Client):
     @idempotent
     async def start(self, run: str, generation: int, epoch: int, is_nested: bool) -> int:
-        """Start a run with a membership of at least this epoch, and return its generation.
+        """Start a run, and return the generation of its process. The run's list of cells is at least as new as `epoch`.
 
-        If the run is already running, that is its existing, older generation.
+        If the run is already running, return the generation that it has, which is older than `generation`.
         """
 
     @idempotent

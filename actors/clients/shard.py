@@ -16,11 +16,11 @@ if TYPE_CHECKING:
     from aip.runtime.state.doubt import Doubt
     from aip.runtime.state.version_routing import Upgrade
 
-# Agent, cell, epoch of the membership, and whether the agent is taken from another cell.
+# (agent, cell, the version of the cell list that the cell has, whether to take the agent over from another cell)
 Activation = tuple[str, str, int, bool]
-# Agent, incarnation, key, whether the effect is idempotent, and the cell on whose behalf it is begun.
+# The intent to perform an effect: (agent, incarnation, idempotency key, whether the effect is idempotent, requesting cell).
 Intent = tuple[str, int, str, bool, str]
-# Agent, key and result.
+# The outcome of an effect: (agent, idempotency key, result).
 Outcome = tuple[str, str, bytes | None]
 Granted = tuple[EffectGrant | None, ErrorRecord | None]
 
@@ -59,7 +59,8 @@ class ShardClient(Client):
     async def begin(self, intents: list[Intent], /) -> list[Granted]:
         """Durably record the intent to perform effects.
 
-        Each intent is granted or refused separately. Repeating an intent would put its effect in doubt.
+        Each intent is granted or refused separately. The request must not be resent: a second intent for an unfinished effect
+        makes that effect count as in doubt.
         """
 
     @at_most_once
@@ -79,7 +80,10 @@ class ShardClient(Client):
 
     @idempotent
     async def doubt(self, doubt: Doubt, is_audited: bool) -> str:
-        """Record an effect as in doubt; see `Doubts.doubt_effect`."""
+        """Record that an effect's outcome is unknown, unless the outcome is already recorded.
+
+        Return the id of this record, or "" if the list of such effects is full.
+        """
 
     @idempotent
     async def doubts(self, project: str | None = ..., id: str = ...) -> list[Doubt]:
@@ -116,17 +120,17 @@ class ShardClient(Client):
     async def forget_transcripts(self, runs: list[str], whatever_plans_say: bool) -> None:
         """Remove the transcripts of runs that are being removed. The orchestrator sends this request.
 
-        If a plan sets its own `transcripts` retention, its transcripts are kept for that long, unless `whatever_plans_say` is
-        set.
+        A plan may set its own retention period in its key `transcripts`. The transcripts of its runs are then kept until that
+        period ends, unless `whatever_plans_say` is true.
         """
 
     @idempotent
     async def erase_conversations(
         self, person: str, tenant: str, by: str, mark: str = ...
     ) -> tuple[int, int]:
-        """Remove the states of a person's conversations from disk. Return the number of their agents, and of those still busy.
+        """Remove the saved states of a person's conversation agents. Return (number of agents, number that are still busy).
 
-        With a `mark`, the hash in a conversation's key, only that conversation is removed.
+        If `mark` is given, remove only the conversation that this hash identifies.
         """
 
     @idempotent
@@ -145,7 +149,10 @@ class ShardClient(Client):
         messages: list[str] | None = ...,
         unindexed: Sequence[str] = ...,
     ) -> int:
-        """Remove a person's transcripts from the disk, in one project or in all. Returns their number."""
+        """Remove a person's transcripts from the disk, in one project or in all. Return their number.
+
+        `messages` limits this to the transcripts of those messages. `unindexed` lists transcript ids that the index lacks.
+        """
 
     @idempotent
     async def succeed(
@@ -157,24 +164,28 @@ class ShardClient(Client):
         watch: tuple[float, bool] | None = ...,
         by: str = ...,
     ) -> tuple[int, int]:
-        """Durably route the agents of older types, or of a run, to the `successor` version.
+        """Durably route the agents of the versions in `predecessors` to the version `successor`.
 
-        `watch` holds the seconds for which the canary is watched, and whether a rollback restores the earlier states. `by` is
-        the person who upgrades.
+        `share` is the share of agents that move, for a canary. `watch` is (seconds to watch the canary, whether a rollback
+        restores the agents' earlier states). `by` is the person who upgrades.
 
-        Return how many agents move to the successor, and how many already had a state under it. A repeated request returns
-        zeros.
+        Return (agents that inherit their old state, agents that already have a state under `successor`). A repeated request
+        returns zeros.
         """
 
     @idempotent
     async def take_back(self, successor: str, before: bool, by: str = ...) -> tuple[int, int]:
-        """Durably roll the agents of a version back to the previous version. The result is as for `succeed`."""
+        """Durably roll the agents of the version `successor` back to the previous version. Return counts as `succeed` does.
+
+        With `before`, the agents also get back the states that they had before the upgrade.
+        """
 
     @idempotent
     async def versions(self, successor: str, older: Sequence[str], share: int) -> tuple[dict[str, str], str]:
-        """Return the current version for the agents of each older type, and the version for agents outside the canary's share.
+        """Preview an upgrade from the versions in `older` to `successor`, in which a canary gets `share` of the agents.
 
-        Raises the `UsageError` with which `succeed` would refuse this upgrade.
+        Return a mapping from each older version to the version that now runs its agents, and the version that would run the
+        agents outside the canary. Raise `UsageError` if `succeed` would refuse the upgrade.
         """
 
     @idempotent
@@ -194,4 +205,4 @@ class ShardClient(Client):
 
     @idempotent
     async def counted(self, cell: str, generation: int, tallies: Mapping[str, tuple[float, Tally]]) -> None:
-        """Record the final report of an exiting cell. For each type, it has the canary's start time and the turn counts."""
+        """Record an exiting cell's last canary report. `tallies` maps each agent type to (canary's start time, turn counts)."""

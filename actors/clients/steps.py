@@ -16,7 +16,8 @@ from aip.runtime.transcripts.transcript import State, Work
 from ..ipc.request import idempotent
 from .shard import ShardClient
 
-FIRST_BYTES_MAX = 32 * 2**10  # A larger first entry is sent separately, so that it is not echoed back.
+# The largest first entry to send in the request that opens a transcript, since the reply echoes it.
+FIRST_BYTES_MAX = 32 * 2**10
 
 _encode = msgspec.msgpack.Encoder().encode
 

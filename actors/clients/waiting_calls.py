@@ -44,14 +44,18 @@ HINTS = {
 
 
 async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPError) -> Any:
-    """Hand a call that ended with the error `waits` to the broker. Return its message's answer, or raise its error."""
+    """Have the broker continue a waiting call as a durable message. Return that message's answer, or raise its error.
+
+    `waits` is the error that interrupted the call, such as `ApprovalNeeded`.
+    """
     work = call.idempotency_key or call.id
     waits.details["idempotency_key"] = work
     if isinstance(waits, ApprovalNeeded) and approval_in(waits) is None:
-        raise waits  # The agent raised this error itself, and it names no approver.
+        raise waits  # The agent's own code raised this error, so there is no approval to wait for.
     if isinstance(waits, EffectInDoubt) and not doubt_in(waits):
         raise waits
-    # Several calls may share one idempotency key, and the key must still match after an upgrade.
+    # The message's key includes the call's content, since several calls may share an idempotency key. It omits the recipient's
+    # version, so that it still matches after an upgrade.
     to = base_type(call.recipient), call.recipient.partition("/")[2]
     key = hashlib.sha256(msgspec.msgpack.encode((work, to, call.capability, call.payload))).hexdigest()
     handed = NewMessage(
@@ -69,7 +73,8 @@ async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPE
     try:
         message = await broker.take_over(handed, to_record(waits), call.answers)
     except AIPError as refusal:
-        if isinstance(waits, EffectInDoubt):  # Any other error would invite a retry.
+        # Keep this error: any other might make the caller repeat the effect.
+        if isinstance(waits, EffectInDoubt):
             raise waits from refusal
         if not isinstance(refusal, NotFound):
             raise

@@ -33,7 +33,7 @@ class MemberFolders:
     """Manages member folders. Each method acts on the node that runs it (`on_node`)."""
 
     control_home: str
-    folder: str  # `consensus.folder`
+    folder: str  # The value of the setting `consensus.folder`.
 
     def path(self, group: str, id: int) -> Path:
         return lasting_folder(self.control_home, self.folder) / f"{PREFIX}{group}" / member_name(id)

@@ -40,7 +40,8 @@ from .replicator import ReplicatorProcess
 
 LOOK_EVERY_S = 1.0
 REPAIR_EVERY_S = 0.2  # The polling interval while a learner is catching up.
-ELECTION_S = 0.5  # A dead member restarts only after this time, so that the election does not wait for it.
+# The delay before a dead member is restarted, so that its startup does not hold up an election.
+ELECTION_S = 0.5
 # A new group counts as starting, rather than as having lost its quorum, until it first has a majority or this time has passed.
 STARTING_S = 60.0
 START_AGAIN_S = 10.0  # The pause after a failed start.
@@ -56,14 +57,14 @@ class ConsensusGroup:
         home = root.site.home
         record = group_of(home)
         if record is None:
-            raise PlatformUnavailable(f"{home.root} has no replicas any more")
+            raise PlatformUnavailable(f"{home.root} is no longer configured for replicas")
         self.supervisor = supervisor
         self._root = root
         self._cluster = cluster
         self._record = record
         try:
             self._replace_after_s = settings_of(home).replace_after_s
-        except SettingsInvalid:  # The file was edited after startup. The kill switch reports that.
+        except SettingsInvalid:  # The file was broken after startup. The kill switch's process reports that.
             self._replace_after_s = ConsensusSettings().replace_after_s
         self._folders = MemberFolders(root.site.root, record.folder)
         self._transport = MemberTransport(group_key(platform_key(home), record.group), root.peers)
@@ -137,7 +138,7 @@ class ConsensusGroup:
                 self._root.task(self._list_folders(name, node["NodeID"]))
         for name, ids in self._found.items():
             for id in sorted((ids or set()) - self._places.keys()):
-                # Nodes of one machine may see the same folders.
+                # Nodes on one machine may see the same folders, so prefer a node that has no member yet.
                 others = (other for other, seen in self._found.items() if seen and id in seen)
                 self._places[id] = next(
                     (other for other in others if other not in self._places.values()), name
@@ -204,7 +205,8 @@ class ConsensusGroup:
             self._starting_until = 0.0
         elif time.monotonic() < self._starting_until:
             return
-        with suppress(AIPError, *UNANSWERED):  # The kill switch is being restarted.
+        # The kill switch may be restarting. The next poll reports again.
+        with suppress(AIPError, *UNANSWERED):
             observe = KillClient(self._root.peers).observe
             await asyncio.wait_for(observe.once("quorum", held=held), LOOK_EVERY_S)
 
@@ -227,9 +229,9 @@ class ConsensusGroup:
         return (overdue | leaving | self._to_replace) & self._members().keys()
 
     def _spare_nodes(self, going: Iterable[int]) -> list[str]:
-        """Return the nodes that have no member, followed by the nodes of departing members.
+        """Return the nodes that can take a new member: first those without a member, then those of the members in `going`.
 
-        Such a node may have lost only its disk.
+        The node of a departing member is a candidate because it may have lost only its disk.
         """
         cluster, members = self._cluster, self._members()
         taken = {node for id, node in self._places.items() if id in members}
@@ -245,13 +247,14 @@ class ConsensusGroup:
         request = repair.next_repair(self._reports, self._record.replicas, self._lost_s(), unwanted, spare)
         if leader is None or request is None:
             return
-        # Both values may change while this method waits.
+        # Read these before the request, since they may change while it is awaited.
         living, members = self._cluster.living, self._members()
         await request_to(self._transport, leader.id, request)
         for step, id in request.change.steps if isinstance(request, Change) else ():
             node = members.get(id) or spare[0]
             self._root.feed.note(f"consensus.member_{_EVENTS[step]}", member_name(id), {"node": node})
-            if step is Step.ADD_LEARNER:  # The folder is created only now, and never again for this id.
+            # Create the member's folder. A lost folder is never recreated under the same id.
+            if step is Step.ADD_LEARNER:
                 self._not_before[node] = time.monotonic() + SHUN_S
                 await on_node(living[node]["NodeID"], self._folders.create, self._record.group, id, node)
                 self._places[id], self._problem = node, ""

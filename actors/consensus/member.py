@@ -1,11 +1,11 @@
 """A member of the Raft group as a Ray actor, and the transport that reaches it.
 
-A member depends on no other process, not even on the agent of its node: it has to work while the control node is lost, and before
-a restored platform starts. So it has no fence and no audit feed. It is admitted like a node agent (`nodes/admission.py`), and
-keeps only a key for its group, in memory. Each request carries a MAC under that key. A replayed request is a duplicate, which
-Raft and the file table tolerate.
+A member depends on no other process, not even on the agent of its node: it has to work while the control node is lost, and
+before a restored platform starts. So it reads no kill orders and writes no audit entries. It receives the platform's key as a
+node agent does (`nodes/admission.py`), and keeps only a derived key for its group, in memory. Each request carries a MAC under
+that key. A replayed request is a duplicate, which Raft and the table of replicated files tolerate.
 
-The lock on its folder keeps a second incarnation from starting.
+A lock on the member's folder keeps a second process for the same member from starting.
 """
 
 from __future__ import annotations
@@ -77,13 +77,17 @@ class MemberProcess(Process):
     async def open(self) -> dict[str, Any]:
         if not self._opened:
             if not self._key or not self._folder.is_dir():
-                raise PlatformUnavailable(f"{self.name} was not admitted, or {self._folder} is gone")
+                raise PlatformUnavailable(
+                    f"{self.name} has not received its key, or {self._folder} is missing"
+                )
             log_as_json(self)
             store = MemberStore(
                 DiskStorage(self._folder / "journal", repr(self)), BlobFolder(self._folder / "blobs")
             )
             if member_name(store.id) != self.name:
-                raise PlatformUnavailable(f"{self._folder} is the folder of {member_name(store.id)}")
+                raise PlatformUnavailable(
+                    f"{self._folder} belongs to another member, {member_name(store.id)}"
+                )
             # With two threads, an fsync of the log does not wait for those of a snapshot.
             threads, transport = ThreadPoolExecutor(2), MemberTransport(self._key)
             self._member = Member(store, transport, self.rng, threads, stopwatch=time.perf_counter)
@@ -105,7 +109,7 @@ class MemberProcess(Process):
         mac, payload = request[:MAC_BYTES], request[MAC_BYTES:]
         try:
             if not self._opened or not hmac.compare_digest(mac, _mac(self._key, self.name, payload)):
-                raise NotNow(f"{self.name} is not open, or has another key")
+                raise NotNow(f"{self.name} has not started yet, or the request was signed with the wrong key")
             return ANSWER + await self._member.handle(payload)
         except AIPError as error:
             return ERROR + msgspec.msgpack.encode(to_record(error))

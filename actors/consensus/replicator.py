@@ -30,7 +30,7 @@ class ReplicatorProcess(Process):
         home = self.site.home
         record = group_of(home)
         if record is None:
-            raise PlatformUnavailable(f"{home.root} has no replicas any more")
+            raise PlatformUnavailable(f"{home.root} is no longer configured for replicas")
         group = GroupClient(
             MemberTransport(group_key(platform_key(home), record.group), self.peers), running_members
         )

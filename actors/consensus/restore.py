@@ -53,7 +53,7 @@ async def restore_home(
     *,
     needs_keys: bool = False,
 ) -> None:
-    """Restore the group's files into `home`. `get_key` provides the data directory's key once its records are written.
+    """Restore the Raft group's files into `home`. Then call `get_key`, which must unlock the restored data directory.
 
     Raises `NoMajority`, `NotFetched`, `NotFound` and `HomeKeyNeeded`.
     """
@@ -103,7 +103,7 @@ async def _read(group: GroupClient, claim: Claim | None = None) -> tuple[int, Fi
 
 def _is_copied(path: str) -> bool:
     if {"", ".", ".."} & set(path.split("/")):
-        raise Corrupt(f"the replicas name a file outside the data directory: {path[:200]!r}")
+        raise Corrupt(f"a replicated file's path leads outside the data directory: {path[:200]!r}")
     return treatment_of(path) not in (Treatment.LOCAL, Treatment.PRIVATE)
 
 
@@ -126,8 +126,8 @@ def _require_keys(home: Home, table: FileTable) -> None:
         path for path in _missing_keys(home, table) if os.path.dirname(path) in ("keys", "secrets")
     ]:
         raise NotFound(
-            f"this data directory can be restored once it has these files: {_named(missing)}",
-            hint=f"put them into {home.root}, or go on without them: aip up --restore",
+            f"cannot restore this data directory: these keys or secrets are missing: {_named(missing)}",
+            hint=f"put them into {home.root}, or restore without them by running `aip up --restore`",
         )
 
 

@@ -42,7 +42,7 @@ class CouncilClient:
         self._executed = 0
         self._clerk = clerk
         self._peers = peers
-        self._asking = asyncio.Lock()  # Questions are numbered one at a time.
+        self._asking = asyncio.Lock()  # Serialises submissions, since each question takes the next number.
 
     async def read(self) -> None:
         await anext(self._rounds())
@@ -61,7 +61,8 @@ class CouncilClient:
         async with self._asking:
             async for _ in self._rounds():
                 if (item := self.agenda.find(question)) is not None:
-                    if item.is_closed:  # The run's journal is older than the council's.
+                    # The council has finished this question, but the run's older journal does not know.
+                    if item.is_closed:
                         raise Denied(f"question {item.number} is closed already", hint="retry the task")
                     return
                 if not self.agenda.has_room(question.project):

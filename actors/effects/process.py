@@ -66,7 +66,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class ShardLedger:
-    """Records intents and outcomes of effects in the checkpoint shard, which knows the cell that holds each agent."""
+    """Records intents and outcomes of effects in the checkpoint shard. The shard checks that the cell hosts the agent."""
 
     def __init__(self, peers: Peers, *, soon: bool = False) -> None:
         self._checkpoints = ShardCheckpoints(peers, soon=soon)
@@ -84,7 +84,7 @@ class ShardLedger:
 
 
 class RunGrants:
-    """Reads the effects that plans grant from the specifications of their runs.
+    """Finds the effects that a plan allows each agent type to perform, by reading the run's specification file.
 
     A run's specification is written to disk before the run begins, and before it continues with new code.
     """
@@ -96,7 +96,8 @@ class RunGrants:
     async def check(self, stamp: Stamp) -> None:
         grants = await self._of(stamp.run) if stamp.run else None
         if grants is not None and type_of(stamp.agent) not in grants:
-            self._known.pop(stamp.run, None)  # The run may have been updated to other code.
+            # Reread the cached grants: an update may have added this agent type.
+            self._known.pop(stamp.run, None)
             grants = await self._of(stamp.run)
         check_granted(stamp, grants)
 
@@ -121,13 +122,14 @@ class RunGrants:
         spec = read_spec(self._home, run)
         plan = parse(spec.plan_source, spec.plan_file)
         effects = {name: agent.effects for name, agent in plan.agents.items()}
-        # A turn that began before an update finishes under its older type, but with the current grants.
+        # Include the agent types from before the last update, whose turns may still be running. They get the current plan's
+        # grants.
         before = {name: older[0] for name, older in spec.earlier.items()}
         return granted(before, effects) | granted(spec.types, effects)
 
 
 class OneFence:
-    """Adapts the kill fence to the interface that the effect gateway expects."""
+    """Adapts the check of kill orders to the interface that the effect gateway expects."""
 
     def __init__(self, check: KillCheck, page: Any) -> None:
         self.revision = page.revision
@@ -168,7 +170,10 @@ class EffectGateway(Process):
         )
 
     def _connected(self) -> dict[str, Connector]:
-        """Build the configured connectors. Without an `issuer`, no identity is sent and no identity key is created."""
+        """Build the configured connectors.
+
+        They send identity tokens, and the key for those is created, only if effects.yaml sets `issuer`.
+        """
         identities = None
         if self._config.issuer is not None:
             identities = Identities(identity_key(self.site.home), self.policy.credentials)
@@ -215,7 +220,7 @@ class EffectGateway(Process):
     async def _send_kept(self, kept: tuple[KeptEffect, str], /) -> None:
         peer = PEER.get()
         if peer is not None and peer.name != BrokerClient.process:
-            raise SenderNotAllowed(f"{peer.name} has no queued effects")
+            raise SenderNotAllowed(f"{peer.name} may not send queued effects: only the broker may")
         if self._unreadable is not None:
             raise NotTaken(self._unreadable.message, away=True)
         await self.gateway.send_kept(*kept)

@@ -1,16 +1,19 @@
-"""Applies the rules on arguments and on untrusted text, at the point where a call's arguments are final.
+"""Applies the policy's rules on call arguments and on untrusted text, once a call's arguments are final.
+
+Each kind of message is checked in this place:
 
     call, stream, own tool, task, delivered message   in the recipient's turn, after validation and before its code
-    tell                                              likewise, and also in the sender's turn, which sees no later refusal
+    tell                                              there too, and first in the sender's turn, since a tell has no reply
     message to a queue, a topic or a URL              in the broker
-    effect                                            in the effect gateway; an agent's own effect in its turn
+    effect                                            in the effect gateway, or in the turn if the agent performs it itself
 
-The guard has admitted the message before, without `input.conditions`. The policy decides a second time only if a rule names the
-capability, or if the call writes after untrusted text. That decision is cached by the results of the conditions.
+The guard has already admitted the message, by a policy decision without `input.conditions`. The policy decides a second time
+only if a rule names the capability, or if the call writes after its conversation has read untrusted text. That decision is
+cached by the results of the conditions.
 
-The platform assumes that MCP tools, remote agents and the functions of other frameworks both write and return external text,
-and that effects write. A source of external text labels its caller's conversation before it runs, so that no crash loses the
-label.
+MCP tools, remote agents and the functions of other frameworks are assumed to write and to return external text. Effects are
+assumed to write. Before a source of external text runs, its caller's conversation is labelled as untrusted, so that no crash
+loses the label.
 
 Stateful rules get their verdicts from `recall.py`, and can be evaluated only in the recipient's turn. A rule with `mode: log`
 is evaluated too, but its result goes to the audit log instead of the policy.
@@ -63,7 +66,8 @@ KNOWLEDGE, SEARCH = "knowledge", "search_knowledge"  # A search returns external
 LIKE_SEARCH = ("list_documents", "open_page")
 READ = "conversation has read untrusted text"
 LOGGED = "rule.logged"  # The kind of an audit entry.
-QUESTION_CHARS, NOTE_CHARS = 200, 197  # Together these lengths fit into the question of an approval.
+# The length limits for an approval's question and for the explanation appended to it.
+QUESTION_CHARS, NOTE_CHARS = 200, 197
 ONLY_CALLS = (
     "remembers, so it can judge only the call of an agent or a tool; "
     "make the rule name the capability that does this effect or sends this message"
@@ -78,7 +82,7 @@ class Findings(NamedTuple):
     conditions: tuple[tuple[str, bool | None], ...] = ()
     writes: bool = False
     failure: str = ""
-    by_plan: tuple[Rule, ...] = ()  # The plan's rules that stop the call, including its `untrusted` setting.
+    by_plan: tuple[Rule, ...] = ()  # The plan's own rules that deny the call or require an approval.
     # For each rule id, the sum or the argument that explains its verdict.
     notes: tuple[tuple[str, str], ...] = ()
 
@@ -170,7 +174,7 @@ class CallRules:
         )
 
     def tracks(self, envelope: Envelope) -> bool:
-        """Return whether untrusted text is labelled in a message's work."""
+        """Return whether the policy or plan of this message requires tracking of untrusted text."""
         return bool(plan_setting(envelope)) or self.book_for(envelope).tracks_untrusted
 
     def remembers(self, envelope: Envelope | None = None) -> bool:
@@ -230,7 +234,7 @@ class CallRules:
 
     def judge(self, envelope: Envelope, callee: Callee) -> bool:
         if envelope.recipient == OWN and self._agent(envelope.sender)[1]:
-            return False  # The call of the tool has already been checked.
+            return False  # The call that led to this action has already been checked.
         concern = self._concern(envelope, callee)
         findings = self.findings(envelope, concern, callee)
         if findings is not NO_FINDINGS and not (callee.is_preview and findings.failure):
@@ -271,7 +275,7 @@ class CallRules:
         for_plan = is_exposed and concern.writes_for_plan and not allowing
         by_plan = [rule for rule in holding if rule.plan and rule.then != "allow"]
         untrusted = _untrusted_by_plan(plan_setting(envelope), book) if for_plan else None
-        # The policy's approvers take the place of the plan's.
+        # If the policy already guards this write against untrusted text, the plan adds only a denial, not a second approval.
         if untrusted and (untrusted.then == "deny" or not (by_policy and book.holds_untrusted)):
             by_plan.append(untrusted)
         unvouched = "; ".join(
@@ -334,7 +338,7 @@ class CallRules:
             self._note(LOGGED, envelope.sender if envelope.recipient == OWN else envelope.recipient, detail)
 
     def completed(self, decision: Decision, findings: Findings) -> Decision:
-        """Return the policy's decision, extended by the rules that hold under any policy and by the rules' explanations."""
+        """Return `decision` with the results in `findings` added: those of the plan's own rules, and each rule's explanation."""
         decision = self._under_any_policy(decision, findings)
         if not (notes := dict(findings.notes)):
             return decision
@@ -400,8 +404,8 @@ class CallRules:
         excluded = self.excluded(envelope, decision)
         for duty in filter(is_of_rule, decision.obligations):
             if callee.demand and envelope.kind != Kind.TELL:
-                # Treat this like a capability's own approval: the approver sees all arguments, and one decision satisfies both
-                # approvals.
+                # Request the rule's approval as if the capability had declared it. The approver then sees all arguments, and if
+                # the capability needs an approval too, one decision satisfies both.
                 needed = Approval(
                     *duty["approvers"],
                     question=duty["question"],
@@ -413,9 +417,9 @@ class CallRules:
                 raise policy.unapproved_message(duty, envelope, excluded)
 
     def excluded(self, envelope: Envelope, decision: Decision) -> str:
-        """Return the requester if a rule in this decision bars them from approving, or else "".
+        """Return the person who made the request if a rule in `decision` forbids self-approval, or else "".
 
-        The exclusion applies to all the decision's approvals, since one approval may satisfy another.
+        That person is then excluded from all approvals of the decision, since granting one approval may satisfy another.
         """
         excluding = self.book_for(envelope).excluding
         excludes = any(duty.get("rule") in excluding for duty in decision.obligations)
@@ -473,9 +477,9 @@ class CallRules:
         }
 
     def on_channel(self, envelope: Envelope, leaves: bool) -> AIPError | None:
-        """Return the refusal, if any, of a message that no agent's turn will check.
+        """Check the rules for a message to a queue, a topic or a URL. Return the refusal, or None.
 
-        `leaves` means that the message's readers are outside the platform.
+        `leaves` means that the message leaves the platform, and so counts as a write.
         """
         try:
             self.judge(envelope, Callee(lambda: codec.decode(envelope.payload), writes=leaves))
@@ -502,7 +506,7 @@ def _needs_of(book: RuleBook) -> Needs | None:
 
 
 class _UntrustedRule(Rule, frozen=True):
-    """A plan's setting for writes after untrusted text, expressed as a rule whose condition is always true."""
+    """The rule that denies a write, or requires an approval for it, once untrusted text was read. It has no condition."""
 
     @property
     def id(self) -> str:
@@ -510,9 +514,9 @@ class _UntrustedRule(Rule, frozen=True):
 
 
 def _untrusted_by_plan(setting: str, book: RuleBook) -> Rule | None:
-    """Return a rule for the stricter of two settings: the plan's `untrusted` key, and the setting in the plan's rules.
+    """Return the rule that a plan imposes on writes after untrusted text was read, or None if it allows them.
 
-    Return None if both allow the write.
+    A plan can configure this in its `untrusted` key (`setting`) and in its rules (`book`). The stricter of the two applies.
     """
     in_rules = book.plan_untrusted
     then, *approvers = setting.split() or ["allow"]

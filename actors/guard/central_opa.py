@@ -40,7 +40,8 @@ class CentralOpa:
         open_secret: Callable[[str], str],
         note: Callable[[str, str, Mapping[str, Any]], None],
     ) -> None:
-        # A platform does not start with an invalid file. If the file breaks later and never named a server, none is used.
+        # The default, no OPA server, applies only if aip.yaml became invalid after the platform had started, and never named a
+        # server.
         self._settings = LiveSettings(home, NAME, OpaSettings(), note)
         self._policy = policy
         self._open_secret = open_secret
@@ -57,7 +58,7 @@ class CentralOpa:
             await self.ask()
 
     async def ask(self) -> None:
-        """Connect the policy to the currently configured server, or disconnect it if there is none."""
+        """Make the policy consult the OPA server that is configured now, or no server if none is configured."""
         settings, before = self._settings.value, self._server
         try:
             self._server = await connect_opa(settings, self._open_secret) if settings.url else None

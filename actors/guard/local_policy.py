@@ -98,11 +98,12 @@ from .seen_labels import SeenLabels
 if TYPE_CHECKING:
     from aip.governance.effects.gateway import Proposal, Ruling
 
-LOOK_EVERY_S = 0.2  # This is aligned with the heartbeat's tick, so that polling causes no extra wake-up.
+# The interval for polling the policy's version. It matches the heartbeat, to avoid extra wake-ups.
+LOOK_EVERY_S = 0.2
 FIRST_LOOK_EVERY_S = 0.1
 # How long to wait for the first policy. A new data directory may have to compare policy engines first.
 FIRST_S = 60.0
-# These obligations are met by the decision itself, or by the message path.
+# The policy obligations that need no action here, since the platform always fulfils them.
 MET = frozenset({"isolation", "record_before", "notice"})
 SILENT = frozenset({"smtp", "file"})  # Connectors whose results contain no external text.
 RULED_MAX = 4_096  # The maximum number of cached effect rulings, at about 500 bytes each.
@@ -118,7 +119,8 @@ Isolation = Literal["cell", "process", "container"]
 Rights = tuple[bytes, tuple[str, ...], bytes]
 Elsewhere = Callable[[Input], Awaitable[Decision]]  # A function that queries the organisation's own policy.
 Budget = Callable[[str], Mapping[str, int]]  # Account -> unit -> what is left.
-Approvals = Callable[[str, str, str], Awaitable[Sequence[str]]]  # Run, attempt, digest -> who has approved.
+# Returns the approvers, given a run, an attempt and an action's digest.
+Approvals = Callable[[str, str, str], Awaitable[Sequence[str]]]
 # Returns the policy's facts about the agent at an address, apart from its type.
 Knows = Callable[[str], AgentFacts]
 Covered = Callable[[Envelope], str]  # Returns the level of the strictest kill order on a message, or `none`.
@@ -132,19 +134,20 @@ class UnknownObligation(PolicyError):
 
 
 class Facts(NamedTuple):
-    """The facts that make up the input of a message: equal facts give equal inputs."""
+    """The values from which a message's policy input is built. Equal values give equal inputs, so they serve as a cache key."""
 
     kind: Kind
     sender: str  # The address if the rules read it, otherwise only the type. The same holds for `recipient`.
     sender_facts: AgentFacts
     recipient: str
     recipient_facts: AgentFacts
-    foreign: bool  # The recipient is the memory of another person.
+    foreign: bool  # Whether the recipient is another person's memory agent.
     capability: str
     run: str
     tenant: str
     data: str  # The message's data labels, in their wire form.
-    # All message labels, but only if the rules read tags, since each attempt of a task has a distinct label.
+    # All labels of the message, or () unless the rules read tags. Labels differ for each attempt, and so would defeat the
+    # cache.
     tags: tuple[tuple[str, str], ...]
     seen: tuple[str, ...]
     isolation: Isolation
@@ -192,7 +195,8 @@ class LocalPolicy:
         self.clock = clock
         self._rates = RateMeter()
         self._descent = SpawnCounts(stores.KILL.at(home) / "lineage")
-        # A cache of the rulings that allowed an effect without open obligations, keyed by the effect's facts.
+        # Cached rulings by the effect's policy facts. Only rulings that allow the effect and leave no obligation to fulfil are
+        # cached.
         self._ruled: dict[tuple[Any, ...], Ruling] = {}
         self._elsewhere: Elsewhere | None = None
         self.number = -1
@@ -281,16 +285,18 @@ class LocalPolicy:
         bundle, certificate = rollout.load_bundle(
             rollout.folder(self._home), version, rollout.trusted_keys(self._home)
         )
-        # Each version was already tested on the reference engine in a child process, at its activation.
+        # The reference engine needs no test here: a child process tested this version on it at activation.
         if is_reference_only:
             return by_reference_only(bundle)
-        # The certificate proves that activation ran the tests and compared the engines, so a cell need not repeat either.
+        # The certificate proves that this version passed its tests, and that both policy engines agreed, when it was activated.
         return prepare(bundle, certificate, passed=True, try_out=lambda *_: Trial())
 
     # For the guard ---------------------------------------------------------------------------------------------------
 
     def facts(self, envelope: Envelope, now: float, is_counted: bool = False) -> tuple[Any, ...]:
-        """Return the fields of `Facts` as a plain tuple, since one is built for every message and is mostly only a cache key.
+        """Return the fields of `Facts` as a plain tuple, which is faster to build.
+
+        It is needed for every message, as a cache key.
 
         `is_counted` means that the message has already passed the rate limits.
         """
@@ -361,7 +367,10 @@ class LocalPolicy:
         return facts.reputation_with(self.credentials.of(envelope).claims.person) if facts.reputation else 1.0
 
     def _rights_of(self, envelope: Envelope, spoken: bool) -> Rights:
-        """Return the parts of the message's person that the active rules read."""
+        """Return the id, roles and attributes of the person behind a message, as far as the active rules read them.
+
+        `spoken` means that the person sent the message directly, not through an agent.
+        """
         source = envelope.credential, envelope.tenant, spoken
         rights = self._rights.get(source)
         if rights is None:
@@ -376,7 +385,8 @@ class LocalPolicy:
     def _principal(self, envelope: Envelope, spoken: bool) -> Principal:
         """Return the person on whose behalf a message is sent.
 
-        The person's roles count only for direct requests, since agents have the rights of their type.
+        The person's roles are included only if `spoken`, which means that the person sent the message directly. An agent has
+        the rights of its type instead.
         """
         claims = self.credentials.of(envelope).claims
         return Principal(
@@ -396,7 +406,7 @@ class LocalPolicy:
             depth=known.depth,
             children=known.children,
         )
-        # The names of an agent also apply to its own actions.
+        # For an action that the agent performs itself, the target gets the agent's names, so that rules on those names match.
         is_own = known.recipient == OWN
         target = Target(
             address=envelope.recipient,
@@ -438,7 +448,8 @@ class LocalPolicy:
         names = proposal.kind, proposal.connector, f"effects.{proposal.connector}"
         action = action_of(getattr(wish, "__dict__", wish))
         concern = rules.book_for(work).concern(names, action, proposal.kind not in SILENT, True)
-        if proposal.approved is not None:  # Text read after an effect was queued cannot have influenced it.
+        # A queued effect is being sent. Untrusted text read since it was queued cannot have influenced it.
+        if proposal.approved is not None:
             concern = concern._replace(writes=False, writes_for_plan=False, is_source=False)
         ruling = await self._rule(proposal, work, rules.findings(work, concern, Callee(lambda: wish, True)))
         if ruling.allow and concern.is_source and rules.tracks(work):
@@ -446,7 +457,7 @@ class LocalPolicy:
         return replace(ruling, used=used(work.labels, _mark_of(proposal))) if ruling.approved else ruling
 
     async def _rule(self, proposal: Proposal, envelope: Envelope, findings: Findings) -> Ruling:
-        # Imported late: the gateway's process has this module anyway, and a cell does not need it.
+        # Imported late, so that cells do not load the effect gateway.
         from aip.governance.effects.gateway import Ruling
 
         agent = proposal.stamp.agent
@@ -469,7 +480,7 @@ class LocalPolicy:
         if not credential.allows_connector(proposal.connector):
             why = f"{credential.claims.person} narrowed this work, and effects.{proposal.connector} is not in it"
             return Ruling(False, (why,), self.revision, id)
-        # The cache key contains everything that the input is built from, like the guard's `facts`.
+        # `facts` is the cache key, so it must contain every value that the policy input below is built from.
         rights = self._rights_of(envelope, False)
         request = subject, names, proposal.connector, proposal.kind, action, approved, rights, findings
         labels = _data_of(envelope.labels), envelope.labels if self._reads_tags else ()
@@ -526,7 +537,7 @@ class LocalPolicy:
         """Return the obligations of an allowed effect that are not met here. Raises `ApprovalNeeded`."""
         envelope, left = _work_of(proposal), []
         excluded = self.rules.excluded(envelope, decision)
-        # The rules' approvals come last, since another obligation's approval may satisfy them too.
+        # Handle the approvals that rules demand last, since an approval for another obligation may satisfy them too.
         for duty in sorted(decision.obligations, key=is_of_rule) if decision.allow else ():
             if is_met(duty, approved, excluded):
                 continue
@@ -547,7 +558,8 @@ class LocalPolicy:
             kind = duty.get("kind")
             if kind == "label":
                 self.labels.add(envelope, duty["labels"])
-                owes_nothing = False  # The next session needs the labels too.
+                # Do not cache this pass: equal messages of other sessions must be labelled too.
+                owes_nothing = False
             elif kind == approval.KIND:
                 raise self.unapproved_message(duty, envelope)
             elif kind not in MET:
@@ -589,7 +601,7 @@ class LocalPolicy:
         seen = {*self.labels.of(envelope), *more}
         if len(seen) > LABELS_MAX:  # The store would silently drop the excess labels.
             raise UsageError(
-                f"{sessions_of(envelope).own[0]} has seen data with {LABELS_MAX} labels, which is the limit"
+                f"too many data labels for {sessions_of(envelope).own[0]}: the limit is {LABELS_MAX}"
             )
         self.labels.add(envelope, more)
         return sorted({*seen, *filter(None, _data_of(envelope.labels).split(","))})
@@ -632,7 +644,7 @@ def _data_of(labels: tuple[tuple[str, str], ...]) -> str:
 
 
 def _mark_of(proposal: Proposal) -> str:
-    """Return the digest that a person approves for this effect."""
+    """Return the digest of this effect's request. An approval refers to the effect by that digest."""
     stamp = proposal.stamp
     return digest(stamp.run, stamp.agent, proposal.connector, "", codec.encode(proposal.request))
 

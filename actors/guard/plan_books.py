@@ -27,7 +27,7 @@ class PlanBooks:
         self.fetch: Callable[[str], Awaitable[bytes]] | None = None
         self._home = home
         self._known: SizedCache[str, tuple[str, PlanRules]] = SizedCache(CACHED_BYTES_MAX)  # By digest.
-        # The last digest fetched for each run, used for work that began before an update.
+        # The digest of each run's latest fetched rules. They replace the rules that an older message names, after an update.
         self._fetched: dict[str, str] = {}
 
     def add(self, encoded: bytes) -> tuple[str, PlanRules]:
@@ -66,7 +66,7 @@ def stored_rules(home: Home, run: str) -> tuple[str, bytes]:
 
 
 def current_label(home: Home, run: str) -> str:
-    """Return the `PLAN_RULES` label for work of a run that starts or resumes now.
+    """Return the value of the message label `PLAN_RULES`, which identifies the current rules of a run's plan.
 
     Return "" if the run has no rules or was removed.
     """

@@ -140,7 +140,7 @@ class PrincipalCheck:
 
 
 def names_of(address: str) -> frozenset[str]:
-    """Return the names by which `may` can refer to an agent: its name in the plan, its type and its class."""
+    """Return the names by which a credential's allow list can refer to an agent: its name in the plan, its type and its class."""
     return frozenset({name_in_plan(address), base_type(address), plain_type(address)} - {""})
 
 

@@ -4,8 +4,9 @@
       ▲                                            └─► reserve ──► the call ──► succeeded, failed
       └──────────── another call has changed a verdict ──┘
 
-A refused call reserves nothing, so a large call that waits for an approval blocks no small one. Log-only rules never stop a
-call, even if the memory is unreachable. A sum that has grown beyond its approved total counts as a changed verdict.
+A rule can limit a running total, such as dollars per day, and a call reserves its amount in that total. A refused call reserves
+nothing, so a large call that waits for an approval blocks no small one. Log-only rules never stop a call, even if the rules'
+stored state is unreachable. If a total has grown beyond the value that was approved, that counts as a changed verdict.
 """
 
 from __future__ import annotations
@@ -95,7 +96,10 @@ def is_typed(envelope: Envelope) -> bool:
 
 
 class CallRecall:
-    """Implements `Recall` for one call. `uncounted` is the reason to refuse a call whose amount could not be computed."""
+    """Evaluates the stateful rules for one call (implements `Recall`).
+
+    If the call's amount for a running total cannot be computed, `uncounted` holds the reason, and the call is refused.
+    """
 
     def __init__(self, memory: Memory, needs: Needs, call: Call, rules: Sequence[Rule]) -> None:
         self._memory, self._needs, self._call, self._rules = memory, needs, call, rules
@@ -109,13 +113,14 @@ class CallRecall:
         )
         repeat = [call.callee.repeat] if call.callee.repeat else []
         self._reservation, self._attempt = digest(self._id, envelope.payload, *repeat), os.urandom(8).hex()
-        self._is_clean_up = CANCEL in dict(envelope.labels)  # A clean-up only ends work.
+        # Calls that clean up cancelled work are not remembered.
+        self._is_clean_up = CANCEL in dict(envelope.labels)
         self._only_logs = all(rule.mode == "log" for rule in rules)
         self._sums: dict[str, Sum] = {}  # This dict and the next three are keyed by rule id.
         self._demands: dict[str, list[Demand]] = {}
         self._lookups: dict[str, list[tuple[Listed, Lookup]]] = {}
         self._verdicts: dict[str, Verdict] = {}
-        self._approved: dict[str, int] = {}  # For each sum's key, the largest total that approvers have seen.
+        self._approved: dict[str, int] = {}  # The largest approved value of each running total, by its key.
         self._recalled = Recalled({}, [], [], {})
         self._query = Query("", "", "", False, (), (), ())
 
@@ -208,8 +213,10 @@ class CallRecall:
         for text in (key for key in total.by if key not in group):
             value = value_strictly(text, self.scope, is_validated=is_validated)
             if not isinstance(value, str | int | float):
-                raise UsageError(f"`{text}` is neither text nor a number, so it names no sum")
-            # The tool may treat `C17 ` as `c17`, so it is safer to count both in one sum.
+                raise UsageError(
+                    f"cannot group by `{text}`: it is neither text nor a number, so it names no sum"
+                )
+            # Normalise the value: the tool may treat `C17 ` as `c17`, so both must count toward the same total.
             group[text] = " ".join(unicodedata.normalize("NFKC", written(value)).casefold().split())
         name = (
             self._tenant,
@@ -273,7 +280,7 @@ class CallRecall:
     async def refused(self, *, asks: bool) -> None:
         name = list_name(DENIED, self._call.envelope.capability)
         items: Items = [(name, self._id, self._entry(asked=asks))] if name in self._needs.lists else []
-        # A process may have died between the two steps of `reserve`.
+        # Release a reservation that an earlier attempt left behind, if its process died inside `reserve`.
         more = [Release(self._reservation, "")] if self._recalled.is_reserved else []
         await self._change(items, *more)
 
@@ -306,7 +313,7 @@ class CallRecall:
 
     async def succeeded(self, answer: bytes | None) -> None:
         call, items = self._call, Items()
-        # The call that performs the admitted action continues this reservation.
+        # This call only admits a tool that runs later. Keep the reservation for the call that runs the tool.
         more = [Wait(self._reservation, self._attempt)] if call.callee.only_admits and self._lookups else []
         if self._needs.keeps_result(call.concern, call.envelope.capability):
             results = [codec.decode(answer) if answer else None]
@@ -334,7 +341,7 @@ class CallRecall:
             )
 
     def _as_earlier(self, entry: bytes | None, *, only_unseen: bool = False) -> Items:
-        """Return the items that record this call for later calls.
+        """Return the items that add this call to the list `earlier`, which rule conditions read.
 
         If the call is repeated, the new record replaces the old one, so conditions read the newest.
         """
@@ -370,7 +377,10 @@ def _wanted(demand: Demand) -> Wanted:
 
 
 def _unvouched(demands: Sequence[Demand], vouched: dict[Wanted, bool]) -> str:
-    """Return why the origin of the arguments does not allow the call, or "" if it does."""
+    """Return why an argument is neither typed by the person nor a known value, or "" if the arguments pass.
+
+    `demands` lists the argument values to check, and `vouched` holds the result of looking up each.
+    """
     if len(demands) > origin.VALUES_MAX:
         return f"it has more than {origin.VALUES_MAX} values to check"
     for demand in demands:

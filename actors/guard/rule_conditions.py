@@ -65,8 +65,8 @@ def _check_rule(rule: Rule, book: RuleBook) -> None:
     for pattern in rule.capability if remembers else ():
         if pattern.startswith(CONNECTORS):
             raise UsageError(
-                f"a rule that remembers cannot judge the connector `{pattern}`",
-                hint="make the rule name the capability that performs this effect",
+                f"a rule that depends on earlier calls or prompts cannot judge the connector `{pattern}`",
+                hint="apply the rule to the capability that performs this effect instead",
             )
 
 
@@ -93,10 +93,11 @@ def failed(rule: Rule, error: AIPError) -> Verdict:
 
 
 def _applies(rule: Rule, scope: Mapping[str, Any], is_validated: bool) -> bool:
-    """Return whether a rule applies, regardless of how its conditions capitalise the person's address.
+    """Return whether a rule applies, ignoring letter case in the person's e-mail address.
 
-    A spelling counts if its result differs from that of a spelling that the rule does not mention. Spellings in the arguments
-    can only make a rule stricter.
+    The conditions are also evaluated with the address as the rule spells it. If the results differ, the one that differs from
+    the result for an unrelated spelling wins, since it comes from a match. Spellings that occur in the call's arguments are
+    tried too, but can only make a rule stricter.
     """
     from aip.orchestration.strict_conditions import holds_strictly
 
@@ -130,6 +131,6 @@ def _spellings_in(arguments: Any, id: str) -> list[str]:
     spellings = sorted({spelling for spelling in ids if spelling != id and is_same(spelling, id)})
     if len(spellings) > SPELLINGS_MAX:
         raise UsageError(
-            f"the arguments spell the person's address in {len(spellings):,} ways, limit {SPELLINGS_MAX}"
+            f"too many spellings: the arguments capitalise the person's address in {len(spellings):,} ways, limit {SPELLINGS_MAX}"
         )
     return spellings

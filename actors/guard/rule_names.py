@@ -61,9 +61,9 @@ def unknown_server_tools(book: RuleBook, tools: Sequence[KnownTool]) -> list[str
 
 
 def unknown_names(book: RuleBook, tools: Sequence[KnownTool], unchecked: Sequence[str] = ()) -> Iterator[str]:
-    """Yield a warning for each name in the rules that is not in `tools`.
+    """Yield a warning for each tool or argument that the rules in `book` name but that `tools` lacks.
 
-    A pattern in `unchecked` is reported only if it looks like a typo.
+    `unchecked` lists the capability patterns that cannot be verified. These are reported only if they look like typos.
     """
     agents = [KnownAgent(tool.names, (tool.capability,)) for tool in tools]
     near = {typo.message: f"; {typo.suggestion}" for typo in typos(book, agents)}

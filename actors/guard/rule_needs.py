@@ -1,7 +1,7 @@
-"""Finds the sums and lists that the conditions of rules read from their memory.
+"""Finds which running totals and which lists of earlier calls the conditions of policy rules read.
 
-`earlier.order.exists(one, one.args.id == args.order && …)` can be true only for calls with that id. Only those calls are
-fetched, so the cost of a decision does not grow with its conversation.
+`earlier.order.exists(call, call.args.id == args.order && …)` can be true only for earlier calls whose `id` equals this call's
+`order`. Only those calls are fetched, so the cost of a decision does not grow with the length of the conversation.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Needs:
         return self._of[rule.id]
 
     def kinds(self, rule: Rule) -> tuple[str, ...]:
-        """Return the kinds of known values that count for a rule, which are those defined in the rule's own file."""
+        """Return the kinds of trusted values (`untrusted.known`) that a rule can use: its plan's, or else the policy's."""
         return self._kinds[bool(rule.plan)]
 
     def keeps_result(self, concern: Concern, capability: str) -> bool:
@@ -89,7 +89,10 @@ def _needs_of(rule: Rule) -> RuleNeeds:
 
 
 def _joins(node: Node, bound: frozenset[str]) -> Iterator[tuple[Path, tuple[Path, Path]]]:
-    """Yield (list, (path in a call, path in the scope)) for each macro that selects earlier calls by an argument."""
+    """Find each `exists`, `exists_one` or `filter` in a condition that compares earlier calls with the current arguments.
+
+    Yield (path of the list, (path within an earlier call, path of the current argument)).
+    """
     if node.kind == "macro":
         selects = node.name in ("exists", "exists_one", "filter")
         listed, inner = path_of(node.children[0], bound), bound | {node.variable}

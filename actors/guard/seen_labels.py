@@ -46,15 +46,16 @@ class SeenLabels:
         try:
             self.store.add(session, tuple(labels), self._clock())
         except OSError as error:
-            raise Corrupt(f"the labels of what {session} has seen cannot be kept: {error}") from error
+            raise Corrupt(f"cannot store the data labels of {session}: {error}") from error
 
     def pass_on(self, source: str, target: str) -> None:
         """Copy the labels of one session to another that is about to receive its data."""
         self.add_to(target, self.store.seen(source))
 
     def pass_on_common(self, sources: Iterable[str], target: str) -> None:
-        """Give `target` only the labels that all `sources` have, since each of them contains the text.
+        """Give the session `target` the data labels that all `sources` have in common.
 
-        So a greeting that many sessions contain passes on no secret label.
+        Use this for a text that each of the sources contains. A greeting that many sessions contain then passes on no secret
+        label.
         """
         self.add_to(target, sorted(set.intersection(*(set(self.store.seen(source)) for source in sources))))

@@ -1,10 +1,13 @@
 """Synchronises data labels between nodes: a process fetches another node's labels before it reads that node's messages.
 
-On one node all processes share the facts (`aip/governance/session_labels.py`). Between nodes each call and each answer carries
-the sender's *position*: its node, and how many facts that node knows. A receiver that has fewer of them gets the rest from that
-node's agent before it reads the message. So "after reading secrets no external write" holds for a run whose agents live on
-several nodes, without a central service. It costs a comparison of two numbers, and a request only where there are new facts.
-A new process begins at the positions that others of its node have reached, and so does not get all facts again.
+A *fact* records that a session has seen data with a label. All processes of a node share one list of facts
+(`aip/governance/session_labels.py`). Between nodes, each call and each answer carries the sender's *position*: its node, and
+the length of that node's list. A receiver that has fetched fewer facts gets the rest from the sender's node agent before it
+reads the message.
+
+So a rule such as "no external write after reading secrets" holds across nodes, without a central service. The cost is a
+comparison of two numbers, and a request only if there are new facts. A new process starts from the positions that other
+processes on its node have reached.
 """
 
 from __future__ import annotations
@@ -20,8 +23,8 @@ from aip.governance.session_labels import Fact, SessionLabels
 class LabelSync:
     """Keeps this process's session labels up to date with other nodes.
 
-    `ask` fetches a node's facts after a given number. `folder` is shared by this node's processes, and lasts as long as the
-    platform.
+    `ask(node, n)` fetches that node's label records, except the first `n`. `folder` stores how many records were fetched from
+    each node. It is shared by this node's processes, and lasts as long as the platform.
     """
 
     def __init__(
@@ -35,13 +38,13 @@ class LabelSync:
         self.labels = labels
         self._node = node
         self._ask = ask
-        self._known: dict[str, int] = {}  # Node -> how many of its facts are known here.
+        self._known: dict[str, int] = {}  # The number of label records fetched from each node.
 
     def position(self) -> tuple[str, int]:
         return self._node, self.labels.count()
 
     async def catch_up(self, position: tuple[str, int]) -> None:
-        """Fetch the other node's facts up to `position`, unless they are known. Errors of the request propagate."""
+        """Fetch the missing label records of another node. `position` is (node, its number of records). Errors propagate."""
         node, count = position
         if count <= self._known.get(node, 0) or node == self._node:
             return
@@ -50,12 +53,12 @@ class LabelSync:
             self.labels.merge(await self._ask(node, known))
             self._known[node] = max(count, self._known[node])
             if self._folder is not None:
-                # If this file is not written, the next process merely fetches more facts.
+                # If the count cannot be saved, the next process merely fetches some label records again.
                 with suppress(OSError):
                     write_private(_file(self._folder, node), str(count), replace=True, sync=False)
 
     def _reached(self, node: str) -> int:
-        """Return how many of a node's facts any process on this node has merged."""
+        """Return how many of the label records of `node` the processes on this machine have already fetched."""
         try:
             return int(_file(self._folder, node).read_bytes()) if self._folder is not None else 0
         except (OSError, ValueError):

@@ -1,8 +1,10 @@
-"""Confines the cell of a rehearsal, and runs its turns. The whole process is confined, so no turn or task can escape.
+"""Confines the cell of a rehearsal, and runs its turns.
 
-models, knowledge, skills             live, under the policy in force
-workspaces                            live, on a copy in memory of the files before the turn
-other calls, tells, effects           refused by the guard, unless the player has answered them
+The whole process is confined, so no turn or task can escape. A rehearsed turn's resources are treated as follows:
+
+models, knowledge, skills             used for real, under the active policy
+workspaces                            an in-memory copy of the files as they were before the turn
+other calls, tells, effects           answered from the recording (`player.py`), or else refused by the guard
 messages, timers, checkpoints, files  dropped
 the plan's code                       runs in a sandbox (`sandbox.py`), unless side effects are allowed
 the data folder                       a copy, which is deleted when the cell exits
@@ -250,7 +252,7 @@ class Confinement:
         return Past(NoMemory(), "", recorded.transcript.attempts[0].at_s)
 
     def log(self, id: str) -> Log | None:
-        """Return the current log of a recorded turn. The journal is read only if the turn is not complete in its file."""
+        """Return a recorded turn's transcript: from its own file if the turn has ended there, or else from the journal."""
         with self._reading:
             log = self.reader.log(id, is_filed=True)
         return log if log and lifetime.has_ended(log) else transcript_reader(self.process.site.home).log(id)
@@ -325,7 +327,10 @@ class _Services(TurnServices):
 
 
 class _Checkpoints(ShardCheckpoints):
-    """Checkpoints for a rehearsal. Only the rehearser is activated at the shard, which stores its transcripts."""
+    """Checkpoints for a rehearsal.
+
+    Only the `Rehearser` agent registers with the checkpoint shard, which stores its transcripts. Rehearsed agents do not.
+    """
 
     async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
         return (
@@ -361,7 +366,7 @@ class Rehearser(Agent):
         labels |= {lifetime.ORIGINAL: old.id, lifetime.ORIGINAL_RUN: old.run}
         keep_s = int(here.plan.labels.get(lifetime.LABEL, lifetime.KEEP_S_MAX))
         labels[lifetime.LABEL] = str(max(1, min(keep_s, int(lifetime.shown_until_s(log) - clock()))))
-        # Open the transcript first, so that any later erasure finds it.
+        # Open the new transcript before rehearsing, so that an erasure of the person's data meanwhile finds it.
         attempt, entries = await steps.open(
             Work(
                 id=id,
@@ -398,7 +403,7 @@ class Rehearser(Agent):
             raise failure
         if failure is not None:
             raise (AgentLost if failure.retryable else NotReplayed)(
-                f"this turn was not rehearsed: {failure.code}"
+                f"this turn was not rehearsed: it failed with {failure.code}"
             )
 
 
@@ -406,19 +411,20 @@ async def _play(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Co
     """Rehearse a recorded turn and return what it did, as a `Course`. Raise an error if it cannot be rehearsed."""
     cell, work = here.cell, recorded.work
     order = here.process.kill_check.order_on(f"{here.plan.name}.{agent_name(work.agent)}")
-    if order is not None and order.level > Level.THROTTLE:  # Real turns reach the service under this name.
+    # A kill order on the real agent stops its rehearsal too.
+    if order is not None and order.level > Level.THROTTLE:
         raise refusal(order)
     filed = here.files.read(work.id)
     if (filed is None or filed.is_erased) and not await asyncio.to_thread(here.log, work.id):
-        raise NotReplayed("it was erased")
+        raise NotReplayed("the turn's transcript was erased")
     if not here.terms_of(agent_name(work.agent), work.capability).durable:
         raise NotReplayed(
-            f"its agent has no durable {work.capability}, so its tools could not answer from the record"
+            f"the agent's `{work.capability}` is not durable, so its tool calls cannot get recorded answers"
         )
     if why := recorded.missing():
         raise NotReplayed(why)
     envelope = _message(here, turn, recorded)
-    # The labels of later steps arrive with their answers.
+    # Start with the data labels seen up to the first model call. Later steps add their labels when they are answered.
     seen = {
         label for step in recorded.models[:1] or recorded.steps if step.ended for label in step.ended.labels
     }
@@ -426,7 +432,7 @@ async def _play(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Co
     past = await here.past_of(recorded)
     player = here.players[envelope.recipient] = RehearsalPlayer(here, recorded, past)
     try:
-        if here.has_own_policy:  # The new rules may apply to the turn itself.
+        if here.has_own_policy:  # The rehearsed policy's rules may refuse the call that starts the turn.
             schema = here.terms_of(agent_name(work.agent), work.capability).schema
             callee = Callee(lambda: recorded.arguments, schema=schema)
             recall = await here.policy.rules.recall(envelope, callee, past.session, past)
@@ -451,7 +457,7 @@ async def _play(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Co
 def _message(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Envelope:
     """Rebuild the recorded call on behalf of the same person, in a new session.
 
-    The agent's address ensures that only that person can see the call's log lines.
+    The agent's key names the person, so that only that person can see the call's log lines.
     """
     cell, cause, work, run = turn.cell, turn.envelope, recorded.work, here.run
     name, levels = agent_name(work.agent), levels_below(work.agent)

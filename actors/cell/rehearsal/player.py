@@ -62,7 +62,8 @@ class RehearsalPlayer(Player):
         self.course = Course()
         self.is_older = not recorded.transcript.attempts[0].has_frameworks
         self.ran_methods_in_place = not recorded.transcript.attempts[0].has_method_calls
-        # An interruption that the rehearsed version did not cause. It is kept even if the agent catches the error.
+        # An error that cut the turn short and is not the rehearsed code's fault. It is stored here in case the agent catches
+        # it.
         self.cut_off: AIPError | None = None
         self._version, self._recorded = version, recorded
         self._used: set[Step] = set()
@@ -77,7 +78,8 @@ class RehearsalPlayer(Player):
                 answer = await make(asked.target, asked.key)
         if asked.kind == "model":
             self.course.hear(codec.decode(answer))
-        elif asked.is_own and asked.name.startswith("tools-"):  # `aip/models/input/tool_list.py`
+        # This step lists the model's tools (`aip/models/input/tool_list.py`).
+        elif asked.is_own and asked.name.startswith("tools-"):
             answer = codec.encode(lists := self._with_programs(asked, codec.decode(answer)))
             for reference, tools in lists.items():
                 server = ".".join(reference.split(".")[:2])
@@ -134,7 +136,8 @@ class RehearsalPlayer(Player):
         version, recorded = self._version, self._recorded
         if asked.kind == "step":
             return self._step(asked)
-        if asked.kind == "update":  # The agent of a rehearsal begins without the state that the turn had.
+        # Replay state updates, since a rehearsed agent lacks the recorded agent's state.
+        if asked.kind == "update":
             left = (step for step in recorded.steps if step not in self._used and step.begun.key == asked.key)
             return self._outcome(asked, match) if (match := next(left, None)) else None
         if asked.kind != "model":
@@ -179,7 +182,7 @@ class RehearsalPlayer(Player):
             refusal = None
         now = verdict_of([to_record(refusal)] if refusal else [])
         if is_as_recorded or (refusal is None and not (asked.target and then.capability == asked.capability)):
-            # The recorded verdict came from an effect or from inside the tool, which does not run.
+            # Keep the recorded verdict: it came from a check inside the tool or its effect, which a rehearsal does not run.
             now = then
         error = match and match.ended and match.ended.error
         if now.name not in (then.name, "refused") and (
@@ -206,7 +209,10 @@ class RehearsalPlayer(Player):
         return answer
 
     def _record_of(self, call: Call, terms: Terms) -> tuple[Step | None, bool]:
-        """Return the recorded call that equals this one apart from wording, and whether the wording differs."""
+        """Return the recorded step that matches `call`, or None, and whether the match is only approximate.
+
+        A match is approximate if the text arguments are worded differently.
+        """
         wanted, candidates = with_defaults(call.arguments, terms.schema), []
         writes = terms.effect or terms.approval is not None or call.kind in ("effect", "tell")
         for step, recorded in self._recorded.calls.items():

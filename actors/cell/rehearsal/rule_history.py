@@ -1,7 +1,7 @@
-"""Rebuilds the state that the rehearsed rules would have had before a recorded turn, if they had been in force then.
+"""Rebuilds what the rehearsed policy rules would have remembered before a recorded turn, had they been in force then.
 
-This rule memory is built from the calls that earlier turns of the same run actually made. The platform's own rule memory is
-never touched.
+Rules remember totals and earlier calls. This state is rebuilt from the calls that earlier turns of the same run actually made.
+The state of the platform's active rules is never touched.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ TURNS_MAX = (
     5_000
 )
 PAGE = 200
-# The labels that decide whether a prompt counts as typed by a person.
+# The message labels that rules read to decide whether a person typed a prompt.
 HEARD = ("sender", "attempt", "message", REPLACED)
 
 Timed = tuple[float, Change]
@@ -82,7 +82,10 @@ class RuleHistory:
         self._reading = asyncio.Lock()
 
     async def before(self, recorded: RecordedTurn) -> Past:
-        """Return the rule memory at the start of a turn, including the turn's prompt."""
+        """Return the totals, earlier calls and prompts that the rules would have known at the start of a recorded turn.
+
+        The turn's own prompt is included.
+        """
         work, at_s = recorded.work, recorded.transcript.attempts[0].at_s
         async with self._reading:
             if work.run not in self._changes:
@@ -132,7 +135,8 @@ class RuleHistory:
         if not begun.target:
             return
         given, terms = codec.decode(begun.request), self._today(begun.target, begun.capability)[1]
-        is_function = begun.target == work.agent and terms.schema is None  # Only functions lack a schema.
+        # A plain function tool has no schema.
+        is_function = begun.target == work.agent and terms.schema is None
         key = f"{work.id} {begun.number}"
         call = self._envelope(work, begun.target, begun.capability, given, key, (("sender", work.agent),))
         past = Past(NoMemory(begun.at_s, changes), _session(work), begun.at_s)

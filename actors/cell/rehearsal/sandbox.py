@@ -59,6 +59,7 @@ class Rehearsed(Sandboxed):
 
     async def _open(self, ctx: Context) -> Sandbox:
         sandbox = await self.shared.with_agent(ctx.agent, self.config.entry, self.config.config)
-        self._last_will = weakref.finalize(self, int)  # The process outlives this agent.
+        # A no-op finalizer: the shared sandbox must outlive this agent.
+        self._last_will = weakref.finalize(self, int)
         await sandbox.turn(ctx, "start")
         return sandbox
