@@ -119,7 +119,8 @@ def connect(
     if lazy:
         if start or options is not None or idle_stop_s is not None:
             raise UsageError(
-                "a lazy client starts no platform", hint="omit lazy=True, or the options of a start"
+                "conflicting arguments: a lazy client starts no platform",
+                hint="omit `lazy=True`, or omit `start`, `options` and `idle_stop_s`",
             )
         platform = Platform(home, None)
         platform._is_of_default_home = is_default
@@ -155,7 +156,7 @@ def connect(
                 platform.close()
                 raise
     elif start:
-        platform.get(platform.orchestrator.expect())  # The platform's idle timer may be about to expire.
+        platform.get(platform.orchestrator.expect())  # Restart the idle timer, which may be about to expire.
     if start:
         _await_audit_log(platform, is_new=is_new)
     return platform
@@ -184,7 +185,7 @@ class Platform(LocalConnection, PlatformAPI):
 
     def __init__(self, home: Home, record: PlatformRecord | None) -> None:
         super().__init__(home, record)
-        # Whether project quotas apply. They do for a gateway, which acts for other people.
+        # True if this client's runs are subject to project quotas. A gateway sets it, because it submits runs for other people.
         self.is_bound = False
         self.watches_updates = True  # False under `aip dev`, which must always run the code being edited.
 
@@ -414,7 +415,7 @@ class Platform(LocalConnection, PlatformAPI):
     transcript = forwarded(TranscriptSource.transcript, "_runs")
 
     def runs(self, only: Callable[[str], bool] = lambda run: True) -> list[RunRow]:
-        """Return a summary of each run, newest first. The summary of an active run comes from the run's process."""
+        """Return a summary of each run whose id passes `only`, newest first. Active runs are queried through their processes."""
         return self._runs.runs(only)
 
     def views(self, run_id: str) -> Iterator[RunView | None]:
@@ -448,8 +449,8 @@ class Platform(LocalConnection, PlatformAPI):
         """Approve or deny a run's approval gate, or answer an agent's question.
 
         Args:
-            task: The `task` of one of the run's `gates`.
-            role: The role of `by` in the project. By default it is looked up.
+            task: The name of the waiting task, as listed in the run's `gates`.
+            role: The project role of `by`, the person who decides. By default the role is looked up.
         """
         self._act(run_id, "decide", by, task=task, approve=approve, comment=comment, role=role, answer=answer)
 
@@ -586,7 +587,8 @@ class Platform(LocalConnection, PlatformAPI):
         return caller
 
     def _prepared(self, call: Call) -> tuple[Call, Callable[[Any], Any]]:
-        if call.deploys:  # Deploying may take minutes, and does not count against the call's timeout.
+        # This call first deploys its class, which may take minutes and is exempt from the timeout.
+        if call.deploys:
             call, convert = super()._prepared(call)
             return replace(call, began_s=time.monotonic()), convert
         with time_limit(call.remaining_s + GRACE_S):
@@ -767,12 +769,12 @@ class Platform(LocalConnection, PlatformAPI):
     # Deployment -----------------------------------------------------------------------------------------------------
 
     def deploy(self, folder: Path | str, target: str, isolation: Isolation | str | None = None) -> str:
-        """Deploy an agent outside of any plan, and return the address of one of its agents.
+        """Deploy an agent class outside of any plan, and return the address of one instance.
 
         Args:
-            folder: The folder with its code, which is shipped as it is now.
-            target: `module:Class` in that folder, or `module:Class/key` for another key than `any`.
-            isolation: Where its agents run, as `isolation` in a plan; by default in a cell that they share with others.
+            folder: The folder with the class's code, which is shipped as it is now.
+            target: `module:Class` in that folder, or `module:Class/key`. The key in the returned address defaults to `any`.
+            isolation: Where the instances run, like `isolation` in a plan. By default they share a cell with other agents.
         """
         from ..orchestration.plan import Isolation
         from .deployment.build import single
@@ -794,18 +796,19 @@ class Platform(LocalConnection, PlatformAPI):
         state: Literal["now", "before"] = "now",
         project: str = "",
     ) -> list[UpgradeRow]:
-        """Move agents outside of runs to the current code in a folder.
+        """Upgrade the agents that belong to no run to the current code in a folder.
 
-        Returns one row per class: `agent`, `from` (older versions), `to`, `share`, `moved` (agents), `kept` (agents that
-        already had a state in the new version), `at_work` (agents that move after their turn).
+        Returns one row per class, with the class (`agent`), its older versions (`from`), the new version (`to`) and `share`.
+        The row also counts the agents that moved (`moved`), that already had a state in the new version (`kept`), and that will
+        move after their current turn (`at_work`).
 
         Args:
-            folder: The folder with the new code, or the URL of a repository, which gives its current signed release.
+            folder: The folder with the new code, or the URL of a repository whose current signed release is used.
             entry: `module:Class`; by default every class there.
-            drain: Wait until the agents that are at work have moved too.
+            drain: Wait until the agents that are in a turn have moved too.
             share: The percentage of the agents that move, as a canary. By default 100, or 10 with `watch_s`.
-            watch_s: Seconds for which the canary's turns are compared with those of the others. Then the version gets all agents,
-                or is rolled back (`trial`).
+            watch_s: For how many seconds to compare the canary's turns with the old version's. Afterwards all agents move to
+                the new version, or the upgrade is rolled back. `trial` reports the outcome.
             back: Roll back the last upgrade.
             state: After a rollback the agents keep their state (`now`), or get the one from `before` the upgrade.
             project: Upgrade the agents of this project instead of the platform owner's.
@@ -828,11 +831,11 @@ class Platform(LocalConnection, PlatformAPI):
             )
 
     def trial(self, version: str) -> TrialView:
-        """Return the status of a canary. `version` is the `to` of an upgrade.
+        """Return the status of the canary of `version`, which is the `to` field of a row that `upgrade` returned.
 
-        `state` is `watched` (until `until_s`), `all` if the canary got all agents, `back` if it was rolled back, or `stays` if
-        a person must decide. `new` and `before` hold each version's `turns` and `failures`, and `verdict` is the reason why the
-        watch ended.
+        `state` is `watched` while the canary is observed (until `until_s`), `all` if all agents moved to it, `back` if it was
+        rolled back, or `stays` if a person must decide. `new` and `before` hold the `turns` and `failures` of the new and the
+        old version. `verdict` is the reason why the observation ended.
         """
         return self.get(self.shard.trial(version))
 

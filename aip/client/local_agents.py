@@ -1,12 +1,12 @@
-"""Offers the agents of this machine's platform to an MCP server in this process. Calls are made as the account that runs it.
+"""Offers this machine's agents to an MCP server in this process, and calls them as the user account of this process.
 
     platform state    source of the agent list    what a call does
     running           the registry                goes ahead at once
     not running       the registry's files        starts a platform, and waits for it
     restarted         the registry                joins the new platform
 
-The platform does not stop when idle while this process is connected. The platform is started at once, not by the first call. If
-it is stopped later, only the next call starts it again.
+The platform is started when the MCP server starts, without waiting for the first call. While this process is connected, the
+platform does not stop for being idle. If somebody stops it, it stays down until the next call.
 """
 
 from __future__ import annotations
@@ -52,10 +52,10 @@ class LocalAgents:
     scope = project = ""
 
     def __init__(self, home: Home, folder: Path | None, chosen: Sequence[str]) -> None:
-        """Offer the `chosen` agents: classes (`module:Class`) in a folder, or names of deployed agents.
+        """Offer the `chosen` agents. Each is a class in `folder` (`module:Class`), or the name of a deployed agent.
 
-        If none is chosen, offer all classes in the folder or, without a folder, every deployed agent. Raises `UserError` for an
-        agent that does not exist.
+        If `chosen` is empty, offer all classes in `folder`, or every deployed agent if `folder` is None. Raises `UserError` for
+        an agent that does not exist.
         """
         self._home = home
         self._names = [name for name in chosen if ":" not in name]
@@ -173,7 +173,9 @@ class LocalAgents:
         await start_detached(self._home, self._runs)
         record = launcher.find(self._home)
         if record is None:
-            raise PlatformUnavailable(f"the platform in {self._home.root} has ended again")
+            raise PlatformUnavailable(
+                f"the platform in {self._home.root} was started, but has ended again before it could be joined"
+            )
         check_client_version(record)
         # Name the owner explicitly, so that the audit log records the name.
         self._person = Claims(credentials_of(self._home).owner, (OWNER_ROLE,))
@@ -207,7 +209,10 @@ def _entries_of(folder: Path) -> list[str]:
 def _prepared(
     home: Home, folder: Path, entry: str, is_named: bool
 ) -> tuple[PoolSpec, dict[str, dict[str, Any]]]:
-    """Inspect a class and return its pool and manifests, so that an error in its module is reported before anything starts."""
+    """Inspect the class `entry` before anything starts, and return the spec of its cell pool and its manifests.
+
+    `is_named` is true if the user named `folder` explicitly.
+    """
     module = entry.partition(":")[0].replace(".", "/")
     files = (folder / top / f"{module}{end}" for top in ("", "src") for end in (".py", "/__init__.py"))
     if not is_named and not any(file.is_file() for file in files):

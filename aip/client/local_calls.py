@@ -102,7 +102,8 @@ class Caller:
         from .chat_client import ChatClient
 
         cell = await self.joined()
-        # Do not use `whoami()`: turns are sent as the platform's owner, and LOGNAME may name another account, as after `su`.
+        # Chat turns are sent as the platform's owner, so ask the registry who that is. `whoami()` reads LOGNAME, which may name
+        # another account, as after `su`.
         try:
             self._owner = self._owner or await cell.registry.owner()
         except NotFound:  # The platform still runs an earlier version of AIP, which has no such request.
@@ -115,13 +116,13 @@ class Caller:
         }
         by = whoami()
 
-        def made(cell: ClientCell, one: Sent) -> NewMessage | AIPError:
-            if isinstance(target_or_error := resolved[one.target], AIPError):
+        def made(cell: ClientCell, sent: Sent) -> NewMessage | AIPError:
+            if isinstance(target_or_error := resolved[sent.target], AIPError):
                 return target_or_error
             address, rights = target_or_error
             try:
                 return cell.new_message(
-                    address, one.message, one.capability, by=by, key=one.idempotency_key, **rights
+                    address, sent.message, sent.capability, by=by, key=sent.idempotency_key, **rights
                 )
             except AIPError as error:
                 return error
@@ -147,6 +148,6 @@ def _start(method: Callable[..., Any], call: Call) -> Any:
 
 
 def _as_owner(address: str) -> Rights:
-    """Return the rights of the platform's owner, who acts as owner of every project. The default project needs no claims."""
+    """Return the rights to message `address` as its project's owner. The default project needs no identity claims."""
     tenant = project_of(address)
     return {"person": Claims(whoami(), (OWNER_ROLE,), project=tenant) if tenant else None, "tenant": tenant}

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 
-# An event reader waits this long for a stopped platform to return, the same time as it waits for a gateway.
+# How long a reader of chat events waits for a stopped platform to restart. The remote client waits as long for a gateway.
 RECONNECT_S = 20.0
 PAUSE_S = 0.5
 

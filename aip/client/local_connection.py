@@ -72,7 +72,7 @@ def has_ended(home: Home) -> PlatformUnavailable:
 
 @dataclass(slots=True)
 class Start:
-    """A client's state from one start of the platform until the next. `parts` has the values of the `per_start` properties."""
+    """A client's state that lasts until the platform restarts. `parts` caches the values of the `per_start` properties."""
 
     record: PlatformRecord
     peers: Peers
@@ -107,7 +107,10 @@ __all__ = ["LocalConnection", "ProgramPeers", "close_parts", "has_ended", "next_
 
 
 class LocalConnection:
-    """Sends requests from an event loop in a separate thread. Without a `record`, the first request finds the platform."""
+    """Sends requests to the local platform from an event loop in a separate thread.
+
+    `record` describes the running platform. If it is None, the first request looks up the platform in `home`.
+    """
 
     _start: Start | None
 
@@ -139,7 +142,10 @@ class LocalConnection:
         self._record_stamp = (0, 0)
 
     def _current(self) -> Start:
-        """Return the state for the platform's latest start. Raises `PlatformUnavailable` if no platform has been seen."""
+        """Return this client's state, which is renewed if the platform has restarted.
+
+        Raises `PlatformUnavailable` if this client has not yet found a running platform.
+        """
         with self._changing:
             with contextlib.suppress(FileNotFoundError):
                 status = _record_path(self.home).stat()

@@ -131,7 +131,7 @@ class LiveRuns(StoredRuns):
             return view
         from aip.actors.records.run_spec import ownership
 
-        # Query the slots only for the few runs that wait for, or pay for, nodes of a specific kind.
+        # Skip this extra request for most runs: the view reports node slots only if the run needs a specific kind of node.
         kinds = ownership(self._home, run_id).demand.kinds
         slots = self._get(self._orchestrator.slots_of(run_id)) if kinds else None
         return {**view, "slots": slots} if slots else view
@@ -190,7 +190,7 @@ class LiveRuns(StoredRuns):
                 if find(self._home) is None:
                     raise PlatformUnavailable(
                         f"the platform in {self._home.root} has ended",
-                        hint=f"run {run_id} continues when it starts again: aip up",
+                        hint=f"run {run_id} continues once you restart the platform with `aip up`",
                     )
                 # The run is sleeping and has no process.
                 if last is not None and last.get("wakes_at_s") is not None:
@@ -209,7 +209,7 @@ class LiveRuns(StoredRuns):
                 continue
             waiting_since, is_asleep = now, False
             is_last = view["state"] in ENDED | WAITING
-            # Versions restart from zero when a run's process restarts.
+            # Compare with `!=`, not `>`, because a view's version restarts from zero when the run's process restarts.
             if view["version"] != version or is_last:
                 version = view["version"]
                 yield view
@@ -218,7 +218,7 @@ class LiveRuns(StoredRuns):
             yield from self._pause(0.0)
 
     def views(self, run_id: str) -> Iterator[RunView | None]:
-        # The version of the process's view, and the time when the stored view was written.
+        # Changes are detected by the view's version while the run has a process, and otherwise by its file's write time.
         version, written = -1, -1
         while True:
             view = self._live(run_id, version, LEAVE_S)
@@ -235,7 +235,7 @@ class LiveRuns(StoredRuns):
             time.sleep(CHANGES_PAUSE_S)
 
     def _is_queued(self, run_id: str) -> bool:
-        """Return whether a run without a process may be waiting for slots (`actors/root/run_queue.py`)."""
+        """Return whether a run without a process may be queued for room on a node (`actors/root/run_queue.py`)."""
         from aip.actors.records.run_spec import ownership
 
         return bool(ownership(self._home, run_id).demand.slots)
@@ -275,7 +275,10 @@ class LiveRuns(StoredRuns):
         view = self.run(run_id)
         if view["state"] in ENDED and verb != "retry":
             hint = f"run a task again: aip retry {run_id}/TASK"
-            raise UsageError(f"run {run_id} has ended: {view['state']}", hint=hint)
+            raise UsageError(
+                f"this action is no longer possible, because run {run_id} has ended: {view['state']}",
+                hint=hint,
+            )
         fresh = None
         if current_code:
             from .deployment.upgrade import with_current_code
@@ -291,7 +294,8 @@ class LiveRuns(StoredRuns):
         self._revive(run_id, verb, usd_micro)
         if fresh is not None:
             self._get(self._orchestrator.recode(fresh, by))
-            self._revive(run_id, verb, usd_micro)  # `recode` replaced the run's process.
+            # Revive again, because `recode` replaces the run's process.
+            self._revive(run_id, verb, usd_micro)
         act, deadline = (
             RunClient(self._platform.peers, run_id, timeout_s=AWAKE_S).act,
             time.monotonic() + TIMEOUT_S,
@@ -301,7 +305,7 @@ class LiveRuns(StoredRuns):
                 self._get(act(verb, by, **details))
                 return
             except PlatformUnavailable as error:
-                # The run's process may have been passivated since `_revive`, or may be restarting.
+                # Retry if the run's process has exited as idle since `_revive`, or is restarting.
                 is_away = isinstance(error, NotOpen) or isinstance(error.__cause__, NotSent | CellLost)
                 if not is_away or time.monotonic() > deadline:
                     raise
@@ -309,7 +313,7 @@ class LiveRuns(StoredRuns):
             self._revive(run_id, verb, usd_micro)
 
     def _revive(self, run_id: str, verb: str, usd_micro: int | None) -> None:
-        """Start the run's process if it has none. The run may have to wait in the queue for slots."""
+        """Start the run's process if it has none, for the action `verb`. Retries while the run is queued for room on a node."""
         from ..governance.projects import RunQueued
 
         deadline, is_bound = time.monotonic() + TIMEOUT_S, self._platform.is_bound
@@ -318,5 +322,5 @@ class LiveRuns(StoredRuns):
                 return self._get(self._orchestrator.revive(run_id, verb, is_bound, usd_micro))
             except RunQueued:
                 if is_bound or time.monotonic() > deadline:
-                    raise  # A gateway must not block a thread: its caller can try again.
+                    raise  # A gateway (`is_bound`) must not block a thread here; its own client can retry.
             time.sleep(1.0)

@@ -1,6 +1,7 @@
 """Sends the requests of an application's user on the platform's own machine, with the rights that a gateway would grant.
 
-A program that can open the data directory is the platform's owner. It therefore needs no grant to name users or offer agents.
+A program that can open the data directory counts as the platform's owner. Unlike a client of a gateway, it therefore needs no
+permission to act as the application's users, or to offer agents to them.
 """
 
 from __future__ import annotations
@@ -42,8 +43,8 @@ class LocalUser:
     async def _chat_client(self) -> ChatClient:
         if self._role != "user":
             raise Denied(
-                "the role approver may only list and decide the approvals that wait for it",
-                hint="leave out `role` to chat as the same person",
+                "chat is not allowed: the role 'approver' may only list and decide the approvals that wait for it",
+                hint="call `as_user` without `role` to chat as the same person",
             )
         cell = await self._platform._calls.joined()
         claims = Claims(self._person, Role.USER.included)
@@ -55,7 +56,7 @@ class LocalUser:
         return approvals.listed(self._platform, self._reader, limit, **wanted)
 
     def decide_approval(self, id: str, approve: bool, **details: Any) -> Decided:
-        # Wait until any handover to the next worker is complete, because a decision cannot be repeated.
+        # An embedded platform may be moving to another worker process. Wait for that, since a decision cannot be resent.
         self._platform._await_takeover(of_draining=True)
         self._wait(id, all=True)
         return approvals.decide(
@@ -68,7 +69,7 @@ class LocalUser:
             file = approval_files.linked(wait, wanted.sha256)
             opening = approval_files.read(platform.broker, platform.home, "", wait, file)
             return File(file.name, platform.get(opening)[0])
-        raise NotFound(f"{link[:80]!r} is not the link of a file")
+        raise NotFound(f"{link[:80]!r} is not a valid file link (aip-file:…)")
 
     def _wait(self, id: str, *, all: bool) -> ApprovalRow:
         for row in approvals.waiting(self._platform, self._reader, WaitQuery.of(all=all, id=id))["rows"]:

@@ -1,7 +1,8 @@
 """Finds and, on request, erases mentions of a person in other people's data, such as a customer in a webhook event.
 
-`aip/memory/persons.py` defines a mention: an address, a telephone number, a code, or an id with its kind. The record that
-contains it may concern other people and may still be needed, so `aip erase` only reports it unless `--mentions` is given.
+A mention is the person's email address, telephone number, code (`cust-4711`) or prefixed id (`user:will`); see
+`aip/memory/persons.py`. A record with a mention may concern other people and may still be needed, so `aip erase` only reports
+the record unless `--mentions` is given.
 
 The search has no index: it reads all messages, conversations, transcripts, services' logs and the audit log.
 """
@@ -79,7 +80,7 @@ class Mentioned:
 
     def _is_open(self, log: Log) -> bool:
         if log.state != "succeeded" and (message := log.work.labels.get("message")):
-            with suppress(NotFound):  # A failed attempt may still be retried, so check the message's state.
+            with suppress(NotFound):  # The log covers one attempt, and its message may still be retried.
                 return self._platform.message(message)["state"] not in ENDED
         return not lifetime.has_ended(log)
 
@@ -120,9 +121,9 @@ class Mentioned:
                 yield f"lines of others in the log of {run} that name them ({count})", erase
 
     def erase(self, by: str) -> Counter[str]:
-        """Erase the records of finished work.
+        """Erase the matching records, except those of unfinished work, and return the number erased of each kind.
 
-        Records through which other records are found are erased last, so that a retry can finish the job.
+        Messages are erased after the transcripts and agents that are found through them, so that a retry can finish the job.
         """
         platform, erased = self._platform, Counter[str]()
         work = [*(item for _, item in self._messages), *self._transcripts]
@@ -146,7 +147,7 @@ class Mentioned:
         return erased
 
     def _delete(self, who: Who, chat: Naming, by: str) -> Counter[str]:
-        """Delete an entire conversation, as its owner could, because each turn contains the earlier turns as its history."""
+        """Delete an entire conversation, because a mention in one turn is repeated in the history of every later turn."""
         get, broker, shard = self._platform.get, self._platform.broker, self._platform.shard
         turns, mark = get(broker.chat_turns(who, chat.id)), chat.recipient.rpartition("+")[2]
         agents, _ = get(shard.erase_conversations(who.person, who.tenant, by, mark))
@@ -192,7 +193,7 @@ def in_audit_log(
         if (personal := vault.opened(entry, PERSONAL)) and mentions.are_in(personal["values"]):
             counts[personal["of"]] += 1
     for index, line in cut:
-        # Report a truncated line only if it is unchanged. If it has changed since the first read, it was merely being written.
+        # A line without a newline may have been in the middle of being written. Report it only if a second read is the same.
         if line in lines(log, max(0, index - 1)):
             yield (
                 f"the audit entry {index}, which is cut off, was not searched and may name them",

@@ -68,13 +68,13 @@ class Monitor:
         full = address
         with suppress(NotFound):  # A client's own agent has no deployed type.
             full = self._platform._full(address)
-        # The agent may have moved to the canary of a newer version.
+        # An upgrade may have moved the agent to a newer version, which changes its address.
         full = self._get(self._platform.shard.successor(full)) or full
         for view in self._each_cell(lambda cell: cell.agent(full)):
             if view is not None:
                 return view
         hint = "the first message to an agent activates it; see `aip agents list`"
-        raise NotFound(f"{address} is not in memory", hint=hint)
+        raise NotFound(f"the agent {address} is not active: it is not in memory in any cell", hint=hint)
 
     def breakers(self) -> list[BreakerView]:
         return [circuit for circuits in self._each_cell(lambda cell: cell.breakers()) for circuit in circuits]

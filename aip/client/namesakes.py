@@ -55,7 +55,10 @@ def namesakes_of(home: Home, person: str, known: Iterable[str]) -> list[str]:
 
 
 def refusal(shared: str, person: str) -> Denied:
-    """Return the error for an erasure that would also remove `shared`, the data of people with the same name."""
+    """Return the error for an erasure of `person` that would also remove the data of other people with the same name.
+
+    `shared` describes that data, such as "the transcripts of X".
+    """
     return Denied(
         f"nothing was erased: {shared} are stored under one name with those of {person}, and would go too",
         hint="add --namesakes if that is acceptable, or if it is the same person",

@@ -86,7 +86,7 @@ class GatewayUnreachable(Undelivered):
 
 
 class Outage:
-    """Measures how long a stream has been broken. `limit_s` is the timeout of an `as_user` client, if the stream has one."""
+    """Tracks how long a stream has been disconnected, to decide when to give up: after `limit_s`, by default `AGAIN_S`."""
 
     def __init__(self, limit_s: float | None) -> None:
         self._limit_s = limit_s
@@ -287,7 +287,10 @@ class RemotePlatform(PlatformAPI):
         return self._get(f"/agents/{_path(address)}/card")
 
     def exchange(self, presentation: Mapping[str, Any]) -> IssuedKey:
-        """Exchange a signed presentation of a credential for a short-lived access key. This request itself needs no key."""
+        """Exchange a `presentation` (a verifiable credential signed by its holder) for a short-lived access key.
+
+        This request itself needs no access key.
+        """
         return self._post("/keys", presentation)
 
     def set_secret(self, name: str, value: str) -> None:
@@ -555,7 +558,7 @@ class RemotePlatform(PlatformAPI):
     def _approval_file(self, id: str, link: str) -> File:
         for file in links_in(link):
             return File(file.name, self._get(f"/inbox/files/{file.sha256}", id=id))
-        raise NotFound(f"{link[:80]!r} is not the link of a file")
+        raise NotFound(f"{link[:80]!r} is not a valid file link (aip-file:…)")
 
     def decide_restored(
         self, action: str, ids: Sequence[str] = (), *, all: bool = False, comment: str = ""
@@ -587,7 +590,7 @@ class RemotePlatform(PlatformAPI):
     def _act(self, run_id: str, verb: str, by: str, *, current_code: bool = False, **details: Any) -> None:
         if current_code:
             raise Unavailable(
-                "a run that came over a gateway keeps the code that it was submitted with",
+                "cannot switch to the current code: a run that came over a gateway keeps the code that it was submitted with",
                 hint="submit the plan again",
             )
         # These flags are sent only if they are set: an older gateway refuses them.

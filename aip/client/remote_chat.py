@@ -55,7 +55,7 @@ class RemoteChat(ChatAPI):
             return File(
                 file.name, self._request("GET", f"/chat/files/{file.sha256}", params={"name": file.name})
             )
-        raise NotFound(f"{link[:80]!r} is not the link of a file")
+        raise NotFound(f"{link[:80]!r} is not a valid file link (aip-file:…)")
 
     def events(
         self, conversation: str, turn: str, *, after: str = "", wait: bool = False

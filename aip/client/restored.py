@@ -1,6 +1,9 @@
-"""Lists the runs and schedule firings that are held after a restore, and ends the hold on any kind of work (`restore_note.py`).
+"""Lists and ends the holds that `aip restore` puts on unfinished work, which the original platform may have continued.
 
-The rows are part of the list of waiting work (`approvals.py`). The broker adds the rows for held messages.
+The held work consists of runs, messages and missed firings of schedules (`restore_note.py`).
+
+This module builds the rows for runs and firings in the list of waiting work (`approvals.py`). The broker adds the rows for
+messages.
 """
 
 from __future__ import annotations
@@ -25,12 +28,12 @@ if TYPE_CHECKING:
     from ..results.runs import RunRow
 
 T = TypeVar("T")
-FIRING = "schedule/"  # The id prefix of a schedule's held firing.
+FIRING = "schedule/"  # The id prefix of a missed schedule firing that is held after a restore.
 MESSAGES_AT_ONCE = 1_000  # The ids of this many messages fit into one audit entry.
 
 
 class HoldSource(Protocol):
-    """The part of `Platform` (`local.py`) that is needed to list restored work, and to release, resolve or cancel it."""
+    """The part of `Platform` (`local.py`) that is needed to list and end the holds on work restored from a backup."""
 
     home: Home
 
@@ -53,7 +56,7 @@ def work_of(row: ApprovalRow) -> str:
 def held_rows(
     platform: HoldSource, runs: Sequence[RunRow], project: str | None, is_approver: IsApprover
 ) -> Iterator[ApprovalRow]:
-    """Yield a row for each of these runs that is held, and for each held firing of the project."""
+    """Yield a row for each of `runs` that is held after a restore, and for each held firing of the schedules of `project`."""
     restore = last_restore(platform.home)
     if not restore.held_before_s:
         return
@@ -82,10 +85,10 @@ def held_rows(
 
 
 def _spec_of_held(home: Home, restore: Restore, run: RunRow) -> RunSpec | None:
-    """Return the specification of a run that is held; None for any other run."""
+    """Return the spec of `run` if `restore` has put the run on hold, or else None."""
     from aip.actors.records.run_spec import read_spec
 
-    # A run that was still queued at the backup has no journal, so only its specification says when it was submitted.
+    # A run that was still queued when the backup was taken has no journal. Its submission time is only in its spec.
     is_queued = run["state"] == "accepted" and run["project"] is not None
     if not (is_queued or restore.holds_run(run)):
         return None
@@ -108,18 +111,23 @@ def checked(action: str, ids: Sequence[str], is_all: bool) -> Action:
     for valid in ACTIONS:
         if action == valid:
             return valid
-    raise UsageError(f"there is no action {action!r:.80}", hint=f"it is one of {', '.join(ACTIONS)}")
+    raise UsageError(
+        f"unknown action {action!r:.80} for restored work", hint=f"use one of: {', '.join(ACTIONS)}"
+    )
 
 
 def chosen(rows: Sequence[ApprovalRow], ids: Sequence[str]) -> list[ApprovalRow]:
-    """Return the rows with these ids or, without ids, all rows that the reader may decide. Raises `NotFound` or `Denied`."""
+    """Return the rows with these ids. Without ids, return all rows that the caller may decide (`mine`).
+
+    Raises `NotFound` for an unknown id, and `Denied` for a row that the caller may not decide.
+    """
     if not ids:
         return [row for row in rows if row["mine"]]
     by_work, selected = {work_of(row): row for row in rows}, []
     for work in dict.fromkeys(id.removesuffix(f"/{RESTORED}") for id in ids):
         if (row := by_work.get(work)) is None:
             raise NotFound(
-                f"no restored work {work[:120]!r} is held, so nothing was changed",
+                f"{work[:120]!r} is not the id of work that is held after a restore, so nothing was changed",
                 hint="`aip restored list` has the ids",
             )
         if not row["mine"]:
@@ -136,7 +144,10 @@ def end_holds(
     comment: str = "",
     until_s: float = 0.0,
 ) -> HoldsEnded:
-    """Apply an action to the held work in these rows. A resolved timer skips its firings up to `until_s`, by default now."""
+    """Apply `action` (release, resolve or cancel) to the work in `rows`, which is held after a restore.
+
+    Resolving a timer skips its firings up to the time `until_s`, which defaults to now.
+    """
     ended: HoldsEnded = {"action": action, "ended": [], "failed": {}}
     # Handle messages first, so that a released run finds the events that it waits for.
     messages = [row["message"] for row in rows if row["message"]]

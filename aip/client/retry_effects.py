@@ -1,8 +1,8 @@
 """Finds the effects that a person's retry of a task may repeat, from the run's journal and the audit log (semantics R3).
 
-An effect belongs to the task and item that its idempotency key names. If the key names none, the effect is listed if it began
-while a task to be retried was running, because the retry repeats it if it gets a different key. The effects of a task that runs
-another plan are the effects of its child runs. No running platform is needed.
+An effect is attributed to the task and item named in its idempotency key. If the key names no task, the effect is listed if it
+began while one of the tasks to be retried was running: the retry may compute a different key, and would then repeat the effect.
+For a task that runs another plan, the effects of its child runs are listed. No running platform is needed.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ _MESSAGE_ID = re.compile(r"\.[0-9]+\.[0-9a-f]{10}\.[0-9a-f]+")
 
 
 def retry_effects(home: Home, run_id: str, task: str, *, all: bool, fresh: bool) -> RetryEffects:
-    """Return the effects that a retry of the task may repeat. Raises `NotFound` for an unknown run or task."""
+    """Return the effects that a retry of `task` may repeat. Raises `NotFound` for an unknown run or task.
+
+    `all` and `fresh` are the options of `Platform.retry`.
+    """
     read_spec(home, run_id)  # This call raises `NotFound` for an unknown run.
     run, starts = _journal(home, run_id)
     named = task_of(run, task)
@@ -55,7 +58,7 @@ def retry_effects(home: Home, run_id: str, task: str, *, all: bool, fresh: bool)
 
 
 def _repeated_anyway(task: str, effects: list[MadeEffect]) -> Iterator[str]:
-    """Yield a reason for each effect that a retry would repeat even if it kept the task's records."""
+    """Yield a reason for each effect that a retry would repeat even if `task` continued from its recorded steps."""
     for effect in effects:
         if effect["task"] != task:
             yield f"{effect['task']} has made effects too, and a retry of {task} runs it anew"
@@ -100,7 +103,7 @@ def _ended_s(run: Run, name: str) -> float:
 
 
 def _made(entries: Iterable[dict[str, Any]], run_id: str) -> Iterable[tuple[dict[str, Any], str]]:
-    """Return the first audit entry and the state of each effect, except for effects that certainly failed."""
+    """Return a pair (first audit entry, outcome) for each effect of the run, except for effects that certainly failed."""
     effects: dict[tuple[str, str], tuple[dict[str, Any], str]] = {}
     for entry in entries:
         kind, detail = entry["kind"], entry["detail"]
@@ -121,7 +124,10 @@ def _made(entries: Iterable[dict[str, Any]], run_id: str) -> Iterable[tuple[dict
 def _children(
     home: Home, run: Run, starts: list[ev.AttemptStarted]
 ) -> Iterator[tuple[ev.AttemptStarted, str]]:
-    """Yield the child runs that these attempts started. A task with its own key reuses its child runs, so it is omitted."""
+    """Yield (attempt, child run id) for each child run that the attempts in `starts` started.
+
+    Tasks with an explicit idempotency key are omitted, because a retry reuses their child runs.
+    """
     children = {
         child_id(run.id, f"{default_key(run.id, task.name, start.unit, generation)}#{start.attempt}"): start
         for start in starts

@@ -25,7 +25,10 @@ LINE_CHARS_MAX = 400
 
 
 def stored_task(home: Home, run: str, task: str, unit: int | None = None) -> TaskDetail:
-    """Return the details of a task. Raises `NotFound`."""
+    """Return a task's attempts, and the input and output of one of its items. Raises `NotFound`.
+
+    `unit` is the index of that item, by default the first that failed.
+    """
     detail = journaled_task(_begun(home, run), home.artifacts, task, unit)
     failed = (attempt["error"]["location"] for attempt in detail["attempts"] if attempt["error"])
     location = next(filter(None, failed), "")
@@ -33,7 +36,7 @@ def stored_task(home: Home, run: str, task: str, unit: int | None = None) -> Tas
 
 
 def stored_values(home: Home, run: str, task: str, unit: int = 0) -> TaskValues:
-    """Return the complete input and output of one unit of a task. Raises `NotFound`."""
+    """Return the untruncated input and output of a task's item with the index `unit`. Raises `NotFound`."""
     return journaled_values(_begun(home, run), home.artifacts, task, unit)
 
 

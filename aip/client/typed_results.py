@@ -11,7 +11,10 @@ PROBLEMS_SHOWN = 5
 
 
 def converter(kind: Any, source: str, *, is_json: bool = False) -> Callable[[Any], Any]:
-    """Return a function that validates results of `source` as `kind`. Raises `UsageError` at once for an unusable type."""
+    """Return a function that converts a result to the type `kind`. Raises `UsageError` at once for an unusable type.
+
+    `source` names the result's origin in error messages, such as "run 42".
+    """
     if kind is None:
         return lambda value: value
     from pydantic import TypeAdapter, ValidationError
@@ -25,10 +28,14 @@ def converter(kind: Any, source: str, *, is_json: bool = False) -> Callable[[Any
         hint = "pass a type that pydantic validates, such as a model, a dataclass or list[int]"
         raise UsageError(f"{name} cannot be a result_type", hint=hint) from error
     if needs_bytes:  # A `bytes` field would silently get the base64 text instead of the data.
-        raise UsageError(f"{source} has its bytes in base64", hint="declare them as pydantic.Base64UrlBytes")
+        raise UsageError(
+            f"result_type cannot have a `bytes` field, because {source} returns its bytes in base64",
+            hint="declare the field as pydantic.Base64UrlBytes",
+        )
 
     def convert(value: Any) -> Any:
-        try:  # Decimals and dates arrive as text, and fields arrive under their names, not their aliases.
+        # Be lenient: decimals and dates arrive as text, and fields are keyed by name instead of by alias.
+        try:
             return adapter.validate_python(value, strict=False, by_name=True)
         except ValidationError as error:
             faults = error.errors()[:PROBLEMS_SHOWN]
@@ -37,7 +44,7 @@ def converter(kind: Any, source: str, *, is_json: bool = False) -> Callable[[Any
             )
             raise InvalidPayload(
                 f"the result of {source} does not fit {name}: {problems}",
-                hint="correct result_type; the work was done, and `details` has its result",
+                hint="correct `result_type`; the work itself succeeded, and its raw result is in this error's `details`",
                 result=value,
             ) from error
 
@@ -55,7 +62,9 @@ def outputs_of(run: str, view: Mapping[str, Any]) -> Any:
         fields = {field: error[field] for field in ErrorRecord.__struct_fields__ if field in error}
         raise from_record(ErrorRecord(**fields))
     if state == "held":
-        raise Refused(f"run {run} waits for a person's approval", hint=f"aip approve {run}")
+        raise Refused(
+            f"run {run} waits for a person's approval", hint=f"to approve it, run: aip approve {run}"
+        )
     if state == "cancelled":
         raise Cancelled(f"run {run} was cancelled")
     raise AgentFailed(f"run {run} has no outputs: its state is {state}")

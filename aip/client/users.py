@@ -54,7 +54,7 @@ class NamedUser:
     def of(cls, id: UserId, app: str, role: UserRole, timeout_s: float) -> NamedUser:
         if role not in ("user", "approver"):
             raise UsageError(
-                f"a named user cannot have the role {role!r:.80}", hint='it is "user" or "approver"'
+                f"an application's user cannot have the role {role!r:.80}", hint='use "user" or "approver"'
             )
         if not isinstance(timeout_s, int | float) or not 0 < timeout_s < math.inf:
             raise UsageError(f"`timeout_s` must be a positive number of seconds, not {timeout_s!r:.80}")
@@ -118,7 +118,7 @@ class UserClient:
             comment: The reason, for the audit log.
             answer: The answer to a question.
             arguments: Corrected arguments. The call is approved with these in place of all its original arguments.
-            totals: The `totals` of the row that this user saw.
+            totals: The row's `totals` as this user saw them. If a total has grown since, approval is requested again.
 
         Raises:
             NotFound: The approval no longer waits, or is not among this user's `approvals(all=True)`.

@@ -7,11 +7,11 @@ A bundle contains every file under the folder except hidden files, caches, virtu
 `.aipignore` names. Its digest covers paths and contents in sorted order, so it does not depend on the folder's location. On the
 platform's own machine, a `knowledge` folder that does not fit into the bundle is left out and read in place.
 
-Bundles are not encrypted, and are sent to other nodes and gateways. They therefore also omit AIP's own secrets beside a plan:
-data directories, nodes' shares and replicas, and people's signing keys and recovery shares. Other private keys may belong to
-the agents, so they are copied, with a warning that names them. Files that git ignores may be generated code, and are treated
-the same. In an encrypted data directory, `knowledge` documents count towards the digest but are stored encrypted beside the
-bundle (`knowledge.py`).
+Bundles are not encrypted, and are sent to other nodes and gateways. They therefore omit any of AIP's own secrets that lie
+beside a plan: data directories, nodes' key shares and replicas, and people's signing keys and recovery key shares. Other
+private keys may belong to the agents, so they are copied, with a warning that names them. Files that git ignores may be
+generated code, so they too are copied with a warning. In an encrypted data directory, `knowledge` documents count towards the
+digest but are stored encrypted beside the bundle (`knowledge.py`).
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ if TYPE_CHECKING:
     from .ignore import IgnoreFile
 
 IGNORE_FILE = ".aipignore"
-# This file holds a stored bundle's `Origin`. Its modification time is 0 until a run or a second submission uses the bundle.
+# This file records the project folder from which a stored bundle was copied (`Origin`). A modification time of 0 marks a bundle
+# that no run or second submission has used yet.
 ORIGIN_FILE = ".aip-origin"
 SKIPPED = frozenset({"__pycache__", "node_modules", "build", "dist"})
 _BUILT = ("build", "dist")  # These folders are not skipped inside `knowledge` and `skills` folders.
@@ -54,7 +55,7 @@ KEYS_NAMED_MAX = 10  # The maximum number of file names in one warning.
 WARNINGS_MAX = 100
 # Enough to remember the digests of 1,024 bundles already searched for private keys.
 SEARCHED_BYTES_MAX = 64 << 10
-# A folder that contains one of these files is a virtual environment, a data directory, or a node's shares.
+# A folder with one of these files is skipped: it is a virtual environment, a data directory, or a node's store of key shares.
 _MARKS = ("pyvenv.cfg", "platform/effects.key", "holder.key")
 # The subfolders to skip if the plan is in the data directory itself.
 _OF_HOME = (
@@ -153,7 +154,10 @@ def files_of(folder: Path, limits: Limits = DEFAULT_LIMITS, ignore_file: str = I
 
 
 def _choose(folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool) -> _BundleFiles:
-    """Select a bundle's files. If `is_whole` is set, a `knowledge` folder that does not fit is an error, not read in place."""
+    """Select a bundle's files.
+
+    A `knowledge` folder that is too large is left out, to be read from the project folder. With `is_whole`, it is an error.
+    """
     root, home = folder.resolve(), Home.find().root.resolve()
     passed: list[tuple[Path, IgnoreFile | None]] = []
 
@@ -181,9 +185,9 @@ def _choose(folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool) -
     if is_whole and in_place and fits(sizes):
         raise UsageError(
             f"the knowledge folder {some_names(in_place)} is too large to be sent with the code: "
-            f"the limit for both is {limits.bundle_bytes_max >> 20} MiB and {FILES_MAX:,} files",
-            hint="run `aip submit` on the platform's own machine, without a gateway or a project, "
-            "where the folder is read in place; or make it smaller",
+            f"the limit for code and documents together is {limits.bundle_bytes_max >> 20} MiB and {FILES_MAX:,} files",
+            hint="make the folder smaller, or run `aip submit` on the platform's own machine without a gateway or a project, "
+            "so that the folder is read in place instead of being copied",
         )
     if fits(sizes) and any(path.name in _BUILT and path.parent != root for path, _ in passed):
         from .knowledge import served_folders
@@ -375,7 +379,7 @@ def pack(
                     (fresh / path).parent.mkdir(parents=True, exist_ok=True)
                     shutil.copyfile(root / path, fresh / path)
             if digest_of(fresh, files, documents) != digest:
-                raise UsageError(f"{folder} changed while it was read", hint="submit again")
+                raise UsageError(f"{folder} changed while its files were being copied", hint="submit again")
             if documents:
                 from ..documents.encrypted import write_documents
 
@@ -494,7 +498,7 @@ def unpack(data: bytes, folder: Path) -> bool:
                 left -= len(content)
                 if left < 0:
                     raise InvalidPayload(
-                        f"the code beside the plan takes more than {DEFAULT_LIMITS.bundle_bytes_max >> 20} MiB"
+                        f"bundle too large: the code beside the plan takes more than {DEFAULT_LIMITS.bundle_bytes_max >> 20} MiB"
                     )
                 place.parent.mkdir(parents=True, exist_ok=True)
                 with place.open("xb") as written:

@@ -1,6 +1,7 @@
-"""Refuses or warns about writes to an agent's copy of its project, which would otherwise look like writes to the project.
+"""Refuses or warns about an agent's writes to the copy of its project folder, since they never reach the real project.
 
-The rule covers the copy of the code, and the working folder of a process whose plan has no `workdir`:
+The rule covers the copy of the code, and the working folder of a process whose plan has no `workdir`. It depends on the plan's
+format version:
 
     case                                        aip/v1        aip/v2
     the file is listed in `scratch_files`       allowed       allowed
@@ -8,10 +9,11 @@ The rule covers the copy of the code, and the working folder of a process whose 
     an effect writes to a file of the project   refused       refused
     any other write                             warning       refused
 
-Existing programs keep caches beside their code, and a local run leaves those caches in the project too. `aip/v1` therefore
-refuses only a write for which an effect's receipt would falsely claim that the outside world has changed.
+Existing programs keep caches beside their code, which is harmless. `aip/v1` therefore refuses only an effect's write, because
+the effect's receipt would falsely claim that the real file has changed.
 
-A bundle from an earlier release has no record of its project, so writes to it only warn, and its waiting work can finish.
+A bundle from an earlier release does not record its project folder. Writes to such a bundle only warn, so that work that still
+waits to run on it can finish.
 
 Permission bits do not stop root, so the check is a Python audit hook (PEP 578). SQLite writes from C, so `sqlite3.connect`
 opens a refused database read-only. Other C libraries and child processes are not covered: this prevents mistakes, and is not a
@@ -157,14 +159,15 @@ class CopyGuard:
         )
 
     def _guarded_name(self, path: str) -> str:
-        """Return the name that a file would have in the project, or "" if the file is not guarded."""
+        """Return the path relative to the project folder, or "" if writes to this file are not checked."""
         real = os.path.realpath(path)
         if real.startswith(self._copy + os.sep):
             name = os.path.relpath(real, self._copy)
         elif self._cwd and real.startswith(os.path.join(self._cwd, "")):
             name = os.path.relpath(real, self._cwd)
             is_relative = not os.path.isabs(path) and os.getcwd() == self._cwd
-            # Libraries such as SQLAlchemy make a relative path absolute. Ray and AIP have their own files in subfolders.
+            # Absolute paths are checked too, since libraries such as SQLAlchemy make relative paths absolute. Exempt are a
+            # shared working folder such as /tmp, and subfolders that the project lacks, where Ray and AIP keep their own files.
             if not is_relative and (
                 self._is_cwd_shared or (os.sep in name and not self._is_in_project(name))
             ):

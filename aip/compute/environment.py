@@ -1,12 +1,13 @@
 """The environment variables and the working folder that a plan sets for the processes that run its code.
 
-    in the plan           in the pool                                    the value is read
-    env: {A: text}        the text
-    env: {A: secret:B}    the reference                                  when a process starts
-    env_file              the name of one secret with all its values     at the submission
+    in the plan           stored in the spec of the cell pool            when the value is read
+    env: {A: text}        the text                                       at the submission
+    env: {A: secret:B}    the reference `secret:B`                       when a process starts
+    env_file              the name of a secret with the file's values    at the submission
 
 As a result, no journal contains a secret, a restart keeps the submitted values, and a rollback restores the earlier values.
-Different values give a different pool, and therefore new processes. The secret of an `env_file` is removed with its bundle.
+Changed values give a new cell pool, and therefore new processes. The secret that holds an `env_file` is removed together with
+the plan's code bundle.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ class IgnoreFile:
         self._folder, self._outer = file.parent, outer
         try:
             if file.stat().st_size > FILE_BYTES_MAX:
-                raise ValueError(f"it is larger than {FILE_BYTES_MAX >> 10} KiB")
+                raise ValueError(f"the file is larger than the limit of {FILE_BYTES_MAX >> 10} KiB")
             lines = file.read_text("utf-8-sig").splitlines()
             self._patterns = [_pattern(line) for line in reversed(lines)]
         except (OSError, ValueError) as error:

@@ -203,7 +203,7 @@ def _manifest(folder: Path, entry: str, setup: Setup) -> Mapping[str, Any]:
     option = "--clean-env " if setup.is_clean else ""
     command = f"aip plan check {option}{shlex.quote(setup.plan_file)}" if setup.plan_file else ""
     kind = AgentType(entry, entry, str(folder), reproduction=command).load()
-    # Check here rather than at import, so that an agent that is already deployed keeps working.
+    # Validate a wrapped framework agent here, not when its class is imported, so that a deployed agent keeps loading.
     if (check := getattr(kind, "check_framework_agent", None)) is not None:
         check()
     return manifest(kind)

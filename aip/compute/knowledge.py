@@ -1,8 +1,8 @@
 """Keeps `knowledge` documents out of the plaintext bundles of an encrypted data directory (`aip/documents/encrypted.py`).
 
-The folders are found by parsing a bundle's plans and modules, because a bundle is stored before its code is imported, and even
-for a plan that does not use the folders. A folder whose name is computed is encrypted later, once the classes have been
-inspected.
+The `knowledge` folders are found by parsing a bundle's plans and modules. Importing the modules would not do: a bundle is
+stored before its code is imported, and it may contain folders that the submitted plan never uses. A folder whose name is
+computed is encrypted later, once the classes have been imported and inspected.
 
 Code stays unencrypted: the modules, plans and skills inside such a folder, and any folder that contains a plan. Running code
 finds the documents in its working copy (`working_copy.py`).
@@ -64,7 +64,10 @@ def _named(
 
 
 def served_folders(root: Path, files: list[Path], settings: Iterable[str] = (SETTING, "skills")) -> set[Path]:
-    """Return the relative folders that a bundle's plans and modules assign to `settings`, except folders that contain a plan."""
+    """Return the folders, relative to `root`, that a bundle's plans and modules name in the given `settings`.
+
+    Folders that contain a plan are omitted.
+    """
     plans = _plans(root, files)
     named = {
         Path(os.path.normpath(folder))

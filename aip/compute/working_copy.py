@@ -3,14 +3,14 @@
     /dev/shm/aip-UID-code/     accessible only to this user
         HASH/                  named after the bundle's path; each process that uses the copy holds a shared lock on it
             DIGEST/            code and documents as plain files
-            bundle             a link to the bundle, created last; files with its timestamp are unmodified
+            bundle             a link to the bundle, created last; a file with the same mtime as the link is unmodified
 
 The copy goes to the same folder under the temporary directory instead if shared memory is missing or full, or if it is mounted
 `noexec` and the bundle contains a library or a program. By default, Docker's shared memory is both small and `noexec`.
 
-Unlocked copies are removed whenever a process creates or releases any copy, and when a platform starts or stops, so a copy left
-by `kill -9` lasts only until then. Files that the code has written there are saved to the bundle, as in an unencrypted data
-directory.
+Unlocked copies are removed whenever a process creates or releases any copy, and when a platform starts or stops. This also
+cleans up after `kill -9`. Before a copy is removed, files that the code has written in it are saved to the bundle, where they
+would also be without encryption.
 
 A copy is no larger than the size limit of a bundle. Larger `knowledge` folders are read in place, and never copied.
 """
@@ -91,7 +91,10 @@ def _open_copy(bundle: Path, documents: Mapping[str, bytes], stack: contextlib.E
         try:
             root.mkdir(mode=0o700, exist_ok=True)
             if not is_own(root):
-                raise Unavailable(f"{root} is not this user's alone", hint="remove it")
+                raise Unavailable(
+                    f"the folder for decrypted documents is not private: {root} is not this user's alone",
+                    hint="remove the folder",
+                )
             with held(root):
                 _remove_unused(root)
                 if is_new := not (root / name / _LINK).is_symlink():
@@ -108,7 +111,7 @@ def _open_copy(bundle: Path, documents: Mapping[str, bytes], stack: contextlib.E
             )
         return root / name / bundle.name
     raise Unavailable(
-        f"the encrypted documents of `knowledge` cannot be opened for the code beside them: {roots[-1].parent} {why}",
+        f"cannot create a decrypted working copy of the `knowledge` documents: {roots[-1].parent} {why}",
         hint=f"make room in {first.parent} (docker run --shm-size)",
     )
 

@@ -30,7 +30,7 @@ from .requests import (
 BACKOFF = Backoff(initial_s=0.01, max_s=0.5)
 # The retry pause doubles only after this many rounds of trying every member, since an election takes tens of milliseconds.
 ROUNDS_PER_STEP = 8
-# How long an unresponsive member is skipped, since a call to a restarting member would take longer than the election.
+# How long an unresponsive member is skipped. Waiting for that member to restart would take longer than electing a new leader.
 LEFT_OUT_S = 0.5
 # Followers learn the commit index within two heartbeats, and can then serve files in place of the leader.
 LEARN_COMMIT_S = 0.5
@@ -124,9 +124,10 @@ async def fetch(
     write: Callable[[int, int, bytes], None],
     on_whole: Callable[[File], None],
 ) -> None:
-    """Fetch the missing bytes of files, as of log index `index`. `write` is called with the blob, offset and data.
+    """Fetch the missing bytes of the files in `spans` from `members`, as of the log index `index`.
 
-    A file whose checksum is wrong is fetched again from the next member. Raises `NotFetched`.
+    `write` is called with (blob number, offset, data), and `on_whole` with each completed file. A file whose checksum is wrong
+    is fetched again from the next member. Raises `NotFetched`.
     """
     left = {whole.blob: (begun, whole) for begun, whole in spans if begun.size_bytes < whole.size_bytes}
     for member in members:

@@ -5,8 +5,8 @@ bytes never change: an append writes after them, and a replaced file gets a new 
 harmless, a snapshot is just the table, and no path from the data directory becomes a path on a member.
 
 Guarantees
-  - One writer. `Claim` begins a new term, and batches of earlier terms are refused. A claim succeeds only if it names the token
-    of the last one, so a stale data directory, or an old copy, cannot overwrite newer state.
+  - One writer. A `Claim` request makes its sender the writer, and later batches of earlier writers are refused. A claim must
+    name the random token of the previous claim, so a stale copy of the data directory cannot overwrite newer state.
   - A repeated claim or batch has no effect. After a time-out the writer sends it again.
   - Writes become visible together, with the batch that has `is_last`. The next claim discards writes not yet visible.
 """
@@ -57,7 +57,10 @@ class Write(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """A request to begin a writer's term under a new random token. It succeeds only if the current token is in `after`."""
+    """A request to become the only writer of the replicated files, identified by the new random `token`.
+
+    It succeeds only if `after` contains the token of the current writer.
+    """
 
     token: str
     after: tuple[str, ...]
@@ -93,7 +96,7 @@ class FileTable(msgspec.Struct, array_like=True):
     def is_new(self, batch: Batch) -> bool:
         """Return False if the batch was already applied. Raises `Superseded` if its term is over."""
         if batch.term < self.term:
-            raise Superseded("another data directory has taken over the replicas")
+            raise Superseded("write refused: another data directory has taken over the replicas")
         return (batch.term, batch.number) > (self.term, self.batches)
 
     def write(self, batch: Batch, store: Callable[[int, int, bytes], None]) -> None:
@@ -110,7 +113,9 @@ class FileTable(msgspec.Struct, array_like=True):
             elif before is not None and before.size_bytes == write.offset:
                 blob = before.blob
             else:
-                raise OutOfStep(f"{write.path} does not end at byte {write.offset}")
+                raise OutOfStep(
+                    f"cannot append at byte {write.offset}: the replicated copy of {write.path} does not end there"
+                )
             if write.data:
                 store(blob, write.offset, write.data)
             self.staged[write.path] = File(blob, write.offset + len(write.data), write.checksum, write.stamp)

@@ -35,7 +35,7 @@ class LogBroken(AIPError):
 
 
 class Storage(Protocol):
-    """A member's durable storage. Only the member's owner writes to it, as instructed by `Ready` and `Kind.WRITE`."""
+    """A Raft member's durable storage. The Raft core only reads it, and requests writes through `Ready` and `Kind.WRITE`."""
 
     @property
     def first(self) -> int:
@@ -158,7 +158,9 @@ class Log:
         """Append entries, replacing any existing entries from the first new index on."""
         at = entries[0].index
         if at <= self.committed:
-            raise LogBroken(f"entry {at} would be replaced, but {self.committed} are committed")
+            raise LogBroken(
+                f"cannot replace log entry {at}: the entries up to {self.committed} are committed"
+            )
         if at <= self.offset:
             self.new, self.offset = list(entries), at
             self._writing_to = at
@@ -183,7 +185,7 @@ class Log:
 
     def commit(self, index: int) -> None:
         if index > self.last:
-            raise LogBroken(f"entry {index} is committed, but the log ends with {self.last}")
+            raise LogBroken(f"cannot commit entry {index}: this member's log ends at entry {self.last}")
         self.committed = max(self.committed, index)
 
     def restore(self, snapshot: Snapshot) -> None:

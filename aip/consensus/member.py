@@ -3,9 +3,9 @@
 It uses the time of its event loop, so the same code runs in a Ray actor and in the simulator.
 
 Guarantees
-  - A claim or a batch is answered when a majority of at least `VOTERS_MIN` voters has synced it.
+  - A write request (`Claim` or `Batch`) is answered once a majority has synced it, in a group of at least `VOTERS_MIN` voters.
   - Votes and acknowledgements are sent after the fsync. Heartbeats do not wait for the disk.
-  - At most one `Deliver` to each member is in flight; messages queued meanwhile share the next one.
+  - At most one `Deliver` request to each member is in flight. Raft messages queued meanwhile are sent together in the next.
   - Any failure of the disk stops the member: `run` raises it, and no request is answered any more.
   - The bytes of a removed file are deleted from the disk at the next snapshot.
 """
@@ -56,12 +56,13 @@ TICK_S = 0.25
 OPTIONS = Options(election_ticks=6, writes_later=True, forwards_proposals=False, sent_bytes_max=4 * 2**20)
 TURN_S = 0.04  # After the leader exits, members start elections this far apart, to avoid a split vote.
 TURNS = 5
-# A follower not needed for the majority gets its entries in one batch after this delay, since calls cost more than entries.
+# A follower that the majority does not need gets its entries in batches, after this delay. Batching saves requests, whose cost
+# depends little on the number of entries.
 SPARE_AFTER_S = 0.02
 # The timeout of a snapshot install. A retry skips the files that have already arrived.
 INSTALL_WITHIN_S = 60.0
 FETCHED_AGO_S = 5.0  # Compaction waits this long after a `Fetch`, so that a lagging member can catch up.
-# Compaction stops waiting when the in-memory log reaches this multiple of its usual size.
+# Compaction waits for a lagging member only until the log reaches this multiple of `Compaction.log_bytes`.
 LOG_SNAPSHOTS_MAX = 8
 
 _messages = msgspec.msgpack.Decoder(list[Message])
@@ -153,7 +154,7 @@ class Member:
                 return encode(await self._receive(request))
             case Claim() | Batch():
                 if len(self.raft.members.voters) < VOTERS_MIN:
-                    raise self._not_now("belongs to no complete group yet")
+                    raise self._not_now("cannot accept writes: its group has too few voters yet")
                 if isinstance(request, Batch) and not self.store.table.is_new(request):
                     return b""
                 return await self._propose(payload, lambda: self.raft.propose(payload))
@@ -163,7 +164,7 @@ class Member:
                 return await self._read()
             case Fetch():
                 if self.store.applied < request.index:
-                    raise self._not_now("is behind")
+                    raise self._not_now("has not yet applied the requested log index")
                 self._fetched_at = self._loop.time()
                 return encode([self.store.blobs.read(*span) for span in request.ranges])
             case Report():
@@ -327,7 +328,7 @@ class Member:
         table, before = self.store.table, self.raft.members
         for step, id in change.steps:
             if step is Step.ADD_LEARNER and id <= table.last_member:
-                raise UsageError(f"there has been a member {member_name(id)} before")
+                raise UsageError(f"cannot add the member {member_name(id)}: its id has been used before")
             if step is Step.ADD_VOTER and id not in before.learners:
                 raise UsageError(f"{member_name(id)} is not a learner")
         if len(before.changed(change).voters) < min(VOTERS_MIN, len(before.voters)):
@@ -349,7 +350,10 @@ class Member:
             self._task(self._send(message.to))
 
     def _is_due(self, to: int) -> bool:
-        """Return whether the messages for a member must be sent now. A new commit index waits for the next entry or heartbeat."""
+        """Return whether the queued messages for the member `to` must be sent now.
+
+        A message that only updates the commit index is not urgent, and waits for the next entry or heartbeat.
+        """
         peer = self.raft.progress.get(to)
         is_following = peer is not None and peer.flow is Flow.REPLICATE
         return to not in self._answering and any(
@@ -358,7 +362,7 @@ class Member:
         )
 
     def _is_spare(self, to: int) -> bool:
-        """Return whether this leader has a majority without the follower, because others are further ahead or faster."""
+        """Return whether this leader can reach a majority without the follower `to`, using followers that are ahead or faster."""
         raft = self.raft
         if raft.role is not Role.LEADER:
             return False
@@ -426,7 +430,7 @@ class Member:
         applied, visible = store.applied, set(table.files.values())
 
         def check_unchanged() -> None:
-            # Log entries were applied meanwhile, and they write to the same blobs.
+            # Abort the snapshot install if log entries were applied meanwhile, since they write to the same blobs.
             if store.applied != applied:
                 raise self._not_now("is catching up from the log")
 
@@ -435,7 +439,8 @@ class Member:
             store.write_blob(blob, offset, data)
 
         def on_whole(file: File) -> None:
-            if file in visible:  # Staged bytes may differ in the next snapshot.
+            # Remember only published files for a retry: staged ones may differ in the next snapshot.
+            if file in visible:
                 self._arrived[file.blob] = file
 
         present = {file.blob: file for file in store.table.files.values()} | self._arrived

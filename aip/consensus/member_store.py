@@ -94,7 +94,10 @@ _record = msgspec.msgpack.Decoder(tuple[HardState, Entry | None])
 
 
 def create(storage: Storage, id: int, node: str) -> None:
-    """Create a new member's storage. The founder starts as the only voter; any other member waits for a snapshot."""
+    """Create a new Raft member's storage.
+
+    The group's first member (`FOUNDER`) starts as the only voter. Any other member waits for a snapshot from the leader.
+    """
     if id == FOUNDER:
         table = FileTable(nodes={id: node}, last_member=id)
         stored = _Stored(id, HardState(1, commit=1), Snapshot(1, 1, MemberIds((id,)), encode(table)))
@@ -182,7 +185,9 @@ class MemberStore:
         self.log_bytes += len(payload)
 
     def _hard_so_far(self) -> HardState:
-        """Return a hard state that stays valid even if a power cut loses the entries written next."""
+        """Return Raft's hard state, with the commit index capped at the last stored entry, since a crash may lose later
+        entries.
+        """
         return HardState(self._hard.term, self._hard.vote, min(self._hard.commit, self.last))
 
     def write_blob(self, blob: int, offset: int, data: bytes) -> None:

@@ -34,6 +34,6 @@ def refuse_debug(claims: Claims) -> None:
     """Raise `NotAttested` if the host can read the guest's memory. No rule can allow such a guest."""
     if claims.debug:
         raise NotAttested(
-            "this guest may be debugged, so that its host can read its memory",
+            "insecure virtual machine: this guest may be debugged, which lets its host read its memory",
             hint="start the machine without the debug flag, and for SEV-SNP without a migration agent",
         )

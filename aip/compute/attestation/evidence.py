@@ -53,19 +53,23 @@ def ask_kernel(data: bytes, reports: Path = REPORTS) -> Evidence:
         request = Path(tempfile.mkdtemp(prefix="aip-", dir=reports))
     except OSError as error:
         raise Unavailable(
-            f"this machine gives no evidence: {reports}: {error.strerror}",
-            hint="it has to be a SEV-SNP or TDX guest with Linux 6.7 or later, with configfs mounted, and this needs root;"
-            " Azure's virtual machines and the pods that `aip cluster` writes give none (docs/operate/security.md)",
+            f"this machine gives no evidence for attestation: cannot create a request in {reports}: {error.strerror}",
+            hint="run as root in a SEV-SNP or TDX guest with Linux 6.7 or later and configfs mounted;"
+            " Azure's virtual machines and the pods that `aip cluster` generates provide no evidence (docs/operate/security.md)",
         ) from None
     try:
         (request / "inblob").write_bytes(data)
         evidence = Evidence((request / REPORT).read_bytes(), _optional(request / CERTIFICATES))
         if (writes := int((request / "generation").read_text())) != 1:
-            raise Unavailable(f"another program has written to {request} ({writes} writes)", hint="try again")
+            raise Unavailable(
+                f"another program interfered with the attestation request {request}: {writes} writes instead of 1",
+                hint="try again",
+            )
         return evidence
     except OSError as error:
         raise Unavailable(
-            f"the kernel gives no evidence: {error.strerror}", hint="see `dmesg` of this machine"
+            f"the kernel gives no evidence for attestation: {error.strerror}",
+            hint="see `dmesg` of this machine",
         ) from None
     finally:
         os.rmdir(request)
@@ -92,8 +96,8 @@ def _content(path: Path, default: bytes | None = None) -> bytes:
     except FileNotFoundError:
         if default is not None:
             return default
-        hint = "`aip attest show --save FOLDER` writes one on the machine itself"
-        raise NotFound(f"there is no evidence {path}", hint=hint) from None
+        hint = "to create it, run `aip attest show --save FOLDER` on the machine to be attested"
+        raise NotFound(f"the attestation evidence file {path} does not exist", hint=hint) from None
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}") from None
     if len(data) > EVIDENCE_BYTES_MAX:

@@ -39,7 +39,7 @@ def _hex(digits: int) -> Callable[[Any], str]:
         if isinstance(value, int):
             raise ValueError("put it in quotes, because YAML takes these digits for a number")
         if not isinstance(value, str) or not re.fullmatch(r"[0-9a-fA-F]*", value):
-            raise ValueError(f"write {digits} hexadecimal digits")
+            raise ValueError(f"not hexadecimal: write {digits} hexadecimal digits")
         if len(value) != digits:
             raise ValueError(f"write {digits} hexadecimal digits; these are {len(value)}")
         return value.lower()
@@ -49,7 +49,9 @@ def _hex(digits: int) -> Callable[[Any], str]:
 
 def _some(values: tuple[Any, ...]) -> tuple[Any, ...]:
     if not values:
-        raise ValueError("name at least one: an empty list allows no guest")
+        raise ValueError(
+            "the list is empty, which would refuse every virtual machine: name at least one entry"
+        )
     return values
 
 
@@ -121,7 +123,7 @@ class Rules:
 def load(path: Path) -> Rules:
     """Load a rules file. Raises `NotFound`, or `SettingsInvalid` with all problems and their positions."""
     if not path.is_file():
-        raise NotFound(f"there are no rules at {path}", hint=EXAMPLE)
+        raise NotFound(f"there are no rules for attestation: the file {path} does not exist", hint=EXAMPLE)
     try:
         sections: dict[str, Any] = read_other(path, {SEV_SNP: SnpRules, TDX: TdxRules})
     except SettingsInvalid as error:
@@ -185,7 +187,7 @@ def _verify_tdx(evidence: Evidence, rules: Rules, at_s: float) -> Claims:
     if claims.tcb not in allowed.tcb:
         because = f" ({', '.join(claims.advisories)})" if claims.advisories else ""
         raise NotAttested(
-            f"Intel's verdict on this machine is {claims.tcb}{because}, and the rules allow {', '.join(allowed.tcb)}",
+            f"Intel's verdict on this machine is {claims.tcb}{because}, but the rules allow only {', '.join(allowed.tcb)}",
             hint="update the machine's firmware, or allow this verdict under `tdx.tcb`",
         )
     return claims
@@ -204,8 +206,8 @@ def _check_image(claims: Claims, images: Sequence[Section]) -> None:
     named = {name for image in images for name in image.model_dump(exclude_none=True)}
     measured = {name: value for name, value in claims.image.items() if name in named}
     raise NotAttested(
-        f"the guest runs another image: {', '.join(f'{name} {value}' for name, value in measured.items())}",
-        hint="start the image that the rules name, or add this one to them if it is yours",
+        f"no rule matches: the guest runs another image: {', '.join(f'{name} {value}' for name, value in measured.items())}",
+        hint="start an image that the rules allow, or add these measurements to the rules if you trust the image",
         image=dict(measured),
     )
 
@@ -217,7 +219,8 @@ def _file(rules: Rules, name: str) -> bytes:
             data = file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
         raise NotFound(
-            f"{rules.path} names {path}: {error.strerror}", hint="docs/operate/security.md says how to get it"
+            f"{rules.path} names {path}, which cannot be read: {error.strerror}",
+            hint="docs/operate/security.md explains how to get this file",
         ) from None
     if len(data) > FILE_BYTES_MAX:
         raise NotFound(

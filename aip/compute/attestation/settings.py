@@ -15,7 +15,10 @@ NAME = "nodes"
 
 
 class NodeKind(Section):
-    """A kind of node, by the name of its slots: `confidential` for `confidential_slots`, `agent` for ordinary nodes."""
+    """The attestation settings of one kind of node.
+
+    The kind `agent` means ordinary nodes. Other kinds are named after their slots: `confidential` has `confidential_slots`.
+    """
 
     attest: Annotated[
         str,
@@ -35,6 +38,6 @@ class NodeSettings(Section):
 
 
 def rules_of(home: Home, kinds: Iterable[str]) -> list[Path]:
-    """Return the rules files that a node of these kinds must satisfy. Raises `SettingsInvalid`."""
+    """Return the paths of the attestation rules files for these kinds of nodes. Raises `SettingsInvalid`."""
     by_kind = section(home, NAME, NodeSettings).__pydantic_extra__
     return [home.root / Path(by_kind[kind].attest).expanduser() for kind in sorted(kinds) if kind in by_kind]

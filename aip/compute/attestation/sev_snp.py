@@ -79,8 +79,8 @@ def claims_of(report: bytes) -> Claims:
         )
     if version > 2 and (report[0x188], report[0x189]) >= (ZEN_5, VENICE_MODEL):
         raise NotAttested(
-            f"the report names AMD's Venice or a later processor (family {report[0x188]:#x}, model {report[0x189]:#x})",
-            hint="AIP verifies evidence of Milan, Genoa and Turin only: use such a machine",
+            f"unsupported processor: AMD's Venice or later (family {report[0x188]:#x}, model {report[0x189]:#x})",
+            hint="AIP verifies evidence of Milan, Genoa and Turin only: use a machine with one of these processors",
         )
     (policy,) = struct.unpack_from("<Q", report, 0x08)
     reported, launched = _versions(report, 0x180), _versions(report, 0x1F0)
@@ -103,8 +103,8 @@ def verify(report: bytes, certificates: Sequence[x509.Certificate], at_s: float)
     root = _issuer(issuer, certificates, report)
     if _fingerprint(root) not in ROOTS:
         raise NotAttested(
-            f"the report is signed under a root that is not AMD's: {_name(root)}",
-            hint="a simulated machine gives such evidence",
+            f"the report is signed under a root certificate that is not AMD's: {_name(root)}",
+            hint="the evidence may come from a simulated machine",
         )
     at = datetime.fromtimestamp(at_s, UTC)
     for certificate in (key, issuer, root):
@@ -114,7 +114,7 @@ def verify(report: bytes, certificates: Sequence[x509.Certificate], at_s: float)
             )
             raise NotAttested(
                 f"the certificate {_name(certificate)} is valid from {until}, not on {at:%Y-%m-%d}",
-                hint="to verify stored evidence, give its own time; else check this machine's clock",
+                hint="to verify stored evidence, pass its creation time as `--at`; otherwise check this machine's clock",
             )
     _check_binding(key, report)
     refuse_debug(claims)
@@ -165,7 +165,7 @@ def _entries(table: bytes) -> Iterator[bytes]:
 def _versions(report: bytes, offset: int) -> dict[str, int]:
     """Return the component versions in one of a report's TCB_VERSION fields.
 
-    Reports name the processor from version 3 on, and Zen 5 produces no older reports.
+    The layout depends on the processor. Reports before version 3 do not name the processor, but never come from Zen 5.
     """
     places = SINCE_ZEN_5 if report[0] > 2 and report[0x188] >= ZEN_5 else BEFORE_ZEN_5
     return {name: report[offset + place] for name, place in places.items()}
@@ -211,7 +211,7 @@ def _issuer(
 
 
 def _check_binding(certificate: x509.Certificate, report: bytes) -> None:
-    """Check that the key belongs to the chip and the versions that the report names."""
+    """Raise `NotAttested` unless `certificate` was issued for the chip and the firmware versions named in `report`."""
     extensions = {extension.oid.dotted_string: extension.value for extension in certificate.extensions}
 
     def value(name: str) -> bytes:
@@ -222,8 +222,8 @@ def _check_binding(certificate: x509.Certificate, report: bytes) -> None:
         # Skip the tag and length bytes of the DER INTEGER.
         if int.from_bytes(value(COMPONENTS[name])[2:], "big") != version:
             raise NotAttested(
-                f"the report claims {name} {version}, but the key that signed it belongs to another version",
-                hint="do not trust this machine: its firmware lies",
+                f"the report claims {name} {version}, but its signing key was issued for another firmware version",
+                hint="do not trust this machine: its firmware reports a false version",
             )
     chip = value(CHIP)
     # The chip id may be stored with or without DER tag and length bytes.

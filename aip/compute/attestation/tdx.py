@@ -26,7 +26,7 @@ def claims_of(quote: bytes) -> Claims:
             parsed = _library().parse_quote(quote)
     if parsed is None:
         raise NotAttested(
-            "this is neither a report of SEV-SNP nor a quote of TDX, or not a whole one",
+            "the evidence is truncated, or is neither a report of SEV-SNP nor a quote of TDX",
             hint="evidence is binary: copy it as it is, or as hexadecimal or Base64 text",
         )
     report = parsed.report
@@ -62,7 +62,7 @@ def verify(quote: bytes, collateral: str, at_s: float) -> Claims:
     except ValueError as error:
         raise NotAttested(
             f"the quote is not valid: {str(error).removeprefix('Verification failed: ')}",
-            hint="collateral is valid for 30 days and one kind of machine: fetch it again, or give the evidence's own time",
+            hint="collateral is valid for 30 days and one kind of machine: fetch it again, or set `--at` to the quote's time",
         ) from None
     verdict = json.loads(verified.to_json())["tcb"]
     return Claims(

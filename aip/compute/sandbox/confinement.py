@@ -8,20 +8,21 @@
     privileges   agent      forbids gaining new privileges                                  no_new_privs
     limits       agent      limits memory, time, files and threads                          limits
     files        agent      restricts file access with Landlock                             landlock
-    calls        agent      filters system calls, which also forbids most of these steps    seccomp
+    calls        agent      filters system calls, including most that earlier steps used    seccomp
 
 There is no best effort: a `LaunchSpec` names the features, and either each is enforced or the process exits with the name of
 the failed step. The agent's process never gets /proc, /sys, a program to run, or any descriptor except its socket and its
 output.
 
-**Landlock** restricts files a second time, in another part of the kernel than mounts. Its ABI decides what it covers:
+**Landlock** is a second barrier for files, independent of mounts. The kernel's Landlock ABI version decides what it covers:
 
-    ABI   adds (as used here)
-    1     files: all except the given paths are closed
-    2     moving files between folders    3   truncating
-    4     TCP: no binding, no connecting
-    5     ioctl on devices
-    6     abstract sockets and signals: only within the sandbox
+    ABI   restriction added by this version
+    1     no access to files outside the given paths
+    2     control over moving files between folders
+    3     control over truncating files
+    4     no TCP bind or connect
+    5     control over ioctl on devices
+    6     no abstract sockets or signals to processes outside the sandbox
 
 `mounts`, `network` and `pids` cover what an older ABI lacks. Source: Linux `Documentation/userspace-api/landlock.rst`.
 """
@@ -248,7 +249,8 @@ def limit(spec: LaunchSpec) -> None:
     set_limits(
         {
             resource.RLIMIT_AS: limits.memory_bytes,
-            resource.RLIMIT_CPU: limits.cpu_s,  # The launcher recognises this limit by the time used.
+            # The kernel kills the process at this limit. The parent recognises that case by the CPU time used.
+            resource.RLIMIT_CPU: limits.cpu_s,
             resource.RLIMIT_NOFILE: limits.files,
             resource.RLIMIT_NPROC: limits.threads + 1,
             resource.RLIMIT_FSIZE: limits.tmp_bytes,

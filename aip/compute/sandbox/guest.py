@@ -138,7 +138,8 @@ class Guest:
         self._agents: dict[str, Agent] = {}
         self._blocked_at_import: list[str] = []
         self.is_playback = False
-        # The exceptions that actions raised during a replay. Callers get the originals, as they would in a cell.
+        # In a replay, the exception that each host call's action raised, by call number. The calling code gets this original
+        # exception instead of an `AgentFailed`, as it would outside a sandbox.
         self._raised: dict[int, BaseException] = {}
 
     def agent_at(self, address: str) -> Agent | None:
@@ -339,7 +340,8 @@ class Guest:
             for name in spec.file_parameters:
                 await load_files(turn, arguments.get(name))
         except UserError as error:
-            if spec.terms.effect:  # The parent has begun the effect, but its method has not run.
+            # The arguments are invalid and the method never ran, so the outcome is known.
+            if spec.terms.effect:
                 error.details[UNKNOWN] = False
             raise
         if spec.context_parameter is not None:
@@ -487,7 +489,11 @@ class Guest:
 
 
 def _with_raised(error: AIPError) -> Exception:
-    """Return a step's recorded exception, or a tool's error with the recorded exception as its cause."""
+    """Return the exception to raise for a replayed step that failed with `error`.
+
+    If `error` carries the originally raised exception (`wire.RAISED`), return that exception. For a tool's failure, return
+    `error` with that exception as its cause.
+    """
     if (raised := error.details.pop(wire.RAISED, None)) is None:
         return error
     error.__cause__ = cause = unpack_error(bytes.fromhex(raised[0]))
@@ -503,7 +509,7 @@ def _record(error: BaseException, hint: str = "") -> ErrorRecord:
 
 
 def _returned(convert: Callable[[Any], Any], result: Any) -> Any:
-    """Check or encode a result. An error here is marked as an unknown outcome, since the code may have had its effect (E4)."""
+    """Return `convert(result)`. If that fails, mark the outcome as unknown, since the agent's code has already run (E4)."""
     try:
         return convert(result)
     except Exception as error:  # noqa: BLE001 - also one of the author's validators
@@ -518,7 +524,7 @@ async def _only(answer: Any) -> AsyncIterator[Any]:
 
 
 def _as_it_is(part: Any) -> Any:
-    """Return the part unchanged, since an undeclared capability has no schema for its parts."""
+    """Return a stream's part unchanged. This is the converter for capabilities that declare no schema."""
     return part
 
 
@@ -566,7 +572,8 @@ class GuestTurn:
         self.code: Branches | None = None
         self.stopped: Literal["", "waiting", "cut"] = ""
         self.instance = guest.agent_at(about.agent)
-        if guest.is_playback:  # An agent that leads a team calls `find`, so a replay must provide it.
+        # Only replayed code gets `find`, with which a team's leader looks up its members.
+        if guest.is_playback:
             self.find = functools.partial(self._host_call, "find")
         self._began = time.monotonic()
         self._until = float("inf") if about.remaining_s is None else time.monotonic() + about.remaining_s
@@ -579,16 +586,19 @@ class GuestTurn:
         return max(0.0, self._until - time.monotonic())
 
     def objection_to(self, capability: str, terms: Terms, arguments: Mapping[str, Any]) -> str:
-        """Return why the call may be refused, like `CellTurn.objection_to`.
+        """Return why a capability must not run as a plain method call that bypasses the guard, or "" if it may.
 
-        A sandbox evaluates no conditions, and its code acts only through the guard.
+        Unlike `CellTurn.objection_to`, this evaluates no conditions. Sandboxed code can cause effects only through the guard.
         """
         return "" if terms.approval is None else "it may need an approval"
 
     def data_dir(self) -> Path:
         if self._guest.is_playback and os.path.isdir(DATA):
             return Path(DATA)
-        raise UsageError("ctx.data_dir: a sandbox keeps no files", hint="use ctx.checkpoint, or a memory")
+        raise UsageError(
+            "ctx.data_dir is not available: a sandbox keeps no files",
+            hint="store the data with ctx.checkpoint, or in a memory agent",
+        )
 
     def host_call(
         self, number: int, verb: str, arguments: Any, scope: Scope, origin: Origin | None = None
@@ -736,7 +746,8 @@ class GuestTurn:
         if self._guest.is_playback:
             return list(await self._host_call("labels", list(more)))
         raise UsageError(
-            "agents in sandboxes do not label data", hint="the policy's catalogue labels their answers"
+            "ctx.data_labels is not available to agents in sandboxes",
+            hint="to label this agent's answers, add it to the policy's `catalogue`",
         )
 
     async def send(

@@ -10,7 +10,7 @@
     sleep        name, duration_s                                ctx.sleep
     event        step, name, timeout_s                           ctx.wait_for_event
     timer        name, delay_s                                   a timer of asyncio in durable work
-    drain                                                        waits for the branches of failed durable work to end
+    drain                                                        waits for the asyncio tasks of failed durable work to end
     ask_caller   asked                                           ctx.question, ctx.sample, ctx.roots
     spawn        kind, key                                       ctx.spawn
     kill         target, reason                                  ctx.kill
@@ -20,16 +20,17 @@
     spend        amounts                                         ctx.spend
     hold         amounts                                         ctx.reserve; returns a reservation number
     unhold       number, spent                                   the settlement of that reservation
-    split        name, amounts                                   ctx.split; returns a number that later calls pass as `part`
+    split        name, amounts                                   ctx.split; returns the new budget's number (`HostCall.part`)
     updated      uri                                             ctx.resource_updated
-    store_file   name, data, is_read                             an aip.File that is returned or attached
-    read_file    link                                            ctx.files, and parameters of that type
-    view_file    link, page                                      the agent of a model
-    read_files   "", call                                        a model's tools for reading
-    untrusted, by_agent                                          `aip/agent/files.py`
-    labels       more                                            ctx.data_labels, only for trusted code in a rehearsal
-    find         target, capability                              the lookup of a team member, only in a rehearsal too
-    models                                                       `aip/adapters/model_choice.py`
+    store_file   name, data, is_read                             stores an aip.File that the agent returns or attaches
+    read_file    link                                            ctx.files, and the loading of aip.File parameters
+    view_file    link, page                                      returns a page of a stored file, for a model to read
+    read_files   "", call                                        lists, searches or opens stored files for a model
+    untrusted                                                    labels the turn as having read untrusted data
+    by_agent                                                     returns whether the turn's caller is an agent
+    labels       more                                            ctx.data_labels; only for trusted code in a rehearsal
+    find         target, capability                              finds a team member; only for trusted code in a rehearsal
+    models                                                       returns the plan's models (`aip/adapters/model_choice.py`)
     send         target, message, capability, timer              ctx.send, ctx.cancel_timer
     add_tasks    tasks                                           ctx.add_tasks
     note         kind, detail, person, personal                  ctx.note
@@ -268,7 +269,8 @@ class HostCalls:
         self._argument_bytes = 0
         self._number = 0
         self._given: set[str] = set()  # The codes of the errors sent to the child in this turn.
-        self._asking: dict[str, ErrorRecord] = {}  # The latest error that suspends the work, by error code.
+        # The latest error sent to the child that suspends the work (for an approval, input or a sleep), by error code.
+        self._asking: dict[str, ErrorRecord] = {}
 
     def _unwind(self, place: float) -> None:
         self._unwinding = place
@@ -282,7 +284,8 @@ class HostCalls:
 
     def noted(self, note: bytes) -> None:
         if (write := getattr(turn_of(self._contexts[0]), "note_state", None)) is not None:
-            with suppress(AIPError):  # The next step raises the same error.
+            # A failed write can be ignored here: the agent's next step raises the same error.
+            with suppress(AIPError):
                 write(note)
 
     # Frames of the child --------------------------------------------------------------------------------------------
@@ -302,7 +305,9 @@ class HostCalls:
             self._timers.add(call.number)
         if call.verb == "effect":
             if len(self._effects) >= EFFECTS_MAX:
-                raise wire.BrokenFrame(f"more than {EFFECTS_MAX} effects at once")
+                raise wire.BrokenFrame(
+                    f"the sandboxed process started more than {EFFECTS_MAX} effects at once"
+                )
             self._effects.add(call.number)
             self._actions[call.number] = asyncio.get_running_loop().create_future()
         self._argument_bytes += len(call.arguments)
@@ -351,7 +356,7 @@ class HostCalls:
 
     def trusted_error(self, record: ErrorRecord) -> AIPError:
         if (asking := self._asking.get(record.code)) is not None:
-            # Use the guard's original error, since a person must not be shown the child's text.
+            # Use the parent's own copy of this error: an approver may see it, and the child could have altered its text.
             return from_record(asking)
         return trusted_error(record, self._given)
 
@@ -373,7 +378,7 @@ class HostCalls:
     async def _do(self, call: wire.HostCall) -> Any:
         if self._argument_bytes > HOST_CALL_BYTES_MAX:
             raise MailboxFull(
-                f"{self._argument_bytes} bytes of host calls at once, the limit is {HOST_CALL_BYTES_MAX}"
+                f"pending host calls are too large: {self._argument_bytes} bytes, the limit is {HOST_CALL_BYTES_MAX}"
             )
         ctx = self._contexts.get(call.part)
         if ctx is None:
@@ -439,7 +444,9 @@ class HostCalls:
     async def _timer(self, ctx: Context, call: wire.HostCall) -> None:
         args, timer = _read(call, _Sleep), getattr(turn_of(ctx), "timer", None)
         if timer is None or not args.name.startswith(("sleep ", "timeout ")):
-            raise UsageError(f"{args.name!r} is not a timer of durable work")
+            raise UsageError(
+                f"cannot set the timer {args.name!r}: the name is invalid, or this turn is not durable"
+            )
         await timer(self.code.origin(), args.name, args.duration_s)
 
     async def _labels(self, ctx: Context, call: wire.HostCall) -> Any:
@@ -490,7 +497,8 @@ class HostCalls:
 
         return action
 
-    # These two verbs bypass `ctx.effect`, because the child has already numbered the effects that have no key.
+    # The next two methods call the turn directly. `ctx.effect` would generate a key for an effect that has none, and the child
+    # has already done that.
 
     async def _effect(self, ctx: Context, call: wire.HostCall) -> Any:
         args = _read(call, _Effect)
@@ -519,16 +527,14 @@ class HostCalls:
         args = _read(call, _Unhold)
         reservation = self._held.pop(args.number, None)
         if reservation is None:
-            raise UsageError(f"no budget is reserved under {args.number}")
+            raise UsageError(f"unknown budget reservation number {args.number}")
         reservation.settle(**args.spent)
         await reservation.__aexit__(None, None, None)
 
     async def _split(self, ctx: Context, call: wire.HostCall) -> int:
         args = _read(call, _Split)
         if len(self._contexts) > PARTS_MAX:
-            raise UsageError(
-                f"too many budget parts: {PARTS_MAX} parts are split off in one turn, which is the limit"
-            )
+            raise UsageError(f"too many budget parts: one turn may call ctx.split at most {PARTS_MAX} times")
         part = await ctx.split(args.name, **args.amounts)
         self._number += 1
         self._contexts[self._number] = part
@@ -566,9 +572,9 @@ class HostCalls:
 def trusted_error(record: ErrorRecord, given: Collection[str] = ()) -> AIPError:
     """Convert the error with which the child ended a turn into an error that can be trusted.
 
-    The child's own errors can only be `AgentFailed`, a `UserError`, `EffectFailed` or `StepsDiverged`. The child may pass on
-    platform errors that it received (`given`), such as a kill, an exhausted budget or a fence, but may not invent them, because
-    callers act on them.
+    The child's own errors can only be `AgentFailed`, a `UserError`, `EffectFailed` or `StepsDiverged`. The child may also pass
+    on a platform error, such as a kill order or an exhausted budget, if its code is in `given`, the codes that the parent sent
+    to it. Any other platform error becomes `AgentFailed`, because callers would act on a forged one.
     """
     try:
         small = len(codec.encode(record.details)) <= ERROR_BYTES_MAX
@@ -589,7 +595,7 @@ def trusted_error(record: ErrorRecord, given: Collection[str] = ()) -> AIPError:
 
 
 def _trusted(ctx: Context, call: wire.HostCall) -> Any:
-    """Return the turn for a verb that only trusted code may use. Raises `UsageError` for untrusted code."""
+    """Return the runtime's turn object behind `ctx`, for a host call that only trusted code may make. Raises `UsageError`."""
     if not getattr(turn_of(ctx).instance, "_is_trusted", False):
         raise UsageError(f"{call.verb!r} is not a host call of a sandboxed agent")
     return turn_of(ctx)
@@ -597,7 +603,10 @@ def _trusted(ctx: Context, call: wire.HostCall) -> Any:
 
 @contextmanager
 def _as_called(ctx: Context, given: _Call | _CallOwn) -> Iterator[None]:
-    """Mark a call as made by a model. The child is untrusted, so it cannot send arguments that differ from the recorded ones."""
+    """During the block, mark the call as a model's tool call if the child says that it is one.
+
+    Trusted code may send other arguments than the ones recorded for such a call. The child may not, so none are registered.
+    """
     calls = turn_of(ctx).keys.model_calls
     if given.for_model and given.key:
         calls[given.key] = {}
@@ -611,7 +620,7 @@ def _read(call: wire.HostCall, kind: type[A]) -> A:
     try:
         return msgspec.msgpack.decode(call.arguments, type=kind)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise InvalidPayload(f"{call.verb}: {str(error)[:200]}") from None
+        raise InvalidPayload(f"invalid arguments for the host call {call.verb}: {str(error)[:200]}") from None
 
 
 _VERBS: Mapping[str, Callable[[HostCalls, Context, wire.HostCall], Awaitable[Any]]] = {

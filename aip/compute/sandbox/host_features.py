@@ -10,13 +10,14 @@
     limits         exceed its limits on memory, CPU time, files and threads      setrlimit
     no_new_privs   gain privileges by running a privileged program               prctl
     seccomp        open sockets, fork, or make dangerous calls (`seccomp.py`)    a filter in the kernel
-    landlock       use those files, TCP, sockets or signals (a second barrier)   Landlock, as far as its ABI allows
+    landlock       reach the host's files, TCP ports, sockets or processes       Landlock, as far as its ABI allows
 
 A delegated `cgroup` is detected and reported but not used: a sandbox is a single process, so its resource limits suffice.
-`podman` confines image containers with its own mechanisms (`image/`), all of which must work; a `Demand` does not cover them.
+Agents with an `image` are confined by podman instead (`image/`). Every one of podman's restrictions is mandatory.
 
-A `Demand` names the required features: always `FLOOR`, without which nothing is confined, and usually `DEFAULT`. Other features
-are used where available. A missing required feature raises `HostFeatureMissing` before anything is run.
+A `Demand` is the set of features that a sandbox requires. It always includes `FLOOR`, the minimum for any confinement, and is
+usually `DEFAULT`. Other features are used where available. A missing required feature raises `HostFeatureMissing` before
+anything is run.
 """
 
 from __future__ import annotations
@@ -121,7 +122,7 @@ class Demand:
         unknown = sorted(wanted - {feature.value for feature in HostFeature})
         if unknown:
             raise UsageError(
-                f"demand: {', '.join(unknown)}: a sandbox has no such feature",
-                hint=f"there are: {', '.join(feature.value for feature in HostFeature)}",
+                f"invalid required feature {', '.join(unknown)}: a sandbox has no such feature",
+                hint=f"the valid features are: {', '.join(feature.value for feature in HostFeature)}",
             )
         return cls(frozenset(HostFeature(name) for name in wanted) | FLOOR)

@@ -51,8 +51,8 @@ def require(features: HostFeatures, demand: Demand, what: str) -> None:
     """Raise `HostFeatureMissing`, with a hint at the workaround, if this machine lacks a required feature."""
     if missing := features.missing(demand):
         raise HostFeatureMissing(
-            f"{what} cannot keep your code from acting on this machine, which lacks {', '.join(missing)}",
-            hint=f"use a machine with a sandbox (`aip doctor`), or add {FLAG}: then all that the code does "
+            f"{what} cannot block your code's side effects: this machine lacks the sandbox features {', '.join(missing)}",
+            hint=f"use a machine that supports sandboxes (see `aip doctor`), or add {FLAG}: then all that the code does "
             "outside of tools and effects really happens, payments too",
             missing={feature.value: features.why.get(feature, "not there") for feature in missing},
         )

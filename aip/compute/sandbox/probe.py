@@ -144,7 +144,7 @@ def _pids(user: str) -> None:
     if pid == 0:
         os._exit(0 if os.getpid() == 1 else 1)
     if os.waitpid(pid, 0)[1]:
-        raise OSError("a new pid namespace has no first process")
+        raise OSError("the first process in a new pid namespace did not get pid 1")
 
 
 def _limits(user: str) -> None:
@@ -171,7 +171,7 @@ def _landlock(user: str) -> None:
         os.listdir("/")
     except PermissionError:
         return
-    raise OSError("the rules did not take effect")
+    raise OSError("the Landlock rules did not take effect")
 
 
 _TRIALS: dict[HostFeature, Callable[[str], None]] = {

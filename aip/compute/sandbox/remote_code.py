@@ -1,4 +1,4 @@
-"""Lets the step recorder control durable code that runs in a sandbox, where the code's `Branches` live in the child."""
+"""Lets the parent's step recorder control durable code in a sandbox, although that code's asyncio tasks run in the child."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ...runtime.transcripts.transcript import Origin
 
 ORIGIN: ContextVar[Origin | None] = ContextVar(
     "aip_origin", default=None
-)  # The origin of the host call that the current task serves.
+)  # Where in the agent's code the host call that this task serves was made.
 
 
 class RemoteCode:
@@ -27,9 +27,10 @@ class RemoteCode:
     is_remote = has_begun = True
 
     def __init__(self, ask_child: Callable[[bool], Awaitable[None]], unwind: Callable[[float], None]) -> None:
-        # For each outcome not yet sent to the child, its position in the records, by serial number.
+        # Maps a step's serial number to the position of its outcome in the recorded history, until the child gets that outcome.
         self.places: dict[int, float] = {}
-        self.behind = 0  # This value is sent to the child in `Act` and `Answer` frames.
+        # The number of nested functions that are still replaying. `Act` and `Answer` frames carry it.
+        self.behind = 0
         self._ask_child, self._unwind = ask_child, unwind
         self._answer: asyncio.Future[Sequence[int]] | None = None
         # Allow one `Settle` at a time, since a response does not identify its request.
@@ -42,14 +43,17 @@ class RemoteCode:
     async def ask(
         self, origin: Origin, send: Send, action: Action | None = None, kind: str = "", is_part: bool = False
     ) -> Any:
-        """Perform a step. The result stays encoded, because its classes exist only in the child."""
+        """Perform a durable step by calling `send`.
+
+        The result stays encoded, since only the child has the classes to decode it.
+        """
         return await send(origin, action)
 
     def gives(self, origin: Origin, place: float) -> None:
         self.places[origin.serial] = place
 
     def performs(self) -> None:
-        """Do nothing, because the `Act` frame already tells the child that a step is being performed."""
+        """Do nothing. The recorder calls this before it performs a step, which the child learns from the `Act` frame."""
 
     def cancel(self, place: float) -> None:
         self._unwind(place)

@@ -3,19 +3,19 @@
     if the process                                 then
     answers                                        the turn has its result
     makes a host call                              the call is served within that turn (`host_calls.py`)
-    sends an invalid frame, or too much            it is killed, and its turns fail with `SandboxLost`
+    sends an invalid frame, or exceeds a limit     it is killed, and its turns fail with `SandboxLost`
     does not read its socket                       it is killed once `UNSENT_BYTES_MAX` bytes are waiting
     does not stop a cancelled turn                 it is killed `CANCEL_S` after the cancel, deadline or kill order
-    dies                                           its turns fail with `SandboxLost`; an effect under way is in doubt
-    sends without pause                            it is read more slowly
+    dies                                           its turns fail with `SandboxLost`; a running effect's outcome is unknown
+    sends frames too fast                          its socket is read more slowly
 
-Values from the sandbox are plain values, within the limits of any message. The process checks them against the agent's schemas,
-but that check cannot be trusted: the schemas are its own, and matching an untrusted pattern may never finish. Receivers
-therefore check an untrusted agent's values themselves.
+Values from the sandbox are plain data, subject to the same limits as any message. The sandboxed process validates them against
+the agent's schemas, but that check cannot be trusted. The parent does not repeat it, because the schemas are untrusted too, and
+matching an untrusted pattern may never finish. Receivers must therefore validate an untrusted agent's values themselves.
 
 `inspect_sandboxed` reads the manifests of untrusted agents in a sandbox, since importing a module runs its code. It returns the
-same as `aip.compute.inspection.inspect_code`, but has no cache: callers keep its results apart from those read without a
-sandbox.
+same as `aip.compute.inspection.inspect_code`, but has no cache. Its callers cache the results, separately from manifests that
+were read without a sandbox.
 """
 
 from __future__ import annotations
@@ -107,9 +107,10 @@ class Sandbox:
         image: str = "",
         playback: Playback | None = None,
     ) -> Sandbox:
-        """Start a sandbox, in a container if `image` is given. `saved` is called with each checkpoint once it is durable.
+        """Start a sandbox, in a container if `image` is given.
 
-        Raises `HostFeatureMissing`, `ImageUnavailable`, `SandboxLost`.
+        `features` are the confinement features that this machine has, and `demand` are those required. `saved` is called with
+        each of the agent's checkpoints once it is stored. Raises `HostFeatureMissing`, `ImageUnavailable`, `SandboxLost`.
         """
         process = await SandboxProcess.start(features, demand, limits, code_root, rng, image, playback)
         try:
@@ -129,9 +130,10 @@ class Sandbox:
     async def load(
         self, entry: str, config: dict[str, Any] | None, agent: str = "", timeout_s: float = START_S
     ) -> dict[str, Any]:
-        """Import the agent's class, create the agent if there is a configuration, and return its manifest.
+        """Import the class `entry`, and return its manifest. Unless `config` is None, also create the agent.
 
-        If `agent` is an address, several agents share the sandbox. The manifest is then already known, and is not returned.
+        In a sandbox that several agents share, `agent` is this agent's address. The caller then already has the manifest, and
+        gets an empty dict.
         """
         await self._send(wire.Load(entry, config, agent))
         try:
@@ -160,7 +162,7 @@ class Sandbox:
         restored: Any = None,
         error: Exception | None = None,
     ) -> Any:
-        """Run one turn and return its value, or raise its error."""
+        """Run one turn and return its value, or raise its error. `what` is "start", "stop", "failure" or "call"."""
         async with self._running(ctx, what, capability, arguments, restored, error) as turn:
             outcome = await self._outcome(turn)
             if isinstance(outcome, wire.Part):
@@ -471,7 +473,7 @@ def inspect_for_playback(
         except AIPError as error:
             text = error.message if error.message.startswith(entry) else f"{entry}: {error.message}"
             raise PlanInvalid(
-                f"in the sandbox of a rehearsal, {text}", hint=error.hint, entry=entry
+                f"cannot load the agent in the sandbox of a rehearsal: {text}", hint=error.hint, entry=entry
             ) from None
         finally:
             await sandbox.close()

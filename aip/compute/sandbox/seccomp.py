@@ -2,26 +2,27 @@
 
 **A sandboxed process** runs under a table of system calls:
 
-    system call                                          answer
-    of another architecture, or of the x32 table         the process is killed
-    `fatal`: needed for sandbox escapes, not by agents   the process is killed
-    `allowed`                                            allowed
+    system call                                          result
+    any call of another architecture, or of x32          the process is killed
+    calls in `fatal`, which only an escape would need    the process is killed
+    calls in `allowed`                                   allowed
     `clone` of a thread; `clone3`                        allowed; `clone3` gets ENOSYS, so that libc falls back to `clone`
     `socketpair(AF_UNIX)`                                allowed: event loops need it, and it reaches nothing outside
     `prctl`, `ioctl`                                     allowed for the harmless requests listed here
     `tgkill`, `prlimit64` of the process itself          allowed
-    any other, or with any other argument                EPERM: `socket`, `connect`, `execve`, `fork`, `kill` and future calls
+    any other call or argument                           EPERM (`socket`, `connect`, `execve`, `fork`, `kill`, future calls)
 
 An argument is compared in its whole 64 bits, or in the 32 that the kernel reads. Pointers are never compared, since their
 targets can change after the check. A filter stays for the life of the process and its threads, and cannot be removed.
 Source: Linux `Documentation/userspace-api/seccomp_filter.rst`, `include/uapi/linux/seccomp.h`.
 
-**A container** may also start processes, send signals among them, and open sockets of three families: its network leads
-nowhere, but AF_VSOCK would lead from a virtual machine to its host. podman's own profile is wider: to support nested
-containers, which agents do not need, it allows new namespaces, mounts and keys to processes without capabilities.
+**A container** may also start processes, send signals among them, and open Unix, IPv4 and IPv6 sockets. These sockets are safe,
+because the container has no network. AF_VSOCK is refused, because it would lead from a virtual machine to its host. podman's
+default profile is more permissive: it allows new namespaces, mounts and kernel keyrings, in order to support nested containers,
+which agents do not need.
 
-**A workspace command** gets a container's system calls, as BPF, except those that need a control group. An unlisted call gets
-ENOSYS, so that a program falls back to an older call.
+**A workspace command** may make the same system calls as a container, except those that are safe only within a control group.
+Its filter is BPF. An unlisted call gets ENOSYS, so that a program falls back to an older call.
 """
 
 from __future__ import annotations
@@ -146,7 +147,7 @@ UNSUPPORTED = ERRNO | errno.EOPNOTSUPP
 INSTRUCTIONS_MAX = 4_096  # BPF_MAXINSNS of the kernel.
 _ARCHITECTURES = {X86_64: 0xC000_003E, AARCH64: 0xC000_00B7}
 _X32_BIT = 0x4000_0000
-# Offsets in `struct seccomp_data`. Both machines are little-endian: the low half of an argument comes first.
+# Offsets in `struct seccomp_data`. x86_64 and aarch64 are little-endian, so the low 32 bits of an argument come first.
 _NUMBER, _ARCHITECTURE, _ARGUMENTS = 0, 4, 16
 _LOAD = 0x20  # BPF_LD | BPF_W | BPF_ABS
 _EQUAL = 0x15  # BPF_JMP | BPF_JEQ | BPF_K
@@ -181,9 +182,8 @@ def compiled_for_programs(machine: str) -> list[Instruction]:
         numbers["clone"]: [(_LOAD, 0, 0, _ARGUMENTS), (_ANY_BIT, 0, 1, CLONE_NEW), *_answers(REFUSE, ALLOW)],
         numbers["ioctl"]: list(_one_of(1, (_TIOCSTI, _TIOCLINUX), REFUSE, ALLOW)),
         numbers["socket"]: list(_one_of(0, FAMILIES)),
-        numbers["prlimit64"]: list(
-            _one_of(0, (0,))
-        ),  # Allow only a process's own limits, since the keeper may run as the same user.
+        # Allow only pid 0 (the caller), or a command could change the limits of its supervisor, which may have the same uid.
+        numbers["prlimit64"]: list(_one_of(0, (0,))),
     }
     answers = (
         (allowed(machine) | _numbers(_PROGRAMS, machine), ALLOW),

@@ -27,8 +27,8 @@ _LENGTH = struct.Struct(">I")
 HEADER_BYTES = _LENGTH.size
 
 Number = Annotated[int, Meta(ge=0, le=2**48)]
-# In a replay, the error detail with this key holds the encoded exception, and a flag for whether the exception is only the
-# cause of the error.
+# The key of an error detail in a replay. Its value is a pair: the encoded exception that the step originally raised, and a
+# flag. If the flag is true, that exception becomes the error's `__cause__`; otherwise it is raised in place of the error.
 RAISED = "aip.raised"
 Name = Annotated[str, Meta(max_length=256)]
 Line = Annotated[str, Meta(max_length=LOG_CHARS_MAX)]
@@ -93,11 +93,11 @@ class Begin(Frame, frozen=True):
 
 class Cancel(Frame, frozen=True):
     turn: int
-    is_waiting: bool = False  # True if the work continues in a later attempt.
+    is_waiting: bool = False  # True if the turn is only suspended, and resumes in a later attempt.
 
 
 class Unwind(Frame, frozen=True):
-    """Cancel the code of this durable turn, but let its steps continue (`Branches.cancel`)."""
+    """Cancel the agent's asyncio tasks in a durable turn, while the parent finishes the steps in progress (`Branches.cancel`)."""
 
     turn: int
     place: float
@@ -139,7 +139,7 @@ class Act(Frame, frozen=True):
 
 
 class Settle(Frame, frozen=True):
-    """Let the code of this durable turn run until it waits (`Branches.settle`). Answered by `Settled`."""
+    """Tells the child to run a durable turn's asyncio tasks until all are blocked, and then reply with `Settled`."""
 
     turn: int
     inspects: bool
@@ -157,8 +157,8 @@ class Answer(Frame, frozen=True):
     value: bytes | None = None
     error: ErrorRecord | None = None
     last: bool = True
-    place: float = 0  # The position of a step's outcome in the records.
-    behind: int | None = None  # The value of `Code.behind`, sent only with the last response.
+    place: float = 0  # For a durable step, the position of its outcome in the recorded history.
+    behind: int | None = None  # In the last response: how many nested functions are still replaying.
 
 
 class Loaded(Frame, frozen=True):
@@ -167,7 +167,11 @@ class Loaded(Frame, frozen=True):
 
 
 class HostCall(Frame, frozen=True):
-    """A host call (see `host_calls.py`). `part` is 0 or the number of a split-off budget; `only` restricts the capabilities."""
+    """A sandboxed agent's request to its parent (see `host_calls.py`).
+
+    `part` selects the budget: 0 for the turn's own, or a number from the `split` host call. `only` holds the capability
+    restrictions set by `ctx.only`.
+    """
 
     turn: Number
     number: Number

@@ -10,16 +10,17 @@ therefore not an effect: a command interrupted by a crash has changed nothing, a
 The final append is the only visible change, and it succeeds only if no other step was appended meanwhile. The folder is an
 in-memory cache. It may be dropped at any time, and any node can rebuild it.
 
-In a chat, each step belongs to a turn, and a turn sees the steps of its own branch. A regenerated answer therefore starts from
-the same files as the original answer did. Other work has a single sequence of steps.
+In a chat, each step (a tool call that changes files) belongs to a turn, and a turn sees only the steps of its own branch of the
+conversation. A regenerated answer therefore starts from the same files as the original answer did. Outside chats, a workspace
+has a single sequence of steps.
 
-Each workspace is an agent, whose key the runtime derives from its caller's work (`runtime/turns/turn.py`). Its calls therefore
-are checked by the guard like any others, and its mailbox serializes them.
+Each workspace is an agent, so the guard checks its calls like any others, and its mailbox serializes them. The runtime derives
+the agent's key from the caller's conversation or task (`runtime/turns/turn.py`).
 
     agent.py      the tools
-    tree.py       a tree and its stored form; pure
-    steps.py      the log of steps, and a store in memory
-    stored.py     a tree with its store
+    tree.py       a file tree and its stored form, without I/O
+    steps.py      the log of steps, and an in-memory store for tests and rehearsals
+    stored.py     loads a tree from the store, and commits its changes
     folders.py    runs a command on a tree
-    text.py       `read` and `edit` on the bytes of a file; pure
+    text.py       `read` and `edit` on the bytes of a file, without I/O
 """

@@ -175,7 +175,11 @@ class Workspace(Agent):
         raise AgentLost("other calls kept changing this workspace")
 
     async def _skills(self, ctx: Context) -> Skills:
-        """Return the configured skills, cached per process. The configuration maps each folder's agent to a content digest."""
+        """Return the files of the configured skills, which are cached per process.
+
+        The cache key is `config["skills"]`, which maps the agent that serves each skills folder to that folder's content
+        digest.
+        """
         if (
             skills := _skills.get(kind := repr(self.config.get("skills")))
         ) is not None or not self.config.get("skills"):

@@ -1,4 +1,7 @@
-"""A workspace's step log, as the broker keeps it (`actors/broker/workspaces.py`), and an in-memory workspace store."""
+"""The log of the tool calls (steps) that changed a workspace, and an in-memory workspace store.
+
+The broker stores the real logs (`actors/broker/workspaces.py`).
+"""
 
 from __future__ import annotations
 
@@ -10,17 +13,18 @@ from typing import Protocol
 from ...errors import NotFound
 from ...runtime.envelope import Envelope
 
-# On a rehearsed turn, this label holds the id of the recorded turn, so that the workspace starts from the same state as it did
-# in the recording.
+# In a rehearsal, the message label with this name holds the id of the recorded chat turn that is being rerun. The workspace
+# then starts with the files that it had before that turn.
 BEFORE = "aip.workspace_before"
 BATCH_BYTES = 16 * 2**20  # A request or response ends with the first object that takes it over this size.
 BATCH_OBJECTS_MAX = 256
 
 
 class StepLog:
-    """The log of a workspace's steps.
+    """The log of a workspace's steps, which are the tool calls that changed its files.
 
-    Each step has a turn, a key and the digest of its record. Outside chats, all steps belong to a single turn.
+    Each step has the id of its chat turn, an idempotency key, and the digest of its `Record` (the resulting files and the
+    call's result). Outside chats, all steps have the same turn id.
     """
 
     def __init__(self, steps: Iterable[Sequence[str]] = ()) -> None:
@@ -31,27 +35,27 @@ class StepLog:
 
     @classmethod
     def of(cls, notes: Iterable[str]) -> StepLog:
-        """Build the log from its stored form, in which each step is three words."""
+        """Build the log from stored lines, each with a step's turn id, idempotency key and record digest."""
         return cls(words for note in notes if len(words := note.split()) == 3)
 
     def add(self, turn: str, key: str, record: str) -> None:
         self._by_key[key] = self._last_of_turn[turn] = record
 
     def open(self, branch: Sequence[str], key: str) -> tuple[str, str]:
-        """Return the branch's latest record and the record for `key`, as `Workspaces.open_workspace` does.
+        """Return two record digests: of the latest step in `branch`, and of the step with the idempotency key `key`.
 
-        `branch` lists the turns that lead to the current turn, which comes last.
+        A digest is "" if there is no such step. `branch` lists the chat turns that lead to the current turn, which comes last.
         """
         last = next((self._last_of_turn[turn] for turn in reversed(branch) if turn in self._last_of_turn), "")
         return last, self._by_key.get(key, "")
 
     def admits(self, branch: Sequence[str], key: str, base: str) -> bool:
-        """Return whether a step that started from the record `base` may be appended."""
+        """Return whether a step may be appended: `key` must be new, and `base` still the latest record in `branch`."""
         return self.open(branch, key) == (base, "")
 
 
 class Earlier(Protocol):
-    """A read-only store of workspaces."""
+    """Read access to recorded workspaces, from which a rehearsal's workspaces get their initial files."""
 
     async def open_workspace(self, work: Envelope, key: str) -> tuple[str, str]: ...
     async def read_workspace(self, work: Envelope, digests: list[str]) -> list[bytes]: ...

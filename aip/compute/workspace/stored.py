@@ -33,16 +33,19 @@ def too_many_files(limits: Limits) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Skills:
-    """The entries under /skills, and their chunks. They are not stored, so each command gets the current plan's skills."""
+    """The files under /skills, with their content chunks by digest.
+
+    They are not saved with the workspace, so each command sees the skills of the current plan.
+    """
 
     entries: Entries = field(default_factory=dict)
     chunks: Mapping[str, bytes] = field(default_factory=dict)
 
 
 class Stored:
-    """A workspace's `tree`, as it was after the step whose record is `base`.
+    """A workspace's file `tree`, loaded from its store. `base` is the digest of the logged step that produced this tree.
 
-    Pass the instance of an earlier call as `before` to avoid reloading the tree.
+    Pass the `Stored` of the previous tool call as `before` to avoid reloading the tree.
     """
 
     def __init__(
@@ -59,7 +62,10 @@ class Stored:
         return {**self.tree.entries, **self._skills.entries} if self._skills.entries else self.tree.entries
 
     async def open(self, key: str) -> Record | None:
-        """Return the recorded step for `key` if there is one. Otherwise load the work's current tree and return None."""
+        """Return the record of the step with the idempotency key `key`, if that step has already run.
+
+        Otherwise load the workspace's latest files into `tree`, and return None.
+        """
         last, done = await self._store.open_workspace(self._work, key)
         if done:
             return decode_record(await self.object(done))

@@ -20,7 +20,8 @@ from ...errors import NotFound, UsageError
 from ..sandbox.commands.wire import CHUNK_BYTES, PATH_BYTES_MAX, READ_ONLY, WRITABLE, Entry
 
 PARTS = 64
-NAME_BYTES_MAX = 255  # Linux has the same limit on names, and also on the links in a path (`LINKS_MAX`).
+# This limit on file names, and the next on symbolic links in a path, are those of Linux.
+NAME_BYTES_MAX = 255
 LINKS_MAX = 40
 FOLDER = Entry("folder")
 
@@ -89,7 +90,10 @@ class Tree:
         return [new for new, old in zip(digests, self.digests, strict=True) if new and new != old]
 
     def loaded(self, digests: Sequence[str], objects: Mapping[str, bytes]) -> Tree:
-        """Return the tree with these digests, built from this tree's parts and the `missing` parts in `objects`."""
+        """Return the tree whose parts (hash buckets of entries) have these `digests`.
+
+        Parts that this tree already has are reused. The others are decoded from `objects`, which maps digests to bytes.
+        """
         triples = zip(digests, self.digests, self._parts, strict=True)
         return Tree(
             digests,
@@ -97,7 +101,7 @@ class Tree:
         )
 
     def changed(self, changes: Changes) -> tuple[Tree, list[bytes]]:
-        """Return the tree after these changes, and the new parts that must be stored."""
+        """Return the tree after these changes, and its changed parts (hash buckets of entries), encoded for storage."""
         touched: dict[int, dict[bytes, Entry]] = {}
         for path, entry in changes.items():
             if (at := zlib.crc32(path) % PARTS) not in touched:

@@ -24,7 +24,7 @@ class Question(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     project: str
     run: str
     task: str
-    generation: int  # The task's generation, so that a retried gate asks a new question.
+    generation: int  # Each retry of the task raises this number, so that the retry is a new question.
     text: str
 
 

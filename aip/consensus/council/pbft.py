@@ -10,15 +10,15 @@
 Guarantees, as long as at most f of the 3f + 1 replicas are faulty
   - Honest replicas execute the same requests in the same order, whatever the network does and however often they restart.
   - A request that an honest replica holds is executed once messages arrive within the timeout.
-  - A replica that sees two contradicting messages of a member, in its view and window, keeps both as proof.
+  - A replica that sees a member contradict itself, within the current view and water marks, keeps both messages as proof.
 
 A replica that has lost its journal may contradict itself, and counts as faulty.
 
 Source: Castro and Liskov, "Practical Byzantine Fault Tolerance" (OSDI 1999), section 4. Choices of this implementation:
   - Every message is signed, and a pre-prepare has one request.
-  - Messages may be lost. Each replica sends its status, and the others answer with what it lacks. Messages of another view or
-    outside the window are therefore dropped, which bounds the memory that a dishonest member can fill.
-  - A certificate of commits counts in any view, so a replica that was the only one to leave a view still follows the others.
+  - Messages may be lost. Each replica sends its status, and the others resend what it lacks. So it can drop messages of
+    another view or outside the water marks, which bounds the memory that a dishonest member can fill.
+  - 2f + 1 commits are accepted in any view, so a replica that changed views alone still executes what the others commit.
   - The timer tracks the oldest pending request, so a primary cannot hold back one member's vote by serving the others.
 """
 

@@ -75,7 +75,7 @@ class Equivocation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag=
 
     @property
     def charge(self) -> str:
-        """A key made of the member and message kind.
+        """The key under which this proof is stored: the accused member and the kind of the contradicting messages.
 
         Only one proof is kept per key, so a dishonest member cannot fill the disk.
         """

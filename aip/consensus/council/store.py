@@ -1,9 +1,9 @@
-"""Stores the councils of a data directory.
+"""Stores a data directory's councils: groups of projects that vote on approvals. The files are:
 
 state/councils/NAME/council.json    members and public keys; the council exists once this file does
-state/councils/NAME/MEMBER/         the journal of a replica
-keys/councils/NAME.MEMBER.key       its private key
-keys/councils/NAME.key              the private key of the clerk
+state/councils/NAME/MEMBER/         the journal of the member's PBFT replica
+keys/councils/NAME.MEMBER.key       the member's private key
+keys/councils/NAME.key              the private key of the clerk, which signs the platform's questions
 """
 
 from __future__ import annotations
@@ -94,7 +94,10 @@ class CouncilStore:
             if path.exists() or (path.parent.exists() and self.was_used(name)):
                 raise UsageError(f"the council {name} exists already", hint="choose another name")
             if len(self.names()) >= COUNCILS_MAX:
-                raise UsageError(f"limit of {COUNCILS_MAX} councils reached", hint="see `aip council list`")
+                raise UsageError(
+                    f"cannot create another council: limit of {COUNCILS_MAX} councils reached",
+                    hint="see `aip council list`",
+                )
             try:
                 for holder, key in keys.items():
                     # Store the key as hex, since raw random bytes could be mistaken for the header of an encrypted file.
@@ -120,7 +123,10 @@ class CouncilStore:
         except (OSError, ValueError):
             raise Corrupt(f"the private key {path} is missing or damaged", hint=hint) from None
         if key.public_key().public_bytes_raw() != council.keys[holder]:
-            raise Corrupt(f"{path} is not the key of {holder} in {council.name}", hint=hint)
+            raise Corrupt(
+                f"wrong private key: {path} is not the key of {holder} in the council {council.name}",
+                hint=hint,
+            )
         return Signer(council, holder, key.sign)
 
     def _key_path(self, name: str, holder: str) -> Path:

@@ -150,9 +150,9 @@ async def test_a_missing_image_is_refused_with_a_pull_hint():
     absent = "registry.invalid/absent@sha256:" + "0" * 64
     image()
     async with aip.testing.platform(stranger(image=absent)) as platform:
-        with pytest.raises(ImageUnavailable, match="not on this machine, and AIP fetches none") as told:
+        with pytest.raises(ImageUnavailable, match="not on this machine, and AIP never downloads") as told:
             await platform.call("stranger/a", "echo", text="x")
-    assert told.value.hint == f"podman pull {absent}"
+    assert told.value.hint == f"download the image first: podman pull {absent}"
 
 
 async def test_an_image_with_another_python_and_missing_packages_is_refused(monkeypatch):

@@ -56,7 +56,7 @@ def require_commands(features: HostFeatures) -> None:
     for shown in (path for path in _view_and_environment()[0] if home.is_relative_to(Path(path).resolve())):
         raise Unavailable(
             f"the commands of a workspace could read the data directory {home}, since it lies in {shown}",
-            hint="move it, and set AIP_HOME",
+            hint="move the data directory elsewhere, and set AIP_HOME to the new path",
         )
 
 
@@ -96,18 +96,18 @@ class Launcher:
 
 
 class Keeper:
-    """A connection to the keeper process of one folder; `entries` mirrors the folder's contents.
+    """A connection to a keeper, the process that holds a workspace's folder and runs commands in it.
 
-    An error or a cancellation closes the connection, which kills all of the keeper's processes.
+    `entries` mirrors the folder's contents. An error or a cancellation closes the connection, which kills the keeper and its
+    commands.
     """
 
     def __init__(self, talk: socket.socket, size_bytes: int, entries_max: int) -> None:
         self._socket = talk
         self.room = size_bytes, entries_max
         self.entries: dict[bytes, Entry] = {}
-        self.close = weakref.finalize(
-            self, talk.close
-        )  # Use a finalizer, because a fenced agent is dropped without `on_stop`.
+        # Use a finalizer, because an agent that a newer instance has replaced is dropped without `on_stop`.
+        self.close = weakref.finalize(self, talk.close)
 
     @classmethod
     async def open(
@@ -154,7 +154,7 @@ class Keeper:
     async def _answer(self, request: Put | Get | Run, kind: Any) -> Any:
         if isinstance(answer := await self._request(request, kind | str), str):
             self.close()
-            raise KeeperLost(f"the folder of a workspace has failed: {answer}")
+            raise KeeperLost(f"the process that holds a workspace's folder has failed: {answer}")
         return answer
 
     async def _request(self, request: Any, kind: Any) -> Any:

@@ -27,7 +27,8 @@ from .wire import READ_ONLY, WRITABLE, Open, Run
 WORKSPACE = "/workspace"
 SHARED, SHARED_BYTES, SHARED_FILES_MAX = "/dev/shm", 64 * 2**20, 4_096  # noqa: S108 - a private one
 OPEN_FILES_MAX = 1_024
-# The kernel's limit is this much higher than the process limit, so that the keeper can see and report the excess.
+# The kernel allows this many processes beyond a command's limit, so that the supervising process can detect and report an
+# excess.
 SPARE_PROCESSES = 8
 _PYTHON = "/.bin"  # This folder provides `python` and `python3` if there is no virtual environment.
 _FOLDER = "/.folder"
@@ -71,9 +72,10 @@ def view_and_environment() -> tuple[list[str], dict[str, str]]:
 
 
 def build(spec: Open) -> set[bytes]:
-    """Switch to a new root and change into the keeper's folder. Return the paths in the folder that host mounts hide.
+    """Build the root file system for commands, and make the in-memory folder with the workspace's files the current directory.
 
-    The folder's top level has no path in the new root.
+    That folder itself has no path in the new root; only its subfolders, such as /workspace, do. Return the paths inside it that
+    are hidden by mounted host directories.
     """
     launch = spec.launch
     confinement.begin_root()
@@ -106,9 +108,10 @@ def build(spec: Open) -> set[bytes]:
 
 
 def _show_host(view: Sequence[str]) -> set[bytes]:
-    """Mount the host's directories read-only, and return the paths of the folder that they cover.
+    """Mount the host directories in `view` read-only, and return the paths of the workspace that these mounts hide.
 
-    An installation under the host's /tmp or /workspace gets its own file system, so that none of it ends up in the folder.
+    A directory under the host's /tmp or /workspace is mounted on a separate tmpfs, so that its mount points are not stored as
+    part of the workspace.
     """
     real = [os.path.realpath(HOST + path).removeprefix(HOST) for path in view]
     parts = (Path(path).parts[1:3] for path in (*view, *real))
@@ -140,7 +143,7 @@ def _mount_shared(uid: int) -> None:
 
 
 def clear(uid: int) -> None:
-    """Undo a command's changes other than those to the folder's entries: empty /dev/shm, and reset the top-level modes."""
+    """Clean up after a command: empty /dev/shm, and reset the permissions of /workspace, /tmp and /dev/shm."""
     if os.listdir(SHARED):
         kernel.unmount(SHARED)
         _mount_shared(uid)

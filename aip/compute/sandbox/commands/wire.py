@@ -44,7 +44,10 @@ class Open(msgspec.Struct, frozen=True):
 
 
 class Put(msgspec.Struct, frozen=True, tag=True):
-    """A request to remove paths and then write entries, each with one chunk's index and bytes. The response is None."""
+    """A request to delete the paths in `removed`, and then write the chunks in `written`. The response is None.
+
+    Each item of `written` is (path, entry, chunk index, chunk bytes).
+    """
 
     removed: list[bytes]
     written: list[tuple[bytes, Entry, int, bytes]]

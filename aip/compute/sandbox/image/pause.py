@@ -1,7 +1,7 @@
 """The pause process is PID 1 of a container. It exits when its input closes, and the kernel then kills the whole container.
 
-The monitor runs this module as a file. It prints the pause process's pid on the host, and imports nothing from AIP, to stay
-small. The container's orphaned processes become children of the pause process, and are reaped when they exit.
+`monitor.py` runs this module as a script. The script prints the pause process's pid on the host, and imports nothing from AIP,
+to stay small. The container's orphaned processes become children of the pause process, and are reaped when they exit.
 """
 
 import ctypes

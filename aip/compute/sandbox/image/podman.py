@@ -201,12 +201,12 @@ def require_image(podman: str, image: str) -> None:
     if result.returncode == 1:
         raise ImageUnavailable(
             f"image: {image} is not on this machine, and AIP never downloads images",
-            hint=f"podman pull {image}",
+            hint=f"download the image first: podman pull {image}",
         )
     if result.returncode:
         raise ImageUnavailable(
-            f"image: {image} cannot be used here: podman says {_last_line(result.stderr)}",
-            hint="see what `podman info` says as the platform's user, or leave image out",
+            f"image: {image} cannot be used here: podman failed with: {_last_line(result.stderr)}",
+            hint="run `podman info` as the platform's user to diagnose podman, or remove `image` from the plan",
         )
 
 
