@@ -1,8 +1,8 @@
 """`PublishedPlan`: an agent that represents a published plan. Each call to the agent starts a run of the plan.
 
-A published plan is a type of agents like a deployed class (`aip/client/deployment/publish.py` declares it), so every client
-that can call agents can start its runs: as a tool of an MCP client, through `/v1`, from the command line. The plan was checked
-when it was published, and its code packed.
+A published plan is an agent type, like a deployed class (`aip/client/deployment/publish.py` declares it). So every client that
+can call agents can start its runs: as a tool of an MCP client, through `/v1`, or from the command line. The plan is checked and
+its code is packed when it is published.
 
     the caller                         the run
     waits                              reports its progress
@@ -11,14 +11,14 @@ when it was published, and its code packed.
     calls again with the same key      is reused
     waits only briefly (MCP clients)   continues; the answer names the run, so that the caller can wait again (`long_runs.py`)
 
-**Gates.** The questions of the run's gates and of its agents go to the caller (`aip/runtime/guard/question.py`). The call ends
-with a question and is repeated with the answer, while the run continues. Callers decide with their own rights. If they are not
-allowed to, or do not answer, the run waits for `aip approve`, and the call waits for the run. No call is open between a
-question and its answer, so a caller who leaves at that point has not answered, and cancels nothing.
+**Gates.** Questions from the run's approval gates and agents go to the caller (`aip/runtime/guard/question.py`). The call
+returns the question, and the caller repeats the call with the answer, while the run continues. Callers decide with their own
+permissions. If they are not allowed to, or do not answer, the run waits for `aip approve`, and the call waits for the run. No
+call is in progress between a question and its answer, so a caller who exits then does not cancel the run.
 
-The run counts against the quota of the data directory's own project, and its messages are sent on behalf of the person who
-called. Only clients can call a published plan. If an agent could, the run would neither spend that agent's budget nor be bound
-by the limits of its credential. Within a plan, use a task with `plan:`, which does both.
+The run counts against the quota of the default project, and its messages are sent on behalf of the person who called. Only
+clients can call a published plan. If an agent could, the run would escape that agent's budget and the limits of its credential.
+Within a plan, use a task with `plan:` instead, which is subject to both.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ CLIENT = "client/"  # The address prefix of senders that are not agents.
 REASON_S = 0.2
 PROGRESS_EVERY_S = 0.25  # The pause between progress reports, which are meant for people.
 RUNNING_SHOWN_MAX = 3  # The maximum number of task names in a progress message.
-ACT_S = 10.0  # A passivated run's process starts within this time.
+ACT_S = 10.0  # The timeout for a command to a run, including a restart of its process.
 APPROVE = "approve"
 DECISION = {"type": "string", "enum": [APPROVE, "deny"]}
 
@@ -89,7 +89,7 @@ class PublishedPlanConfig(BaseModel):
 
 
 def templates(home: Home) -> Home:
-    """Return the directory that stores the specifications of published plans."""
+    """Return a `Home` for the folder that stores the run specifications of published plans."""
     return Home(stores.PUBLISHED.at(home))
 
 
@@ -155,7 +155,7 @@ class PublishedPlan(Agent):
             ) from None
 
     def _begun_before(self, run: str, ctx: Context) -> str:
-        """Return `run` if this person started it by calling any version of this plan. Otherwise raise `NotFound`."""
+        """Return `run` if the caller in `ctx` started it through any version of this plan. Otherwise raise `NotFound`."""
         with contextlib.suppress(NotFound):
             if RUN.match(run):
                 spec = read_spec(self._home, run)
@@ -168,7 +168,7 @@ class PublishedPlan(Agent):
                     return run
         raise NotFound(
             f"{run[:40]!r} is not a run that you began by a call of this plan",
-            hint="give the id from the earlier answer, or none to start a new run",
+            hint="give the id from the earlier answer, or omit the id to start a new run",
         )
 
     async def _submit(self, arguments: Mapping[str, Any], ctx: Context) -> str:
@@ -230,7 +230,7 @@ class PublishedPlan(Agent):
             return False
         of_agent = "schema" in gate
         if not gate["approvers"] and not of_agent and _role(ctx) is Role.USER:
-            return False  # An end user may approve only if the gate names approvers.
+            return False  # An ordinary user may not decide an approval gate that lists no approvers.
         try:
             answer = await ctx.question(gate["question"], gate["schema"] if of_agent else DECISION, name=name)
             approve, answer = (True, answer) if of_agent else (answer == APPROVE, None)

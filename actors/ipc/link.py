@@ -51,7 +51,8 @@ OnRefusal = Callable[[PeerNotAuthenticated], None]
 
 _HEAD = struct.Struct("<IQBB")
 REQUEST, ANSWER, FAIL, CHALLENGE, PROOF, GOAWAY = range(6)
-PACKET_BYTES_MAX = 64 * 2**20  # A frame is at most 16 MiB, so a larger packet is invalid.
+# A packet carries at most one message frame of up to 16 MiB, so a packet above this limit is invalid.
+PACKET_BYTES_MAX = 64 * 2**20
 # How long running requests may continue at close. It is enough to acknowledge a frame, but not for long polls.
 LAST_ANSWERS_S = 0.05
 
@@ -281,7 +282,7 @@ class Connection(_PacketProtocol):
                 lambda: cls(path, prover), str(path)
             )
         except OSError as error:
-            raise NotSent(f"{path.name}: {error.strerror or error}") from None
+            raise NotSent(f"cannot connect to the socket {path.name}: {error.strerror or error}") from None
         return connection
 
     async def exchange(self, method: str, payload: bytes) -> bytes:

@@ -1,10 +1,11 @@
-"""The files and sockets of a platform on a node, which a process needs before anything else.
+"""The paths of a platform's files and sockets on one node. Every process needs them first.
 
-Every process is given the paths of the *control node*, where AIP_HOME and the journals are. A process on another Ray node uses
-`on(its node)`: a folder of that node, which the node agent prepares.
+Every process is given the paths of the *control node*, where AIP_HOME and the journals are. A process on another Ray node calls
+`NodePaths.on` to get the paths in that node's own folder, which the node agent prepares.
 
-    control node     AIP_HOME, with the sockets beside Ray's session
-    another node     AIP_NODE_ROOT or the temporary folder, with one folder for this platform and node for its data and sockets
+    node             layout
+    control node     data is in AIP_HOME, and sockets are beside Ray's session folder
+    another node     data and sockets are in a subfolder of AIP_NODE_ROOT, or of the system's temporary folder
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class NodePaths:
     node: str = CONTROL
     # The limits that the control node's aip.yaml had when the platform started.
     limits: Limits = DEFAULT_LIMITS
-    is_replicated: bool = False  # Whether the data directory has replicas (`aip/consensus`).
+    is_replicated: bool = False  # Whether the data directory is replicated to other nodes (`aip/consensus`).
     is_embedded: bool = False  # Whether the processes are tasks of an application (`base/host.py`).
 
     @property
@@ -52,7 +53,7 @@ class NodePaths:
 
     @property
     def fence(self) -> Path:
-        """Return the kill fence's folder. It is outside `platform`, since kill orders survive restarts (semantics K4)."""
+        """Return the folder that stores kill orders. It is outside `platform/`, since orders survive restarts (semantics K4)."""
         return stores.KILL.at(self.home)
 
     def on(self, ray_node: str) -> NodePaths:
@@ -71,19 +72,19 @@ class NodePaths:
         status = folder.lstat()  # Any account can create names in the temporary folder.
         if folder.is_symlink() or status.st_uid != os.geteuid() or status.st_mode & 0o077:
             raise PlatformUnavailable(
-                f"{folder} belongs to somebody else",
+                f"{folder} belongs to somebody else, is open to other users, or is a symlink",
                 hint=f"remove it, or set {NODE_ROOT} to a folder of yours",
             )
         self.home.make()
 
 
 def lasting_folders(control_home: str, folder: str = "") -> Path:
-    """Return the folder in which a machine's nodes keep data across restarts: `folder`, or one beside the data directory."""
+    """Return the parent of the nodes' persistent folders on this machine: `folder`, by default `<control_home>.nodes`."""
     return Path(folder or f"{control_home}.nodes").expanduser()
 
 
 def lasting_folder(control_home: str, folder: str = "") -> Path:
-    """Return this node's part of `lasting_folders`. The nodes of `aip up --nodes` share a machine, so each has a number."""
+    """Return this node's persistent folder. It is named by the node's number, since several nodes may share a machine."""
     return lasting_folders(control_home, folder) / os.environ.get(NODE_NUMBER, "0")
 
 

@@ -1,16 +1,15 @@
-"""Requests from one process to another by name: over the node's socket where both are on one node, through Ray elsewhere.
+"""Sends requests to other processes by name: over a Unix socket within a node, and through Ray between nodes.
 
-Every actor has a name (`checkpoint-0`, `cell-3f2a-1`, `run-r-…`), is the Ray actor of that name in namespace `aip`, and answers
-the same methods on both paths. A name outlives its process: the next incarnation of an actor opens the same socket. A run that
-shares a process has a socket too, and is reached through Ray at its host (`host_of`).
+Every actor has a name (`checkpoint-0`, `cell-3f2a-1`, `run-r-…`), which is also its Ray actor name in the namespace `aip`. It
+serves the same methods over its socket and through Ray. A restarted actor keeps its name, and opens the same socket. A run in a
+shared process has its own socket too, but Ray calls go to the shared process (`host_of`).
 
     process                          node
-    cells                            the node in the membership; before the first membership, this node if their socket is here
+    cells                            as listed by the orchestrator; until that list arrives, this node if their socket is here
     node agents                      the node that they manage
     clients, and all others          the control node
 
-Clients have no Ray. Their requests to other nodes, and requests from there to them, go through the agent of the control node
-(`relay`).
+Clients do not connect to Ray. The control node's agent forwards the requests between clients and other nodes (`relay`).
 
 Either way the peer knows which process sends the request (`aip/runtime/delivery/peer_identity.py`): a connection authenticates
 when it opens, and a call through Ray carries a signature (`seal`). A relay can neither alter a signed request nor send one
@@ -43,7 +42,8 @@ from .paths import CONTROL
 if TYPE_CHECKING:
     from .label_sync import LabelSync
 
-RELAY, SIGHTINGS = "relay", "sightings"  # These are methods of node agents.
+# The node agent's methods that forward a request and return data labels.
+RELAY, SIGHTINGS = "relay", "sightings"
 NAMESPACE = "aip"
 CLIENT = "client-"
 RUN, RUN_HOST = "run-", "runs-"
@@ -56,7 +56,7 @@ _NAME = re.compile(r"[a-z][\w.-]{0,127}\Z", re.ASCII)  # A process name is used 
 # Ray's error text after `exit_actor`.
 _EXITED = re.compile(r"INTENDED_USER_EXIT.*(exit the actor|exit_actor)")
 
-Position = tuple[str, int]  # A node, and how many facts it knows (`label_sync.py`).
+Position = tuple[str, int]  # A node, and the number of data label records that it has (`label_sync.py`).
 NodeOf = Callable[[str], str | None]
 
 
@@ -114,7 +114,7 @@ class Peers:
         self.run_hosts = DEFAULT_LIMITS.run_hosts
         self.label_sync: LabelSync | None = None
         self.has_ray = (
-            # False in an embedded platform, where every process is on this node, even one that has just exited.
+            # This is False in a platform embedded in an application, where every process is local, even one that just exited.
             True
         )
         self._is_abandoned = False
@@ -279,7 +279,11 @@ class Peers:
 async def through_ray(
     name: str, method: str, payload: bytes, seal: bytes, position: Position, host: str = ""
 ) -> tuple[bytes, Position]:
-    """Make one signed call to a named actor on any node. Raises `NotSent`, `CellLost`, or the actor's own typed error."""
+    """Make one call to a named actor on any node, and return the answer with the actor's `Position`.
+
+    `seal` is the request's signature, and `position` the caller's own. Raises `NotSent`, `CellLost`, or the actor's typed
+    error.
+    """
     request = _encode((method, payload, seal, position, *([name] if host else [])))
     return _served.decode(await by_name(name, lambda actor: actor.serve_encoded.remote(request), host))
 
@@ -301,16 +305,16 @@ async def by_name(name: str, ask: Callable[[Any], Awaitable[Any]], host: str = "
         return await ask(handle)
     except ray.exceptions.RayActorError as error:
         _handles.pop(name, None)
-        # An actor that exits by itself first finishes the calls that it has begun, so it never saw this call.
+        # An actor that exits voluntarily finishes all calls in progress. So if it exited that way, it never began this call.
         raise (NotSent if _EXITED.search(str(error)) else CellLost)(name) from error
     except ray.exceptions.RayTaskError as error:
         cause = error.cause
         if isinstance(cause, NotOpen) or (
             isinstance(cause, PeerNotAuthenticated) and cause.details.get("untimely")
         ):
-            # The signature may have expired on a busy machine, or a clock was changed. The next attempt signs again.
+            # The actor was not ready, or rejected the signature's time (a busy machine, a changed clock). A retry signs again.
             if host:
-                _handles.pop(name, None)  # The run may have moved to its own process.
+                _handles.pop(name, None)  # Look the actor up again: the run may have left the shared process.
             raise NotSent(name) from error
         raise cause if isinstance(cause, AIPError) else from_record(to_record(cause)) from None
 
@@ -327,7 +331,7 @@ def _find_actor(name: str, host: str) -> Any:
 
 
 async def relay(peers: Peers, label_sync: LabelSync, payload: bytes) -> bytes:
-    """Forward a request between a client and another node. The control node's agent serves this method."""
+    """Forward a request between a client and a process on another node. This runs in the control node's agent."""
     request = _relayed.decode(payload)
     if not _NAME.match(request.name):
         raise UsageError(f"{request.name!r} is not a process of this platform")

@@ -1,15 +1,16 @@
-"""The keys of a platform: made once, readable by their owner only, and never by code in a sandbox.
+"""A platform's keys. Each is created once, and only its owner can read it. Code in a sandbox never can.
 
-    AIP_HOME/platform/effects.key    the platform's stamp key. The effect gateway verifies stamps with it; a cell keeps only
-                                     the key derived for itself (`cell_stamp_key`)
+    key                              purpose
+    AIP_HOME/platform/effects.key    the platform's root key, which verifies the signatures (stamps) on effect requests. A cell
+                                     keeps only the key derived for that cell (`cell_stamp_key`)
     derived: the link key            every process uses it to prove its identity and to verify other processes
     derived: the credential key      signs the credentials of persons, which cells verify
-    derived: MCP's request state key the gateway's replicas use it to protect the state that clients carry
+    derived: MCP's request state key gateways use it to protect the state that MCP clients send back
     derived: the seed of agent keys  an agent's `did:key` follows from the seed and the agent's name
-    AIP_HOME/platform/identity.pem   signs the tokens that prove agents to outside systems; the gateway serves its public half
+    AIP_HOME/platform/identity.pem   signs the tokens that identify agents to outside systems; the gateway serves the public key
     AIP_HOME/platform/issuer.pem     signs credentials and cards of agents; its public half is the platform's `did:key`.
-                                     Nodes may hold it instead (`keys/`); after a recovery from them it is `issuer.key`
-    SOCKETS/visitor.key              authenticates clients, and is useless under any other name
+                                     It may be split across nodes instead (`keys/`). A recovered key is in `issuer.key`
+    SOCKETS/visitor.key              authenticates clients. It cannot be used to pose as a platform process
 
 Another node receives the platform's key from the orchestrator (`nodes/admission.py`).
 """
@@ -62,8 +63,8 @@ def _keep_first(path: Path, key: bytes) -> None:
 def read_private(path: Path) -> bytes:
     if path.stat().st_mode & 0o077:
         raise Denied(
-            f"others can read {path}, so its signatures cannot be trusted",
-            hint=f"chmod 600 {path}; if a third party may have read it, remove it instead: a new key voids its signatures",
+            f"others can read {path}, so signatures made with that key cannot be trusted",
+            hint=f"chmod 600 {path}; if a third party may have read it, remove it instead: a new key voids the old signatures",
         )
     # The stamp key is random bytes, which may happen to begin like an encrypted file.
     return path.read_bytes() if path.stat().st_size == KEY_BYTES else read_file(path)
@@ -108,22 +109,25 @@ def forget_key(home: Home) -> None:
 
 
 def cell_stamp_key(home: Home, cell: str, generation: int, issued: int = 0) -> bytes:
-    """Return the key with which a cell signs effect stamps, issued at the kill order epoch `issued`."""
+    """Return the key with which a cell signs its effect requests. `issued` is the current epoch of the kill orders."""
     return cell_key(platform_key(home), cell, generation, issued)
 
 
 def link_key(home: Home) -> bytes:
-    """Return the key from which the keys of peers are derived. It cannot stamp effects."""
+    """Return the key from which each process's authentication key is derived. It cannot sign effect requests."""
     return link_key_of(platform_key(home))
 
 
 def link_key_of(key: bytes) -> bytes:
-    """Derive the link key from a platform key."""
+    """Derive the key that authenticates connections between processes from the platform's root `key`."""
     return hmac.digest(key, b"aip links\x01", "sha256")
 
 
 def credentials_of(home: Home, epoch: Callable[[], int] = lambda: 0) -> Credentials:
-    """Return the issuer and verifier of this platform's credentials. Its key cannot stamp effects or authenticate a peer."""
+    """Return the object that issues and verifies this platform's credentials.
+
+    Its key is derived for this purpose only, and can neither sign effect requests nor authenticate a process.
+    """
     key = hmac.digest(platform_key(home), b"aip credentials\x01", "sha256")
     return Credentials(key, f"user:{getpass.getuser()}", epoch)
 

@@ -1,16 +1,17 @@
 """Typed requests between processes. Each is declared once, and mypy checks its handler and its callers against the declaration.
 
-    class BrokerClient(Client):                       the process
-        @idempotent                                   whether the request may be repeated
-        async def cancel(self, id: str) -> Shown:     its name on the wire, its arguments and its result
+    class BrokerClient(Client):                       # groups the requests to one process
+        @idempotent                                   # allows the request to be repeated
+        async def cancel(self, id: str) -> Shown:     # declares its name, arguments and result
 
-    @handles(BrokerClient.cancel)                     in the process
+    @handles(BrokerClient.cancel)                     # the handler, in the receiving process
     async def _cancel(self, id: str) -> Shown: …
 
-    await BrokerClient(peers).cancel(id)              anywhere else
+    await BrokerClient(peers).cancel(id)              # a call, from any other process
 
-The arguments travel as one MessagePack map. Only those that the caller gives are sent, so a declaration writes `= ...` and the
-handler has the default. A single positional-only argument is the payload itself. `Encoded` passes unchanged, both ways.
+The arguments travel as one MessagePack map. Omitted arguments are not sent, so a declaration marks an optional argument with `=
+...`, and the handler defines the default value. A single positional-only argument is the payload itself. An argument or result
+of type `Encoded` is passed as raw bytes.
 
 Structs, enums, tuples and sets are decoded as the declaration says. Plain values and `TypedDict`s are not validated.
 """
@@ -229,7 +230,7 @@ class Client:
         self.timeout_s = timeout_s
 
     def chosen(self, request: Request[..., Any], args: Sequence[Any]) -> Client:
-        """Return the client that should send a request: this one, unless its process has partitions."""
+        """Return the client for this request. This is `self`, unless a subclass spreads requests over several processes."""
         return self
 
     async def retrying(self, request: Request[..., Any], payload: bytes, timeout_s: float | None) -> bytes:

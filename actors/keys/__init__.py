@@ -1,10 +1,10 @@
-"""Threshold keys on a platform (`aip/identity/threshold`).
+"""Manages the keys that are secret-shared among a platform's nodes (`aip/identity/threshold`).
 
-They have no process of their own, and this package is imported only if they are used.
+This package starts no process, and is imported only if such keys are used.
 
-files.py       the public records in a data directory, and the list of its keys
-holders.py     the holder in a node agent
-keeper.py      the coordinator in the audit log's process: signs, deals, and replaces lost holders
-client.py      requests to the keeper, and the issuing key as its users see it
-recovery.py    deals recovery shares, and recovers keys with them
+files.py       reads the keys' public records, and lists all keys of a data directory
+holders.py     stores a node's key shares; runs in the node agent
+keeper.py      coordinates signing, distributes shares and replaces lost holders; runs in the audit log's process
+client.py      sends requests to the keeper, and wraps the shared key that signs credentials
+recovery.py    creates recovery shares for people, and recovers keys with them
 """

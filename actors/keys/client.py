@@ -29,13 +29,17 @@ def with_keeper(home: Home, send: Callable[[KeeperClient], Awaitable[T]]) -> T:
     """
     if (platform := find(home)) is None:
         raise PlatformUnavailable(
-            "this needs the nodes of a running platform, and no platform is running", hint="aip up"
+            "this needs the nodes of a running platform, and no platform is running",
+            hint="start one with aip up",
         )
     return blocking(platform, lambda peers: send(KeeperClient(peers)))
 
 
 def deal(home: Home, action: str, holders: int, without: Sequence[str], by: str) -> list[KeyRow]:
-    """Have the keeper deal key shares. `action` is "spread", "refresh" or "replace"."""
+    """Have the key keeper distribute new key shares to `holders` nodes, excluding those in `without`.
+
+    `action` is "spread" (split the issuing key), "refresh" (renew all shares) or "replace" (create a new issuing key).
+    """
 
     def send(keeper: KeeperClient) -> Awaitable[list[KeyRow]]:
         changes = {"spread": keeper.spread, "refresh": keeper.refresh, "replace": keeper.replace}

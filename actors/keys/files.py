@@ -1,7 +1,7 @@
 """The public records of a data directory's secret-shared keys, and the list of all its keys.
 
-keys/issuer.json      the issuing key, once it is spread. This record takes precedence over a key file in `platform/`
-keys/home.json        the data directory's encryption key, with `at_rest: {key: nodes}`
+keys/issuer.json      the key that signs credentials, once split across nodes. It overrides a key file in `platform/`
+keys/home.json        the data directory's encryption key, if aip.yaml has `at_rest: {key: nodes}`
 keys/recovery.json    the recovery key, and the owner's encryption key encrypted with that recovery key
 """
 
@@ -51,7 +51,7 @@ class RecoveryRecord(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if self.id != self.recovery.id:
-            raise ValueError("the id does not fit the key")
+            raise ValueError("the id does not fit the key in this recovery record")
 
 
 def record_of(home: Home, name: str) -> KeyRecord | None:
@@ -90,14 +90,17 @@ def require_recovery(home: Home) -> Recovery:
     """Return the recovery key. Raise `UsageError` if no recovery shares were dealt."""
     if (record := recovery_record(home)) is None:
         raise UsageError(
-            "this data directory has no recovery shares, so a key on its nodes would be lost with them",
-            hint="deal them first: aip keys recovery --need 2 ada bob eve",
+            "this data directory has no recovery shares, so a key on its nodes would be lost with those nodes",
+            hint="create the shares first: aip keys recovery --need 2 ada bob eve",
         )
     return record.recovery
 
 
 def rows(home: Home, nodes: Mapping[str, Mapping[str, str]]) -> Iterator[KeyRow]:
-    """Yield a row for each key, without reading any private key. `nodes` has the responding nodes by key and holder."""
+    """Yield a status row for each of the data directory's keys, without reading any private key.
+
+    `nodes` maps the name of each secret-shared key to its responding share holders, as {holder name: node name}.
+    """
     records, sealing, stored = records_of(home), at_rest.sealing_of(home), recovery_record(home)
     for name, record in records.items():
         yield shared_row(name, record, nodes.get(name, {}))

@@ -32,7 +32,7 @@ class NodeHolder:
         self._thread = ThreadPoolExecutor(1, "aip-holder")
 
     async def answer(self, payload: bytes) -> bytes:
-        """Answer `HolderClient.holder`."""
+        """Handle the key keeper's encoded request (`HolderClient.holder`) in a thread, and return the encoded reply."""
         return await asyncio.wrap_future(self._thread.submit(self._answer, payload))
 
     def _answer(self, payload: bytes) -> bytes:

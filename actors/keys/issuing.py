@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 def issuing_key(home: Home) -> SigningKey:
     """Return the key that signs credentials and cards, creating it on first use. Raise `Denied` if others can read it."""
-    # List the files first: they are erased only after the record is written.
+    # List the key files before checking `is_spread`: a concurrent split erases them only after `is_spread` is true.
     whole = whole_issuer_files(home)
     if is_spread(home):
         from . import client, files

@@ -1,13 +1,13 @@
-"""The keeper of the secret-shared keys.
+"""The key keeper, which coordinates the keys that are secret-shared among nodes.
 
-It finds the holders of their shares, asks them to sign and to distribute new shares, and replaces lost holders.
+It finds the share holders, asks them to sign and to distribute new shares, and replaces lost holders.
 
-It runs in the audit log's process from its first use on, because holders demand proofs from that log. Its only state is the
-records in the data directory. A key is changed in this order, so that a crash at any point loses nothing:
+It starts on first use, in the audit log's process, because holders require proof that each request was logged. Its only state
+is the key records in the data directory. A key is changed in this order, so that a crash at any point loses nothing:
 
-    1. all new holders have their share on disk, beside the old one
-    2. the record is written, and with replicas reaches their majority
-    3. holders are shown the record, and erase the old share; an unshared key is erased from the data directory
+    1. each new holder stores its new share on disk, and keeps any old share
+    2. the key's record is written and, if the data directory is replicated, reaches a majority of replicas
+    3. holders receive the record, and erase the old share; an unshared key is erased from the data directory
 
 Each poll of the holders repeats step 3.
 """
@@ -62,14 +62,14 @@ SIGNATURES_MAX = 1_000
 
 
 class ProvingLog:
-    """Implements a coordinator's `Log` on the audit log. `sync` makes all written entries durable."""
+    """Writes a key coordinator's entries to the audit log, and proves their inclusion. `sync` makes the entries durable."""
 
     def __init__(self, writer: LogWriter, signer: Signer, sync: Callable[[], Awaitable[None]]) -> None:
         self._writer = writer
         self._signer = signer
         self._sync = sync
         self.key = signer.verifier
-        self.proved = 0  # The size of the last checkpoint that was made here.
+        self.proved = 0  # The number of log entries that the last checkpoint signed by `prove` covers.
 
     @property
     def tree(self) -> Tree:
@@ -108,7 +108,7 @@ class Keeper:
             self._actions |= change.by(partial(self._finish_change, change.name))
 
     async def serve(self, action: bytes) -> bytes:
-        """Answer `KeeperClient.keys`."""
+        """Dispatch an encoded `KeeperClient` request to the handler named by its `action` field, and return the reply."""
         arguments = msgspec.msgpack.decode(action)
         return await self._actions[arguments.pop("action")](encode(arguments))
 
@@ -137,7 +137,11 @@ class Keeper:
             return self._signatures[digest]
 
     async def cosign(self, note: str, size: int) -> tuple[str, Verifier] | None:
-        """Return the issuing key's signature line for a checkpoint, and its witness key. Raises `TooFewHolders`."""
+        """Have the secret-shared issuing key cosign the audit checkpoint `note`, which covers `size` entries.
+
+        Return the signature line and the key that verifies it, or None if there is no such key or the checkpoint is outdated.
+        Raises `TooFewHolders`.
+        """
         if ISSUING not in self._records:
             return None
         async with self._acting:
@@ -259,8 +263,9 @@ class Keeper:
             raise PlatformUnavailable(f"{node} does not answer") from None
 
     def _report(self, holder: bytes, fault: Fault) -> None:
-        """Audit each false answer or dispute only once, since every audit entry causes a checkpoint and so another signature
-        request.
+        """Record a share holder's false answer, or its dispute of the audit log, but only once.
+
+        Each audit entry causes a checkpoint, which the holder is asked to sign, so repeated reports would never end.
         """
         if (fault.is_lie or fault.reason == DISPUTE) and (holder, fault.reason) not in self._reported:
             self._reported.add((holder, fault.reason))
@@ -277,7 +282,7 @@ class Keeper:
         return await asyncio.shield(self._change(action, holders, without, by))
 
     async def _change(self, action: str, holders: int, without: Sequence[str], by: str) -> list[KeyRow]:
-        """Spread, refresh or replace keys, depending on `action`. Return the rows of the keys that got new shares."""
+        """Perform `action` ("spread", "refresh" or "replace"), and return a status row for each key that got new shares."""
         async with self._changing:
             records = files.records_of(self._home)
             if action == "spread" and ISSUING in records:
@@ -286,7 +291,10 @@ class Keeper:
                     hint="`aip keys refresh` creates new shares",
                 )
             if action == "refresh" and not records:
-                raise UsageError("no key of this data directory is on its nodes", hint="aip keys spread")
+                raise UsageError(
+                    "no key of this data directory is on its nodes, so there are no shares to refresh",
+                    hint="split the issuing key across nodes first: aip keys spread",
+                )
             files.require_recovery(self._home)
             await self._find_all(without)
             names = list(records) if action == "refresh" else [ISSUING]

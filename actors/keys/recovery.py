@@ -30,11 +30,15 @@ SHARE_BYTES_MAX = 2**20  # A share may be embedded in a long email.
 def deal_shares(
     home: Home, people: Sequence[str], need: int, folder: Path, now_s: int, record: Callable[[Recovery], None]
 ) -> tuple[Recovery, list[Path]]:
-    """Write a share file for each person, call `record`, and then make the shared key the data directory's recovery key."""
+    """Create the data directory's recovery key, split so that any `need` of `people` can rebuild it.
+
+    `record` is called to audit the key once the share files are in `folder`, and before the key takes effect. Returns the key
+    and the files' paths.
+    """
     key, texts = recovery.deal(people, need, now_s, os.urandom)
     if folder.resolve().is_relative_to(home.root.resolve()):
         raise UsageError(
-            "shares in the data directory would be stolen or lost with it",
+            "the output folder is not allowed: shares in the data directory would be stolen or lost with it",
             hint="name another folder with --out",
         )
     stored = _with_owner_key(home, RecoveryRecord(key, key.id))
@@ -102,10 +106,16 @@ class Recovered:
         keys = {ISSUING: self._issuing, HOME: self._home_key}
         self.names = [name for name, key in keys.items() if key and only in (None, name)]
         if not self.names:
-            raise NotFound(f"{home.root} has no such key to recover", hint="see `aip keys`")
+            raise NotFound(
+                f"{home.root} has no such key to recover: no matching key has recovery shares",
+                hint="see `aip keys`",
+            )
 
     def restore(self, record: Callable[[], None]) -> None:
-        """Call `record`, store the unshared issuing key, and decrypt the data directory. Calling it again resumes the work."""
+        """Store the recovered issuing key, and decrypt the data directory. Calling this again resumes an interrupted restore.
+
+        The callback `record` is called first, to write the audit entry.
+        """
         home = self._home
         with at_rest.using_key(home, self._home_key):
             record()

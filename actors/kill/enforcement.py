@@ -1,21 +1,22 @@
-"""Enforces kill orders on processes that do not obey them. These are the last steps of the escalation.
+"""Enforces kill orders on processes that do not obey them. Enforcement escalates through these steps:
 
-    step                                          ends                                                  by
-    the cell itself                               the covered turns                                     `aip.runtime`
-    the node agent (`nodes/agent.py`)             the cell, if a covered turn continues                 SIGKILL
+    enforcer                                      what it stops                                         how
+    the cell itself                               the turns under the order                             `aip.runtime`
+    the node agent (`nodes/agent.py`)             the cell, if such a turn continues                    SIGKILL
     the orchestrator (`RayKillFallback`)          a process that survives SIGKILL                       `ray.kill`
     `aip kill --local` (`kill_processes`)         all processes that may work for the target            SIGKILL from outside
 
-`kill_processes` needs no running actor. The order is already in the fence when it is called, so only running work is left: a
-turn that does not yield, or a thread. Depending on the target, it kills these processes:
+`kill_processes` needs no running actor. The order is already in force when it is called, so only running work is left: a turn
+that does not yield, or a thread. Depending on the order's target, it kills these processes:
 
+    target                     processes killed
     the platform, this node    every cell and every run
     a pool                     its cells
-    a plan                     its runs; cells as below
+    a plan                     its runs, and the same cells as for any other target
     any other target           runs of that name; cells that have a running turn, or are unresponsive
 
-A process that hosts many runs has no plan code and obeys the fence, so an order narrower than its node kills it only if it is
-unresponsive.
+A process that hosts many runs has no plan code, and obeys kill orders by itself. So it is killed only if it is unresponsive, or
+if the order covers its whole node.
 
 A cell hosts agents of many runs. When it is killed, the agents of other runs continue from their checkpoints. A pid on a health
 page counts only if that process descends from our own Ray (`records/processes.py`), so that a stale page never names an
@@ -40,7 +41,10 @@ from ..records.processes import KILL_WAIT_S, owned_processes, signal_all, wait_u
 
 
 def is_covered(page: Health, target: str, runs: Collection[str] = ()) -> bool:
-    """Return whether an order on `target` kills the process of this health page. `runs` are the runs of a targeted plan."""
+    """Return whether a kill order on `target` kills the process that `page` describes.
+
+    If the target is a plan, `runs` holds the addresses of that plan's runs.
+    """
     cell = page.name.startswith("cell-")
     if not cell and not page.name.startswith((RUN, RUN_HOST)):
         return False

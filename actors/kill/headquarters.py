@@ -70,7 +70,10 @@ class Headquarters:
             await asyncio.sleep(LOOK_EVERY_S)
 
     def _apply(self) -> None:
-        """Apply the settings to the fence. A newly configured site starts with its full `alone_s` period."""
+        """Apply the `site` settings, which set the time at which effects stop if headquarters stays unreachable.
+
+        For a newly configured headquarters, the allowed offline period (`alone_s`) starts now.
+        """
         settings, contact = self._settings.value, self._contact
         if not settings.of:
             self._store(None)
@@ -101,7 +104,7 @@ class Headquarters:
         self._store(Contact(before.of, now, int(now + self._settings.value.alone_s)))
 
     async def _ask(self) -> list[KillOrder]:
-        """Fetch the orders of headquarters, and return those that are stricter than the local ones."""
+        """Fetch the kill orders of the headquarters platform, and return those that are stricter than the local orders."""
         settings = self._settings.value
         config = WebConfig(private=ANYWHERE, ca_file=settings.ca_file, response_bytes_max=ANSWER_BYTES_MAX)
         headers = {"User-Agent": "aip-site", "Authorization": f"Bearer {self._vault.resolve(settings.key)}"}

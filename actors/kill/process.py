@@ -1,15 +1,16 @@
 """The process of the kill switch. It reports each kill order to people and to the audit log, and issues orders automatically.
 
-An order is in force once the fence has it on disk and in shared memory (`aip.governance.kill`). `aip kill` writes it there
-directly, so killing needs no running actor. This process follows the fence, and catches up on orders that came while it was
-down.
+An order is in force once it is in the *fence*: the kill switch's state on disk and in shared memory (`aip.governance.kill`).
+`aip kill` writes it there directly, so killing needs no running actor. This process polls the fence, and catches up on orders
+that were issued while it was down.
 
-    follow     the fence → the queue of notifications, at once; → the audit log, as soon as that accepts them
-    deliver    the queue → webhooks and mail (`notify:` of aip.yaml), each receiver on its own
-    announce   approvals, effects in doubt, spent budgets and failed messages → a second queue, if a receiver wants them
-    watch      events → detectors (`kill:` of aip.yaml) → orders
-    site       headquarters' orders → the fence (`site:` of aip.yaml)
-    lease      other nodes: their orders → the fence; orders in force, and a lease of at most 2 s → the nodes
+    task       what it does
+    follow     queues a notification for each new order at once, and writes the order to the audit log when it can
+    deliver    sends queued notifications by webhook and mail (`notify:` in aip.yaml), to each receiver independently
+    announce   notifies interested receivers of approvals, effects of unknown outcome, spent budgets and failed messages
+    watch      passes events to detectors (`kill:` in aip.yaml), which may issue orders
+    site       copies the orders of a headquarters platform (`site:` in aip.yaml)
+    lease      exchanges orders with the other nodes, and allows each node to perform effects for at most 2 s more
 
 These tasks do not wait for each other: a slow receiver delays no order, and a log that is down delays no notification. The
 journal records how many orders have been audited and notified. A change of aip.yaml takes effect within a second; an invalid
@@ -74,7 +75,7 @@ LOOK_EVERY_S = 0.1
 WATCH_EVERY_S = 5.0
 _AUDITED, _PARCEL, _NOTICED, _HEARD = 1, 2, 3, 4
 ANNOUNCE_EVERY_S = 2.0
-ANNOUNCE_EVERY_S_MAX = 15.0  # The pause is ten times the duration of the last read, up to this limit.
+ANNOUNCE_EVERY_S_MAX = 15.0  # The polling pause is ten times as long as the last poll took, up to this.
 
 
 class _Snapshot(msgspec.Struct, array_like=True):
@@ -117,7 +118,7 @@ class Progress:
 
 class KillSwitch(Process):
     role = "kill"
-    watches_node_agent = True  # This process can watch the node agent even if the orchestrator is frozen too.
+    watches_node_agent = True  # A second watcher is needed, since the orchestrator may be frozen too.
 
     async def opened(self) -> None:
         storage = DiskStorage(stores.KILL.at(self.site.home), holder=f"{self.name}#{self.generation}")
@@ -127,7 +128,8 @@ class KillSwitch(Process):
         # The epoch of the last order given to the audit feed, which may not be in the log yet.
         self._noted = 0
         self._reserve = Reserve(self.site.home)
-        if self._progress.noticed < 0:  # The journal predates notifications, so its orders are not sent.
+        # An AIP without notifications wrote this journal. Do not notify its orders.
+        if self._progress.noticed < 0:
             self._progress.noticed = self._progress.audited
         self._identity = self.fence.identity()
         home = self.site.home
@@ -185,7 +187,7 @@ class KillSwitch(Process):
                 self._detectors = triggers.Detectors(self._settings.value.triggers)
             self._proxy.poll()
             if self._receivers.poll():
-                # The new delivery takes over the queue once the old one has ended.
+                # The new `Delivery` starts sending the queued notifications only after the old one has stopped.
                 self._delivery = self._new_delivery()
                 self._delivering.cancel()  # A receiver that was being notified is notified again, under the same id (K8).
                 self._announcing.cancel()
@@ -259,7 +261,7 @@ class KillSwitch(Process):
             grant = await asyncio.to_thread(self._lease_issuer.answer, renewal)
             return msgspec.structs.replace(grant, alone_until=self.fence.lease.alone_until)
 
-    # Following the fence
+    # Notifying and auditing new kill orders
 
     async def _follow_fence(self) -> None:
         seen = -1
@@ -286,7 +288,10 @@ class KillSwitch(Process):
             self._orders_changed.notify_all()
 
     def _keep(self, *records: tuple[int, bytes]) -> None:
-        """Journal records now, or once the disk has room. If the process crashes before that, receivers are notified again."""
+        """Journal the notification progress in `records`, now or once the disk has room.
+
+        If the process crashes before the records are written, the notifications are sent again.
+        """
         self._unwritten += records
         with contextlib.suppress(DiskFull):
             self._journal.append(*self._unwritten)
@@ -311,7 +316,7 @@ class KillSwitch(Process):
             kind = "kill.lifted" if order.lifted else "kill"
             detail = msgspec.to_builtins(order)
             detail["ordered_at"] = detail.pop("at")
-            # Submit it only once, since the feed keeps an event until it is logged.
+            # Pass the order to the audit feed only once, since the feed retries until the event is logged.
             if self._noted != order.epoch:
                 dropped = self.feed.dropped
                 self.feed.note(kind, order.target, detail)
@@ -371,7 +376,8 @@ class KillSwitch(Process):
 
     async def _feed(self, event: triggers.Event) -> None:
         if isinstance(event, triggers.AuditAnswered) and not event.confirmed and self._reserve.is_low():
-            # Issue no kill order for a full disk: new work is refused anyway, and the order would outlast the problem.
+            # A full disk makes the audit log fail. Hide that from the detectors: new work is refused anyway, and their kill
+            # order would outlast the problem.
             event = triggers.AuditAnswered(confirmed=True)
         if isinstance(event, triggers.QuorumSeen):
             self._has_quorum = event.held

@@ -96,7 +96,7 @@ def _touches(target: str, row: dict[str, Any]) -> bool:
 
 # Only this many of the newest runs are read, which takes about a second. With more runs, no name is reported as unknown.
 RUNS_MAX = 10_000
-FILED_WITHIN_S = 600.0  # The maximum delay between a run's end and the writing of its view.
+FILED_WITHIN_S = 600.0  # The maximum delay between a run's end and the writing of its summary file.
 SIMILAR_MAX = 5
 SIMILARITY_MIN = 0.7  # The minimum difflib ratio, which allows two wrong letters in a short name.
 
@@ -109,13 +109,14 @@ _view = msgspec.json.Decoder(_View)
 
 
 def similar_names(home: Home, target: str, issued_at: float = math.inf) -> list[str] | None:
-    """Return known names similar to an unknown target, or None if the target exists or that cannot be decided.
+    """Suggest known names for a mistyped kill order `target`. Return None if the target exists, or if that is unknown.
 
-    A run that ended after `issued_at` counts, since the order may have ended it. Raises the errors of unreadable files.
+    A run that ended after `issued_at` still counts as existing, since the order may have ended it. Raises the errors of
+    unreadable files.
     """
     if target in (PLATFORM, DRILL) or operations.fence_of(home).follows() is not None:
-        return None  # Only the control node has these files.
-    # Only the type is checked: any key is valid, since agents start when they are called.
+        return None  # A drill or the platform always exists. Other names are stored only on the control node.
+    # Of an agent address `type/key`, only the type is checked: any key is valid, since agents start when they are called.
     wanted = target if target.startswith("run/") else type_of(target)
     known: set[str] = set()
     for names in _names(home, issued_at):
@@ -126,7 +127,7 @@ def similar_names(home: Home, target: str, issued_at: float = math.inf) -> list[
 
 
 def most_similar(target: str, known: Iterable[str]) -> list[str]:
-    """Return the names that contain the target as a part, followed by similar names, the most similar first.
+    """Return the `known` names that have `target` as a dot-separated part, then other similar names, the closest first.
 
     A kind prefix such as `plan:` is ignored: `aip kill release-gate` may mean the plan of that name.
     """
@@ -165,8 +166,8 @@ def _names(home: Home, at: float) -> Iterator[Collection[str] | None]:
 
 
 def _recent_runs(home: Home, at: float) -> list[Path]:
-    """Return the folders of recent runs, newest first, including all runs that had not ended at time `at`."""
-    from aip.orchestration.stored_runs.catalog import (  # Imported late: a known name needs no runs.
+    """Return the folders of recent runs, newest first. They include every run that was still open at the time `at`."""
+    from aip.orchestration.stored_runs.catalog import (  # Imported late: most targets are found without it.
         Ended,
         reading,
     )
@@ -184,4 +185,4 @@ def _had_ended(folder: Path, at: float) -> bool:
     try:
         return _view.decode(read_file(view)).state in ENDED and view.stat().st_mtime <= at
     except FileNotFoundError:
-        return False  # The view is written only when the run ends.
+        return False  # The summary file exists only once the run has ended.

@@ -71,7 +71,10 @@ class KillService:
     def reset_of(
         self, target: str, reason: str, life_s: int = LIFE_DEFAULT_S, level: str | None = None, rate: int = 0
     ) -> ResetView:
-        """Return a document that lifts or relaxes a kill order, for operators to sign."""
+        """Return an unsigned document that lifts the kill order on `target`, or relaxes it to `level`.
+
+        Operators must sign and submit the document within `life_s` seconds.
+        """
         meant, remains = operations.meant(self._home, target), Level(level) if level else None
         document = operations.reset_of(self._home, meant, reason, self._clock(), life_s, remains, rate)
         plain: ResetView = msgspec.to_builtins(document)

@@ -1,6 +1,7 @@
-"""Reads the work that waits for people (`aip/runtime/guard/waiting.py`), for the notification receivers under `notify`.
+"""Finds the work that needs a person's attention, such as approvals, so that notifications can be sent for it.
 
-If many messages wait, each poll reads only the new ones, and all are reread every `WHOLE_EVERY_S`.
+The receivers are set under `notify` in aip.yaml, and `aip/runtime/guard/waiting.py` defines the kinds of work. If many messages
+are waiting, each poll reads only the new messages, and the full list is reread every `WHOLE_EVERY_S`.
 """
 
 from __future__ import annotations
@@ -35,12 +36,13 @@ class WaitingWork:
         self._runs = OpenRuns(process)
         self._broker = BrokerClient(self._peers, timeout_s=ASK_S)
         self._orchestrator = OrchestratorClient(self._peers, timeout_s=ASK_S)
-        # The waits of messages. After a full read this has all of them, and otherwise only those that are due.
+        # The messages that wait for a person. A full read lists them all. Later polls keep only those for which `is_due` is
+        # true.
         self._held: list[Waiting] = []
         self._after, self._whole_at = "", 0.0
 
     async def read(self, is_due: Callable[[Waiting], bool]) -> tuple[list[Waiting], bool, str]:
-        """Return the open waits, whether that list is complete, and the error of any source that could not be read."""
+        """Return the work that waits for a person, whether that list is complete, and the error of any unreadable source."""
         if time.monotonic() >= self._whole_at:
             self._held, self._after = [], ""
         is_whole, self._held = not self._after, list(filter(is_due, self._held))

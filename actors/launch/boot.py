@@ -28,7 +28,7 @@ def boot(home: Home, platform: record.PlatformRecord, idle_stop_s: float | None 
     """
     if platform.is_embedded:
         raise PlatformUnavailable(
-            f"the application that holds {home.root} does not answer",
+            f"the application that holds {home.root} does not answer, so its embedded platform is unreachable",
             hint=f"see the log of process {platform.pid}",
         )
     if idle_stop_s is None:
@@ -36,7 +36,7 @@ def boot(home: Home, platform: record.PlatformRecord, idle_stop_s: float | None 
     record.check_ray_version(
         platform.versions, "use the installation that started the platform, or `aip down` and `aip up`"
     )
-    # Taking the lock waits for any start that is still creating replicas or restoring data.
+    # Take the launch lock, to wait for a concurrent start that is still creating replicas or restoring data.
     with record.locked(home):
         if home.is_replicated:
             from .replicas import refuse_unfinished

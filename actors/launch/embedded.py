@@ -75,7 +75,7 @@ def holding(
 
 
 def _hold(home: Home, file: int) -> None:
-    """Acquire the holder's lock, retrying because a killed holder may take a moment to release it."""
+    """Lock the data directory's lock `file`. Retry briefly, since a killed process may take a moment to release it."""
     until_s = time.monotonic() + RELEASED_WITHIN_S
     while time.monotonic() < until_s:
         with suppress(BlockingIOError, PermissionError):
@@ -147,7 +147,8 @@ def drop_inherited(home: Home, record: PlatformRecord) -> None:
     for descriptor in map(int, os.listdir("/dev/fd")):
         with suppress(OSError):
             if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
-                # With a default time-out, a new socket object would make the application's socket non-blocking.
+                # Save the blocking mode: with a default timeout set, wrapping the duplicate makes the original non-blocking
+                # too.
                 was_blocking = os.get_blocking(descriptor)
                 with socket.socket(fileno=os.dup(descriptor)) as copy:
                     os.set_blocking(descriptor, was_blocking)

@@ -168,7 +168,7 @@ class EmbeddedHost(ProcessHost):
         self._control, self._cells = _LoopThread("aip-control"), _LoopThread("aip-agents")
         self._cells.loop.set_default_executor(executor_of(site.limits))
         contain(self._cells.loop)
-        inherit(CURRENT, processes=False)  # The guard also covers the threads that a turn starts.
+        inherit(CURRENT, processes=False)  # Threads inherit their turn's context, so that they are guarded.
         self._stop_listening = listening(site.home.runs, self.clock(site))
         EMBEDDED[site.platform_id] = self
 
@@ -259,7 +259,7 @@ class EmbeddedHost(ProcessHost):
         self._hosted[name].leave()
 
     def exit(self) -> None:
-        """Do nothing: `_Hosted.leave` ends the process once the process's `leave` has returned."""
+        """Do nothing: the application must keep running. `_Hosted.leave` ends the hosted process after its cleanup."""
 
     # The platform
 
@@ -281,7 +281,8 @@ class EmbeddedHost(ProcessHost):
     def check_run(self, run: RunSpec) -> None:
         check_settings(run)
         if run.bundle in self.earlier_bundles and not run.serves:
-            return  # A schedule starts its runs from the code version that it was created with.
+            # Allow older code here: a schedule's runs use the code version that the schedule was created with.
+            return
         for pool in pools_of(run):
             self.check_pool(pool)
 
@@ -308,7 +309,7 @@ class EmbeddedHost(ProcessHost):
 
     def _load(self, pool: PoolSpec, kind: AgentType) -> None:
         if Path(pool.code_root).name not in self.earlier_bundles:
-            self.check_pool(pool)  # A class of the same name may belong to another program.
+            self.check_pool(pool)  # Refuse another program's code, whose classes may have the same names.
         kind.cls = self._code.load(kind.entry)
 
     async def until_deployed(self) -> None:
@@ -330,7 +331,8 @@ def check_settings(run: RunSpec) -> None:
 
 def _check_pool_settings(pool: PoolSpec) -> None:
     wanted = {
-        "isolation: process": pool.isolation == "process" and pool.code_root,  # Tool servers are exempt.
+        # Tool servers have no `code_root`.
+        "isolation: process": pool.isolation == "process" and pool.code_root,
         "node": pool.node,
         "runtime_env": pool.runtime_env,
         "resources": pool.cpu or (pool.memory_bytes and pool.isolation != "container"),

@@ -4,10 +4,11 @@ The platform is a guest there. It starts and stops its own actors, but never sta
 reads Ray's settings from the head's raylet, which must run on this machine as this user, because AIP_HOME is here and the
 actors that use it run as Ray's user.
 
-    which Ray        the raylet with `--head` and the requested `--gcs-address`
-    is it running    the process of the recorded pid has the recorded `--node_id`, which is new for each raylet
-    its token        is looked up in the raylet's environment, then in ours, then in ~/.ray/auth_token, as Ray does
-    our processes    descend from that raylet and hold a socket in our private folder, or are children of such a process
+    subject           how it is determined
+    the Ray to use    the raylet with `--head` and the requested `--gcs-address`
+    liveness check    the recorded pid must still have the recorded `--node_id`, which is new for each raylet
+    the token         looked up in the raylet's environment, then in ours, then in ~/.ray/auth_token, as Ray does
+    our processes     the raylet's descendants that hold a socket in our private folder, and their children
 
 The token is copied to the data directory (0600), so that later changes to a shell's environment do not affect the platform. A
 Ray without a token runs code for anyone who reaches its port, so the platform refuses to join it.
@@ -111,8 +112,8 @@ def find_raylet(address: str) -> Raylet:
     if heads:
         return heads[0]
     where = "runs on this machine" if address == AUTO else f"at {address} runs on this machine"
-    hint = "a platform joins a Ray on the machine of its head, as the user that Ray runs as"
-    raise PlatformUnavailable(f"no head of a Ray {where}", hint=hint)
+    hint = "run this on the machine of Ray's head node, as the user that Ray runs as"
+    raise PlatformUnavailable(f"cannot join Ray: no head of a Ray {where}", hint=hint)
 
 
 def _is_at(head: Raylet, host: str, port: str) -> bool:
@@ -144,7 +145,10 @@ def _heads() -> Iterator[Raylet]:
 
 
 def token_of(of_ray: Mapping[str, str], of_caller: Mapping[str, str]) -> str:
-    """Return Ray's auth token. Raises `PlatformUnavailable` if Ray has no authentication or no token is found."""
+    """Return Ray's auth token, looked up in the raylet's environment `of_ray`, then in the caller's `of_caller`.
+
+    Raises `PlatformUnavailable` if Ray has no authentication or no token is found.
+    """
     if of_ray.get("RAY_AUTH_MODE", "token").lower() != "token":  # Token mode is Ray's default.
         raise PlatformUnavailable(
             "this Ray has no authentication: anybody who reaches its port can use it", hint=AUTH_HINT
@@ -167,7 +171,7 @@ def _read(path: Path) -> str:
 def leave(home: Home, platform: PlatformRecord, grace_s: float) -> Stopped:
     """Stop our actors and their child processes on this machine, and remove our files. Ray keeps running."""
     began_s = time.monotonic()
-    # List our processes first: once its actor is gone, a child process looks like any unrelated process.
+    # List our processes before ending the actors: a child process whose parent actor is gone cannot be recognised as ours.
     ours = owned_processes(platform)
     actors = _end_actors(platform)
     tools = wait_until_gone(ours, began_s + grace_s / 2)
@@ -220,7 +224,9 @@ def end_all_actors() -> list[str]:
                 continue  # The actor has already exited.
             ended.append(name)
         if time.monotonic() > deadline_s:
-            raise SystemExit(f"actors are still running: {', '.join(names)}")
+            raise SystemExit(
+                f"timed out while killing all actors; these actors are still running: {', '.join(names)}"
+            )
         time.sleep(0.05)
     return sorted(set(ended))
 

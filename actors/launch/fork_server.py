@@ -54,7 +54,7 @@ ACTORS = (
     "nodes.agent",
     "shard.process",
 )
-# The engine to preload. It is not regorus, since `policy.engine` in aip.yaml may forbid that one.
+# The Rego engine to preload. The other engine, regorus, is not preloaded, since `policy.engine` in aip.yaml may forbid it.
 POLICY_ENGINE = "regopy"
 INSPECTION = (
     "aip.compute.copy_guard",
@@ -80,7 +80,8 @@ PAGE = "fork-server"
 REQUESTS_MAX = 128  # The backlog of waiting fork requests. A fork takes a millisecond.
 # This score makes the kernel kill workers before Ray itself when memory is short. Ray sets it only on processes that it starts.
 OOM_SCORE = "1000"
-# A worker exits when the process with this pid does. We point it at `ray start`, which exits together with its raylet.
+# This variable holds a pid, and a worker exits when that process does. We set it to the pid of `ray start`, which exits
+# together with its raylet.
 RAYLET_PID = "RAY_RAYLET_PID"
 JOB = "RAY_JOB_ID"
 NO_JOB = "ffffffff"  # As in a worker that Ray prestarts, the first task sets the job id.
@@ -101,7 +102,7 @@ def serve(listener: socket.socket, parent: int) -> NoReturn:
         _analyse_policy(Home.find())
     if "AIP_HOME" in os.environ and "--head" in sys.argv:
         _claim_page(Home.find())
-    del sys.modules[WORKER]  # Each worker runs this module again as its main module.
+    del sys.modules[WORKER]  # Only its imports were needed: each forked worker runs it as `__main__`.
     gc.collect()
     # Otherwise the garbage collector would write to the memory pages that all processes share, which copies them.
     gc.freeze()

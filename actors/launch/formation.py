@@ -78,7 +78,7 @@ async def form(site: NodePaths, mode: str, replicas: int, folder: str) -> None:
     if mode == FOUND or (mode == RESTORE_IF_LOST and not groups):
         if groups and (current is None or current.group not in groups):
             raise UsageError(
-                f"the nodes have replicas of another home, or of an earlier state of this one, in {where}",
+                f"cannot start: the nodes have replicas of another home, or of an earlier state of this one, in {where}",
                 hint=f"continue from them with `aip up --restore`, or remove {where}/*/{PREFIX}* on every node",
             )
         record = GroupRecord(os.urandom(8).hex() if current is None else current.group, replicas, folder)
@@ -121,13 +121,13 @@ async def _take_over(site: NodePaths, replicas: int, folder: str) -> None:
             try:
                 await _restore(site, folders, GroupRecord(group, replicas, folder), places, TAKE_OVER)
                 return
-            except NoMajority:  # A folder may belong to a member that was replaced or is still a learner.
+            except NoMajority:  # Some replicas found may be replaced or non-voting, so wait for more nodes.
                 if is_complete:
                     raise
             except NotFound as error:
                 if error.message != NEVER_COMPLETE or not is_complete:
                     raise
-                # The process that created this group exited before it had acknowledged any write.
+                # The group's creation was interrupted before any write was acknowledged, so deleting it loses nothing.
                 for id, node in places.items():
                     await on_node(node, folders.delete, group, id)
                 groups = set()
@@ -142,7 +142,7 @@ async def _take_over(site: NodePaths, replicas: int, folder: str) -> None:
 
 
 async def _nodes(site: NodePaths, count: int) -> list[str]:
-    """Wait until `count` nodes can host members, and return their Ray ids."""
+    """Wait until at least `count` nodes are available to hold replicas, and return their Ray ids."""
     deadline, reported = time.monotonic() + NODES_WITHIN_S, 0
     while True:
         nodes = ordinary_nodes(site)
@@ -150,7 +150,8 @@ async def _nodes(site: NodePaths, count: int) -> list[str]:
             return nodes
         if time.monotonic() > deadline:
             raise PlatformUnavailable(
-                f"{count} replicas need as many nodes, and this Ray has {len(nodes)}", hint="add nodes"
+                f"too few nodes: {count} replicas need as many nodes, and this Ray has {len(nodes)}",
+                hint="add nodes",
             )
         if len(nodes) != reported:
             say(f"waiting for nodes: {(reported := len(nodes))} of {count}")
@@ -203,7 +204,7 @@ def require_majority(reports: Mapping[int, MemberReport]) -> list[int]:
     missing = [f"{member_name(id)} (made on {node})" for id, node in nodes.items() if id not in reports]
     raise NoMajority(
         f"a restore needs a majority of the members, and these are missing: {', '.join(missing) or 'all voters'}",
-        hint="let their nodes join this Ray, or bring their folders; a minority may lack what was acknowledged",
+        hint="let their nodes join this Ray, or copy their folders to its nodes; a minority may lack acknowledged writes",
     )
 
 

@@ -71,7 +71,7 @@ def refuse_unfinished(home: Home) -> None:
     if needs_nodes(home) or (sealing_of(home) is None and key_name(home) == NODES):
         raise UsageError(
             "the last start did not obtain the key of this data directory",
-            hint="run `aip down`, and repeat it",
+            hint="run `aip down`, and repeat the start",
         )
 
 

@@ -7,11 +7,11 @@ Guarantees
     One platform per directory  flock serialises concurrent calls of `start`; the second returns the platform of the first.
     All or nothing              A start that fails or is interrupted ends all its processes and removes its files.
     No foreign process          Only processes that provably descend from this head are killed. `ray stop` is never used.
-    No stale record             `find` returns a record only if the process of its pid has the record's id in its environment.
+    No stale record             `find` returns a record only if the recorded pid has the platform's id in its environment.
                                 So kill -9, a reboot or a reused pid never count as a running platform.
     Copies are independent      Commands in a copy of a data directory never reach or stop the original's platform.
     No access from outside      All ports are on loopback, behind a token that only this user can read (0600 in a 0700 folder).
-                                Ray's session folder is world-writable, and so is inside a 0700 folder.
+                                Ray's session folder is world-writable, so it is placed inside a 0700 folder.
                                 With `LaunchOptions.node_ip` other machines reach the ports, behind the same token.
 
 Limits
@@ -64,7 +64,7 @@ from ..records.platform import (
     write_record,
 )
 from ..records.processes import Stopped, end
-from ..records.running import find as find  # Callers that start or end platforms find it here.
+from ..records.running import find as find  # Re-exported for this module's callers.
 from ..records.running import head_is_alive
 from . import external_ray, local_nodes
 from .drain import DRAIN_S, drain, mark_as_asked
@@ -84,7 +84,10 @@ def silent(_: str) -> None:
 
 
 def start(home: Home, options: LaunchOptions | None = None, on_progress: Progress = silent) -> PlatformRecord:
-    """Return the data directory's platform, starting it if necessary. Raises `PlatformUnavailable` and `FromLater`."""
+    """Return the data directory's platform, starting it if necessary.
+
+    Raises `PlatformUnavailable`, or `FromLater` if a newer AIP version wrote the data directory.
+    """
     # Imported late: every command imports this module.
     from aip.runtime.journal.later_versions import refuse_later_home
 
@@ -97,8 +100,8 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
         if running is not None:
             if options.address and external_ray.find_raylet(options.address).node_id != running.host_node_id:
                 raise PlatformUnavailable(
-                    f"the platform of this data directory runs on the Ray at {running.address}",
-                    hint="`aip down` ends it",
+                    f"the platform of this data directory runs on the Ray at {running.address}, not on the requested Ray",
+                    hint="stop the platform first: `aip down` ends it",
                 )
             return running
         limits = clear_for_start(home, on_progress)
@@ -117,7 +120,7 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
             if formation.mode:
                 refuse_later_home(home)
             keys.after_ray(home, running, on_progress)
-            if formation.mode:  # A restore may have replaced aip.yaml.
+            if formation.mode:  # Apply aip.yaml again, since a restore may have replaced it.
                 keys.seal(home)
                 write_record(home, running := replace(running, limits=_limits(home)))
             return running
@@ -146,7 +149,7 @@ def stop(
         refuse_embedded(find(home))
         _make_room(home)
         if drain_s is None:
-            mark_as_asked(record)  # Otherwise Ray's head drains on SIGTERM.
+            mark_as_asked(record)  # Mark the drain as begun, or Ray's head would start one on SIGTERM.
         elif find(home) is not None:
             drain(record, drain_s, on_progress)
         if drain_s is not None and home.is_replicated and find(home) is not None:
@@ -328,7 +331,9 @@ def add_nodes(home: Home, count: int = 1, options: LaunchOptions | None = None) 
     with locked(home):
         running = find(home)
         if running is None or running.is_guest or running.is_embedded:
-            raise PlatformUnavailable(f"no platform with a Ray of its own runs in {home.root}")
+            raise PlatformUnavailable(
+                f"cannot add nodes: no platform with a Ray of its own runs in {home.root}"
+            )
         return local_nodes.start(running, options or LaunchOptions(), count)
 
 

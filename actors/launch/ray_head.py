@@ -99,7 +99,7 @@ class LaunchOptions:
     # The maximum number of nodes that the autoscaler starts at once, as a multiple of the running nodes. Five are always
     # allowed.
     upscaling_speed: float = 1.0
-    slots_per_node: int = 2_000  # Four cells of 500 agents, which need about one core and 400 MB.
+    slots_per_node: int = 2_000  # A slot holds one agent. 2,000 agents need about one core and 400 MB.
     # This is small, since large values are stored as artifacts on disk. Ray's minimum is 75 MiB.
     object_store_bytes: int = 128 * 2**20
     start_timeout_s: float = 60.0
@@ -108,7 +108,7 @@ class LaunchOptions:
     # A non-loopback address lets nodes on other machines join if they have `token`. No local nodes are started in that case.
     node_ip: str = LOOPBACK
     token: str = field(default="", repr=False)  # Ray's auth token. If empty, a new token is generated.
-    # The remaining options also apply with `address` (`replicas.py`).
+    # The options from here on also apply when joining a running Ray (see `replicas.py`).
     replicas: int = 0  # 0 uses the number in aip.yaml, or else that of the last start.
     restore: bool = False  # Restore the data directory from the replicas before starting.
     restore_if_lost: bool = False  # Restore only if the data directory is empty and the nodes have replicas.
@@ -329,7 +329,10 @@ def wait_until_ready(
     timeout_s: float,
     on_progress: Progress,
 ) -> PlatformRecord:
-    """Wait until the raylet listens. The raylet registers the node right afterwards, and drivers wait for that themselves."""
+    """Wait until the head's raylet listens, and return the record `starting` with Ray's address added.
+
+    The node may not be registered yet, but Ray drivers wait for that themselves.
+    """
     began_s = time.monotonic()
     address = ""
     while time.monotonic() - began_s < timeout_s:

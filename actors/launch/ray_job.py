@@ -50,8 +50,11 @@ class Job:
 
     @classmethod
     def submit(cls, address: str, token: str, folder: Path, command: str, metadata: dict[str, str]) -> Self:
-        """Start a command. Raises `PlatformUnavailable` if the server does not answer, or refuses the token."""
-        # Ray reads these variables on import. The token is instead sent with each request, so it goes only to this cluster.
+        """Upload `folder`, and run `command` in it as a Ray job.
+
+        Raises `PlatformUnavailable` if the job server at `address` does not answer, or refuses `token`.
+        """
+        # Turn off Ray's own token handling before the import. Our requests carry the token, so it goes only to this cluster.
         os.environ |= {"RAY_AUTH_MODE": "disabled", "RAY_USAGE_STATS_ENABLED": "0"}
         from ray.job_submission import JobSubmissionClient
 
@@ -98,7 +101,8 @@ class Job:
                     broken += 1
                     if broken > RECONNECTS_MAX:
                         raise PlatformUnavailable(
-                            f"job {self.name} cannot be watched any more: {error}", hint="its run continues"
+                            f"job {self.name} cannot be watched any more: {error}",
+                            hint="only the connection was lost: its run continues",
                         ) from error
                 time.sleep(RECONNECT_EVERY_S)
 

@@ -83,11 +83,11 @@ def refuse_change(home: Home, options: LaunchOptions) -> None:
 def refuse_unfinished(home: Home) -> None:
     """Raise `UsageError` if the last start was killed while it was creating the group or restoring the data directory."""
     if (group := group_of(home)) is not None and group.unfinished:
-        raise UsageError("the last start was interrupted", hint="run `aip down`, and repeat it")
+        raise UsageError("the last start was interrupted", hint="run `aip down`, and repeat the start")
 
 
 def with_nodes(home: Home, options: LaunchOptions, formation: Formation) -> LaunchOptions:
-    """Return `options` with a local node for each group member. Raises `UsageError` if they specify too few nodes."""
+    """Return `options` with enough local nodes for the replicas. Raises `UsageError` if `options` specifies too few."""
     if options.has_other_machines or formation.replicas == 1:
         return options
     if not options.nodes and not options.nodes_max:
@@ -104,7 +104,7 @@ def with_nodes(home: Home, options: LaunchOptions, formation: Formation) -> Laun
 
 
 def form(home: Home, platform: PlatformRecord, formation: Formation, on_progress: Progress) -> None:
-    """Apply `formation`: create the group, restore the data directory, or update the stored group record."""
+    """Set up the replicas as `formation` says: create them, restore the data directory from them, or update their record."""
     group = group_of(home)
     if formation.mode:
         on_progress("looking for replicas on the nodes")

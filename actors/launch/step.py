@@ -68,7 +68,7 @@ def main(work: Callable[..., Coroutine[Any, Any, None]]) -> None:
     try:
         platform = find(home)
         if platform is None:
-            raise PlatformUnavailable("Ray has ended")
+            raise PlatformUnavailable("Ray has ended before the platform could start")
         asyncio.run(work(join_ray(home, platform), *sys.argv[2:]))
     except (AIPError, OSError) as error:
         if isinstance(error, OSError):
@@ -79,7 +79,10 @@ def main(work: Callable[..., Coroutine[Any, Any, None]]) -> None:
 
 
 def join_ray(home: Home, platform: PlatformRecord) -> NodePaths:
-    """Connect to the platform's Ray as a driver. Exit if that Ray already hosts another data directory's platform."""
+    """Connect to `platform`'s Ray as a driver, and return the control node's paths.
+
+    Exit if that Ray already hosts the platform of another data directory.
+    """
     import ray
 
     from ..ipc.peers import NAMESPACE
@@ -105,7 +108,7 @@ def join_ray(home: Home, platform: PlatformRecord) -> NodePaths:
     )
     if platform.is_guest and _has_actor(NAME) and not (sockets_of(platform) / f"{NAME}.s").exists():
         raise SystemExit(
-            f"the Ray at {platform.address} already hosts the platform of another data directory"
+            f"cannot start: the Ray at {platform.address} already hosts the platform of another data directory"
         )
     return site
 

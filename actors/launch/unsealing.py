@@ -120,7 +120,9 @@ class _Holders:
             async with asyncio.timeout(STEP_WITHIN_S):
                 return bytes(await self._actors[node].answer.remote(encode((self._folder, request))))
         except (TimeoutError, ray.exceptions.RayError) as error:
-            raise PlatformUnavailable(f"{node_name(node)}: {getattr(error, 'cause', 'no answer')}") from None
+            raise PlatformUnavailable(
+                f"key share request failed on {node_name(node)}: {getattr(error, 'cause', 'no answer')}"
+            ) from None
 
 
 def _report(holder: bytes, fault: Fault) -> None:

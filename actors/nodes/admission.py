@@ -3,14 +3,15 @@
     the orchestrator                     the node's agent
     introduce                    ──►     makes a key pair, and returns the public key
     attest(challenge)            ──►     returns evidence over `signed_data`: SHA-512 of challenge and public key
-    verifies it by the rules
-    admit(encrypted key)         ──►     decrypts it, and lets this node's processes start
+    verifies the evidence
+    admit(encrypted key)         ──►     decrypts the key, and lets this node's processes start
 
 `attest` is called only on node kinds that have attestation rules (`nodes` in aip.yaml). The evidence covers the public key, so
-only the attested guest can decrypt the answer. The challenge is new each time, so evidence cannot be replayed.
+only the attested virtual machine can decrypt the platform's key. The challenge is new each time, so evidence cannot be
+replayed.
 
-So the key appears neither in an actor's arguments, nor in Ray's store, nor on the network. This is no defence against the owner
-of the cluster's token, who can start actors on a node and so read its files.
+The plaintext key appears neither in an actor's arguments, nor in Ray's store, nor on the network. This is no defence against
+the owner of the cluster's token, who can start actors on a node and so read its files.
 """
 
 from __future__ import annotations

@@ -8,13 +8,13 @@ It also enforces kill orders. A turn that continues after an order stopped it (i
 blocks the loop) is ended with its cell, `END_GRACE_S` after it was first seen. The other agents continue from their
 checkpoints.
 
-    a cell, under an order that ends turns     its answer or its page                 consequence
-    answers                                    no covered turn, no thread             not asked again until the next order
-    answers                                    a covered turn or a thread             SIGKILL after the grace period
-    does not answer                            the page names a covered agent         SIGKILL after the grace period
-    does not answer                            all its agents are covered             SIGKILL after the grace period
-    silent, no answer since the order          its pool can host the target           SIGKILL after the grace period
-    does not answer                            none of these                          SIGKILL after `loop_fatal_s`, as always
+    state of a cell while a kill order stops turns                     consequence
+    reports no turn under the order, and no thread                     not asked again until the next order
+    reports a turn under the order, or a thread                        SIGKILL after the grace period
+    does not answer, and an agent under the order blocks its loop      SIGKILL after the grace period
+    does not answer, and the order covers all its agents               SIGKILL after the grace period
+    no heartbeat, no answer since the order, and may host the target   SIGKILL after the grace period
+    does not answer, in any other case                                 SIGKILL after `loop_fatal_s`, as always
 
 SIGKILL also ends a stopped process. A process that survives it (an uninterruptible wait, or a Ray that lost it) is reported to
 the audit log and the orchestrator, which then uses `ray.kill` (`kill/enforcement.py`).
@@ -119,7 +119,7 @@ class NodeAgent(Process):
     async def tell_time(self, question: bytes) -> bytes:
         """Return the platform's current time, signed, to another node's agent."""
         if not self._opened:
-            raise NotOpen(f"{self.name} is not open yet")
+            raise NotOpen(f"{self.name} is not open yet: it is still starting")
         return platform_time.signed_time(self._links, question, time.time_ns())
 
     def measures(self) -> Iterable[Measure]:
@@ -133,8 +133,10 @@ class NodeAgent(Process):
         self._links = link_key(self.site.home)
         metrics = MetricsCollector(self.name, has_exporter=not self.host.is_embedded)
         self.methods |= handlers_of(metrics, NodeWitness(self.site.home, self.name))
-        self._overrun_since: dict[tuple[str, int], float] = {}  # (cell, generation) -> start of its overrun
-        self._obeys: set[tuple[str, int]] = set()  # Cells known to obey the current kill orders.
+        # When each (cell, generation) began to violate an order.
+        self._overrun_since: dict[tuple[str, int], float] = {}
+        # The (cell, generation) pairs that obey all current orders.
+        self._obeys: set[tuple[str, int]] = set()
         if not self.host.is_embedded:
             self.task(metrics.export())
             self.task(keep_scraping())
@@ -143,7 +145,8 @@ class NodeAgent(Process):
         self.task(self._enforce())
         self.fence.allocate_ahead()
         if self.name == CONTROL:
-            self.fence.lease.waive()  # The control node's fence needs no lease.
+            # Only other nodes need a lease to prove that their kill orders are current.
+            self.fence.lease.waive()
             self.methods |= handlers_of(NodeSyncServer(self.site.home))
             may_read = OrchestratorClient(self.peers).may_read
             self.methods |= ControlClient.secret.by(partial(secrets.answer, self.site.home, may_read))
@@ -197,7 +200,7 @@ class NodeAgent(Process):
         return count_agents(pages, epoch, has_lease=self.name != CONTROL, ahead_s=self._ahead_s())
 
     async def _report_node(self) -> None:
-        """Store the control node's status report, as often as other nodes renew their leases."""
+        """Periodically store the control node's status report. Other nodes send theirs to the kill switch at the same rate."""
         reports = NodeReports(self.site.fence)
         while True:
             await asyncio.to_thread(reports.store, self.name, self._count())
@@ -268,7 +271,10 @@ class NodeAgent(Process):
             return None
 
     def _covered_by_page(self, page: Health) -> list[str]:
-        """Return the kill order target that an unresponsive cell violates, if any: the agent that blocks it, or else its pool."""
+        """If a cell is unresponsive and under a kill order, return a list that names the violator. Otherwise return [].
+
+        The violator is the agent that blocks the cell's loop, or else the cell's pool.
+        """
         pool = pool_of(page.name)
         names = [f"pool:{pool}"]
         if page.blocked_by:
@@ -289,11 +295,11 @@ class NodeAgent(Process):
         return [target for target in self.kill_check.standing if may_host(pool, target, members)]
 
     def _end_by_order(self, page: Health, agents: list[str]) -> None:
-        """Send SIGKILL, the only signal that ends a process which is stopped inside native code."""
+        """Kill a cell whose `agents` ignore a kill order. Only SIGKILL ends a process that is stuck in native code."""
         detail = {"pid": page.pid, "silent_s": round(page.beat_age_s, 1), "blocked_by": page.blocked_by}
         if (
             self.host.is_embedded
-        ):  # The signal would end the application. The guard still refuses the agent's calls.
+        ):  # SIGKILL would end the whole application. The guard still refuses the agent's calls.
             self._obeys.add((page.name, page.generation))
             self.feed.note("cell.outlived_order", page.name, detail | {"agents": agents})
             logging.getLogger("aip.embedded").error(
@@ -312,7 +318,7 @@ class NodeAgent(Process):
         if not pid_exists(page.pid):
             return
         self.feed.note("cell.outlived_sigkill", page.name, {"pid": page.pid, "generation": page.generation})
-        # If this report is lost, a restarted orchestrator checks for itself.
+        # If the orchestrator is down, it checks its child processes anyway when it restarts.
         with contextlib.suppress(AIPError):
             await OrchestratorClient(self.peers).outlived(page.name, page.generation)
 
@@ -332,7 +338,7 @@ RENEW_AGAIN_S = 0.1  # The retry delay after a failed renewal. A lease lasts for
 
 
 class LeaseRenewer:
-    """Renews the lease of a node's kill fence, and merges the kill orders that arrive with each renewal.
+    """Keeps a node's kill orders in sync with the kill switch, and renews the lease that lets the node perform effects.
 
     The kill switch answers at once if the orders have changed, and otherwise after a delay (a long poll). So an order issued at
     the kill switch takes effect on this node a moment later, and an order issued on this node reaches the kill switch with the
@@ -367,7 +373,8 @@ class LeaseRenewer:
                 was_failing = bool(why)
                 self._note("lease.not_renewed" if why else "lease.renewed", self._node, {"error": why})
             if why:
-                self._holder.way_s = lease.ASK_TIMEOUT_S  # The next request must be answered at once.
+                # Pretend that the link is slow, so the retry is no long poll.
+                self._holder.way_s = lease.ASK_TIMEOUT_S
                 await asyncio.sleep(RENEW_AGAIN_S)
 
     async def _renew(self, asked_ns: int) -> None:
@@ -383,7 +390,10 @@ SILENT_NAMED_MAX = 100  # The maximum number of unresponsive processes that a no
 
 
 def count_agents(pages: Iterable[Health], epoch: int, *, has_lease: bool, ahead_s: float = 0.0) -> NodeReport:
-    """Build a node's status report from the health pages of its processes."""
+    """Build a node's status report from `pages`, which describe the health of its processes.
+
+    `epoch` is the node's kill order epoch, and `ahead_s` how far its clock is ahead of the platform's.
+    """
     pages = list(pages)
     cells = [page for page in pages if page.name.startswith("cell-")]
     return NodeReport(

@@ -140,7 +140,10 @@ class ClusterNodes:
                 self._supervisor.add(self._agent(name, node["NodeID"]))
 
     def _has_left_in_order(self, name: str, found: list[dict[str, Any]]) -> bool:
-        """Return whether a node was shut down on purpose after its agent had exited, so that the platform was not using it."""
+        """Return whether node `name` was shut down on purpose, and its node agent had already exited.
+
+        `found` is Ray's node list.
+        """
         reasons = {node.get("DeathReason") for node in found if self.name(node["NodeID"]) == name}
         return bool(reasons & ENDED_ON_PURPOSE) and self._supervisor.state(name) is None
 
@@ -157,9 +160,9 @@ class ClusterNodes:
         self._keep_nodes([await cell.node_name.remote()])
 
     async def keep_agents(self, nodes: list[str], everywhere: bool) -> tuple[list[str], list[str]]:
-        """Keep node agents on `nodes`, and with `everywhere` on all ordinary nodes too, until the next call.
+        """Keep a node agent running on each of `nodes` until the next call. `everywhere` adds all general-purpose nodes.
 
-        Returns those of the nodes that are running and not refused, and the draining nodes.
+        Returns two lists: the requested nodes that are running and were not refused admission, and all draining nodes.
         """
         if everywhere:
             staying = (await self.now()).items()
@@ -176,7 +179,7 @@ class ClusterNodes:
         self._starting_until |= dict.fromkeys(nodes, time.monotonic() + ADMITTED_WITHIN_S)
 
     def room(self) -> int:
-        """Return the total number of slots, used or free, on the nodes that are not draining."""
+        """Return how many agents the nodes can host in total, not counting nodes that are about to shut down."""
         staying = (node for name, node in self.living.items() if name not in self.leaving)
         return int(sum(node["Resources"].get(SLOTS, 0) for node in staying))
 
@@ -211,9 +214,9 @@ class ClusterNodes:
         await agent.admit.remote(seal_for_node(public, key))
 
     async def _verify(self, name: str, agent: Any, public: bytes) -> None:
-        """Verify a node's attestation evidence if its kinds have attestation rules.
+        """Verify the attestation evidence of node `name`, if aip.yaml has attestation rules for its kind of node.
 
-        Raises `NotAttested`, or the node's own error.
+        The evidence must cover `public`, the public key of the node's `agent`. Raises `NotAttested`, or the node's own error.
         """
         kinds = kinds_of(self.living[name]["Resources"])
         wanted = await asyncio.to_thread(rules_of, self._site.home, kinds)

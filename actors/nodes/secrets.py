@@ -72,7 +72,10 @@ async def answer(
 ) -> bytes:
     peer = PEER.get()
     if peer is None or not peer.name.startswith("cell-"):
-        raise Denied(f"{peer} gets no secrets", hint="`aip.secret.resolve` reads them on the control node")
+        raise Denied(
+            f"{peer} gets no secrets: only cells may request them",
+            hint="`aip.secret.resolve` reads them on the control node",
+        )
     if not await may_read(peer.name, name):
         raise Denied(
             f"the secret {name} is the key of a model, which agents on other nodes do not get",

@@ -107,7 +107,7 @@ class NodeSyncServer:
     def _log(self, piece: Piece) -> None:
         run = piece.name.partition("/")[0]
         if not KEY.match(run):
-            raise UsageError(f"{run[:80]!r} is not a run")
+            raise UsageError(f"{run[:80]!r} is not a run id")
         path = log_path(self._home.runs, run)
         if path.parent.is_dir() and not (path.exists() and path.stat().st_size > LOG_BYTES_MAX):
             with contextlib.closing(LineWriter(path)) as log:
@@ -122,7 +122,10 @@ class NodeSyncServer:
         ]
 
     def _policy_mark(self) -> str:
-        """Return a fingerprint that changes with any policy file. Bundles are skipped, because they are named by digest."""
+        """Return a fingerprint of the policy files.
+
+        It skips policy bundles, whose names are digests and whose content is fixed.
+        """
         files = [(path.name, path.stat().st_mtime_ns) for path in self._policy_files()]
         trust = (rollout.folder(self._home) / TRUST).is_dir()
         return f"{trust}," + ",".join(
@@ -152,7 +155,9 @@ def is_others(name: str) -> bool:
 
 def _name(name: str) -> str:
     if "/" in name or name.startswith("."):
-        raise UsageError(f"{name[:80]!r} is not a file of spawns")
+        raise UsageError(
+            f"{name[:80]!r} is not a file of spawns: the name must not contain '/' or start with '.'"
+        )
     return name
 
 
@@ -204,7 +209,7 @@ class NodeSyncClient:
         self._node = node
         self._home = home
         self._control = control
-        self._on_spawns = on_spawns  # Called when other nodes' spawns arrive, which may widen kill orders.
+        self._on_spawns = on_spawns  # Called when new spawn records arrive: a kill order covers descendants.
         self._note = note
         self._policy = ""
         self._sent = _SentSizes(stores.CARRIED.at(home))
@@ -267,7 +272,7 @@ class NodeSyncClient:
         return False
 
     async def leave(self) -> None:
-        """Send the last logs, and delete the policy, so that later cells here do not begin with an old one."""
+        """Send the remaining logs, and delete this node's policy files, so that later cells do not start with a stale policy."""
         # If the control node is unreachable, this node's next agent sends the rest.
         with contextlib.suppress(TimeoutError, AIPError, NotSent, CellLost, OSError):
             while await self.sync():

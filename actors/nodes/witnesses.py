@@ -1,14 +1,14 @@
 """Witnesses of the audit log: node agents that cosign its checkpoints, and the client that requests their signatures.
 
 The witness rules are in `aip.governance.audit`. This module manages a witness's folder (`state/witness-<name>`), its key, and
-the log's key, which is trusted on first use. On one machine a witness detects manipulated platform processes and mistakes, such
-as a log restored from a copy, lost writes, or two platforms on one folder. The account's owner controls the witness too, so
-only nodes with other owners are independent witnesses. On a cluster some other nodes cosign as well, and the same nodes are
-used as long as they answer. The public key of every witness that ever cosigned is stored beside the log. An issuing key that
-nodes hold cosigns as one more witness.
+the log's key, which is trusted on first use. On one machine a witness detects tampered platform processes, and also mistakes
+such as a log restored from a copy, lost writes, or two platforms in one folder. Whoever owns the OS account also controls its
+witness, so only nodes with other owners are independent witnesses. On a cluster some other nodes cosign as well, and the same
+nodes are used as long as they answer. The public key of every witness that ever cosigned is stored beside the log. If the key
+that signs credentials is secret-shared among nodes, it cosigns as one more witness.
 
-A witness that *refuses* has seen a different history of the log. Each disputed size is recorded once as `audit.disputed`, and
-the log continues: stopping it is up to the operator, or to a trigger on that entry.
+A witness refuses to sign if it has seen a different history of the log. One `audit.disputed` entry is written for each disputed
+log size, and the log continues: stopping it is up to the operator, or to a trigger on that entry.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from ..ipc.paths import CONTROL
 from ..ipc.peers import Peers
 from ..ipc.request import handles
 
-# The maximum number of witnesses. A forger would need several nodes, but each witness costs one call per second.
+# The maximum number of witnesses. More witnesses make the log harder to forge, but each costs one call per second.
 WITNESSES_MAX = 5
 ANSWER_TIMEOUT_S = 2.0
 PAUSE_S = 1.0  # Witnesses cosign the latest checkpoint, not every one.
@@ -51,7 +51,9 @@ class NodeWitness:
         def add() -> str:
             log = Verifier.parse(key)
             if self._memory.trusted(log) != log:
-                raise NotTheLog(f"{log.name} previously had a different key")
+                raise NotTheLog(
+                    f"refusing to cosign: the audit log {log.name} previously had a different key"
+                )
             return self._witness.add_checkpoint(old_size, proof, note, log, int(time.time()))
 
         async with self._one_at_a_time:

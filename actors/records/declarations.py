@@ -23,7 +23,7 @@ class Kind(IntEnum):
     RUN = 3  # A run is submitted, or continues.
     RUN_ENDED = 4
     RUN_RESTS = 5
-    SUCCESSOR = 6  # A type and the older versions whose agents continue as agents of this type.
+    SUCCESSOR = 6  # Records which older versions a type replaces. Their agents move to that type.
     COLOCATED = 7  # The node on which a group of pools runs together.
     KEYS_FILED = 8  # Idempotency keys of ended runs have moved to the run catalog.
     REMOVAL = 9
@@ -50,7 +50,7 @@ class Removal(msgspec.Struct, frozen=True):
     # The runs or conversations ended or were last used before this time. None if a person chose them.
     before_s: float | None
     runs: tuple[str, ...] = ()
-    conversations: tuple[str, ...] = ()  # The hashes that identify the conversations in their agents' keys.
+    conversations: tuple[str, ...] = ()  # The id hash of each conversation, as it appears in agent addresses.
 
 
 @dataclass(slots=True)
@@ -128,7 +128,7 @@ class Declarations:
                 self.nodes[group] = node
             case Kind.SCHEDULE:
                 schedule = msgspec.msgpack.decode(payload, type=Schedule)
-                entry = self.schedules.get(schedule.name)  # A service update replaces the schedule.
+                entry = self.schedules.get(schedule.name)  # If this replaces a schedule, keep its progress.
                 progress = entry.progress if entry else Progress(schedule.created_at)
                 self.schedules[schedule.name] = ScheduleEntry(schedule, progress)
             case Kind.SCHEDULE_PROGRESS:
@@ -199,7 +199,10 @@ class Declarations:
 
 
 def _schedules_above_20(kind: int, payload: bytes) -> tuple[int, bytes]:
-    """Renumber version 1's schedule records (kinds 5 to 7). Other records share those numbers, so the payload decides."""
+    """Convert a version 1 journal record: schedule records of `kind` 5 to 7 become kinds 21 to 23.
+
+    Other records also use kinds 5 and 6, so the payload's shape tells them apart.
+    """
     if kind == 5 and isinstance(msgspec.msgpack.decode(payload), dict):
         return 21, payload
     if kind == 6 and isinstance(msgspec.msgpack.decode(payload)[1], dict):
@@ -207,7 +210,7 @@ def _schedules_above_20(kind: int, payload: bytes) -> tuple[int, bytes]:
     return (23 if kind == 7 else kind), payload
 
 
-# Version 3 adds snapshots. An older AIP cannot read them, and must not mistake the records after a snapshot for the full state.
-# Version 4 omits the idempotency keys of ended runs, so an older AIP would run their submissions again. Version 5 has pools
-# with the rules of `aip/v2`, whose agents an older AIP would run under the rules of `aip/v1`.
+# Each format version keeps an older AIP from misreading the journal. Version 3 adds snapshots: an older AIP would mistake the
+# records after a snapshot for the full state. Version 4 omits the idempotency keys of ended runs: an older AIP would repeat
+# those runs. Version 5 adds pools of `aip/v2` plans: an older AIP would run their agents under the rules of `aip/v1`.
 FORM = Form((Lift(record=_schedules_above_20), Lift(), Lift(), Lift()))

@@ -8,11 +8,12 @@ plus `GRACE_S` instead, and gateways get less. The node agent watches all other 
     it is stopped, sleeps or waits for the disk    in full
     it waits for a processor                       not at all, since the machine is busy
     it computes                                    as processor time; see `Patience`
-    it starts, and replays its journal             only while it is stopped; its supervisor limits the start
-    its watcher does not run either                not at all, since the whole machine is paused
+    it starts, and replays its journal             only while it is stopped; its supervisor has a start timeout
+    the node agent is paused too                   not at all, since the whole machine is paused
 
-Fencing: SIGKILL also ends a stopped process, and a process with a pending SIGKILL runs no more of its code. Ray can report an
-actor as dead before that, so each process also kills the previous owner of its page before it opens (`succeed`).
+Fencing: SIGKILL also ends a stopped process, and a process with a pending SIGKILL runs no more of its code. But Ray can report
+an actor as dead while its process still runs. So each new process first kills the previous owner of its health page
+(`succeed`).
 
 A page identifies its owner by pid and start time, so a pid that the kernel has reused is never signalled.
 """
@@ -45,7 +46,7 @@ GONE_EVERY_S = 0.01
 SILENT_S = 5.0
 GATEWAY = "gateway-"
 GATEWAY_SHARE = (
-    # A gateway's fraction of `frozen_s`. It has no state to lose, and restarts 10 s slower than an actor.
+    # Gateways get this fraction of `frozen_s`: they have no state to lose, and take 10 s longer than an actor to restart.
     0.6
 )
 SHARED = ("cell-", RUN_HOST)  # Processes in which one agent or run can hold up the others.
@@ -62,9 +63,9 @@ class Patience:
 def patience_with(pulse: Pulse, limits: Limits) -> Patience:
     if pulse.name.startswith(
         SHARED
-    ):  # A process that gets a fifth of a CPU counts as blocked, however busy the machine is.
+    ):  # CPU time counts fivefold, so a blocked process that gets a fifth of a CPU is still caught on time.
         return Patience(limits.loop_fatal_s + GRACE_S, cpu_weight=5.0)
-    # A run has its own process precisely because its steps may take long (R15).
+    # Ignore CPU time here: a run gets a dedicated process so that its steps may compute for a long time (R15).
     if pulse.name.startswith(RUN) and pulse.working_on:
         return Patience(limits.frozen_s, cpu_weight=0.0)
     return Patience(limits.frozen_s * (GATEWAY_SHARE if pulse.name.startswith(GATEWAY) else 1.0))
@@ -171,7 +172,7 @@ async def succeed(page: HealthPage) -> None:
     former = page.pulse()
     if former is not None and former.pid != os.getpid():
         _kill(former)
-        # Wait only so that the killed process releases its locks, or this start would fail. It runs no more code.
+        # The killed process runs no more code, but wait for its exit: this start would fail while it still holds its locks.
         until_s = time.monotonic() + SIGKILL_GRACE_S
         while is_alive(former) and time.monotonic() < until_s:  # noqa: ASYNC110 - it is not our child process
             await asyncio.sleep(GONE_EVERY_S)

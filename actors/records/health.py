@@ -1,11 +1,11 @@
-"""Health pages: the state of each process of the platform, readable on its node without a request to the process.
+"""Health pages: small memory-mapped files that expose each platform process's state to other processes on its node.
 
-A process updates its page five times a second, and a cell ten times: a heartbeat (CLOCK_MONOTONIC, the same for all processes of
-a node), its counts, and the agent that blocks the loop, if its watchdog finds one. A reader maps the page and copies 64 bytes,
-which takes some microseconds even if the process hangs. A sequence counter, odd while the page is written, keeps readers from
-seeing half a page.
+A process updates its page five times a second, and a cell ten times. The page holds a heartbeat (CLOCK_MONOTONIC, the same for
+all processes of a node), counters such as the number of agents, and the name of any agent that blocks the event loop. A reader
+maps the page and copies 64 bytes, which takes microseconds even if the process hangs. A sequence counter, odd during a write,
+keeps readers from seeing a half-written page.
 
-The page also identifies its owner, even before the first heartbeat. `frozen.py` watches the process through this `Pulse`.
+The page also identifies its owner, even before the first heartbeat. `frozen.py` reads the owner and heartbeat as a `Pulse`.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Health:
 
 @dataclass(frozen=True, slots=True)
 class Pulse:
-    """A page's owner and last heartbeat. Unlike `Health`, this is readable even if the owner stopped in the middle of a write."""
+    """A process's identity and last heartbeat. Unlike `Health`, this is readable even if the process stopped mid-write."""
 
     name: str
     pid: int
@@ -101,7 +101,7 @@ class HealthPage:
             if create:
                 allocate(fd, mmap.PAGESIZE)
             elif os.fstat(fd).st_size < mmap.PAGESIZE:
-                raise FileNotFoundError(f"{self.path} has no page yet")
+                raise FileNotFoundError(f"{self.path} has no page yet: the health file is too short")
             self._page = mmap.mmap(fd, mmap.PAGESIZE)
         finally:
             os.close(fd)

@@ -1,8 +1,9 @@
 """Keeps the active settings of one aip.yaml section up to date as the file changes.
 
-the file changed and is valid    the new settings apply within `LOOK_EVERY_S`; the audit log records the differences
-it is invalid                    the former settings stay in force, also for new processes; the audit log records the reason
-it was never valid               the safe defaults that the caller passes as `unread` apply
+state of the file                result
+a valid change                   the new settings apply within `LOOK_EVERY_S`; the audit log records the differences
+an invalid change                the former settings stay in force, also for new processes; the audit log records the reason
+no valid file so far             the caller's safe defaults (the parameter `unread`) apply
 """
 
 from __future__ import annotations
@@ -60,7 +61,8 @@ class LiveSettings(Generic[M]):
             self._kept.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_private(self._kept, loaded.model_dump_json(), replace=True, sync=False)
         except OSError as error:
-            # The new settings still apply. Only a process that later starts with an invalid file would miss them.
+            # The new settings apply even though saving a copy failed. Only a process that starts with an invalid aip.yaml needs
+            # it.
             self._note("settings.not_kept", FILE, {"section": self._name, "error": str(error)})
         return True
 

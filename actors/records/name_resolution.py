@@ -1,16 +1,17 @@
 """Name resolution: finds the deployed type that a name such as `greeter/ada` means.
 
-Names are tried in this order, and the newest version is used:
+These meanings of a name are tried in order, and the newest matching version is used:
 
-    greeter                  the class, without configuration or in a sandbox
-    greeter                  the class, as a plan configured it
+    name                     meaning
+    greeter                  a class that has no configuration, or that runs in a sandbox
+    greeter                  a class that a plan has configured
     greeter                  the name that a plan gives an agent, of any class
     greeter.1a2b3c4d         one configuration of a class
-    greeter.1a2b3c4d@5e6f…   one version of it
+    greeter.1a2b3c4d@5e6f…   one version of that configuration
     memory                   AIP's own agent of that name, deployed or not (`aip.base.ids.WELL_KNOWN`)
 
-If a plan has several agents of the class, the agent with that name in the plan is used; otherwise the name is ambiguous. The
-functions are pure: `types` is the registry's list, oldest first (`deployed_types.py`).
+If a plan has several agents of the matching class, the agent whose name in the plan matches is used. If there is none, the name
+is ambiguous. The functions are pure: `types` is the registry's list, oldest first (`deployed_types.py`).
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ def _with_name(types: Sequence[Type], name: str) -> Sequence[Type]:
 
 
 def _version(entry: Type) -> str:
-    """Return the type's version, which is its pool. A plan's agents share a pool if they have the same code and isolation."""
+    """Return the part of a type's name after `@`. It is equal for a plan's agents with the same code and isolation."""
     return str(entry["type"]).partition("@")[2]
 
 

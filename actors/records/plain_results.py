@@ -42,9 +42,9 @@ class _Spec(msgspec.Struct, frozen=True):
 
 
 def plain_pools(home: Home, pools: Collection[PoolSpec], shard: Path) -> list[str]:
-    """Return the pools whose code expects plain maps.
+    """Return the names of the `pools` whose code is so old that it expects step results as dicts instead of models.
 
-    If a newer AIP version has already run here, only the pools of runs and services can be found.
+    If a newer AIP version has already used this data directory, only pools that a stored run refers to can be identified.
     """
     names = {pool.pool for pool in pools if pool.code_root or (pool.types and pool.is_sandboxed)}
     if not names:

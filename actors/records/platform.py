@@ -33,7 +33,7 @@ EMBEDDED = (
 )
 LOOPBACK = "127.0.0.1"
 TLS_SETTINGS = ("RAY_USE_TLS", "RAY_TLS_SERVER_CERT", "RAY_TLS_SERVER_KEY", "RAY_TLS_CA_CERT")
-LOCK_WAIT_S = 120.0  # This is longer than any successful start or stop takes.
+LOCK_WAIT_S = 120.0  # The timeout for the launch lock, longer than any successful start or stop.
 POLL_S = 0.02
 RESTORING = ".restoring"  # This folder exists in the data directory until `aip restore` finishes.
 # A file in a Ray node's session folder, with the suffix `_<node id>`.
@@ -166,15 +166,15 @@ def read_record(home: Home) -> PlatformRecord | None:
         return record
     try:
         original = _stored(record.home)
-    except (OSError, Corrupt):  # The original exists but is unreadable, so leave its platform alone.
+    except (OSError, Corrupt):  # The original data directory is unreadable. Assume that this one is a copy.
         return None
     return None if original is not None and original.platform_id == record.platform_id else record
 
 
 def original_of(home: Home) -> Home | None:
-    """Return the data directory that this one was copied from.
+    """If `home` was copied from a data directory while that one's platform was running, return the original directory.
 
-    Return None if the platform that ran there has since been stopped.
+    Return None if `home` is no such copy, or if the original's platform has since been stopped.
     """
     record = _stored(home)
     return record.home if record is not None and read_record(home) is None else None
@@ -228,7 +228,7 @@ def refuse_half_restored(home: Home) -> None:
     if (home.root / RESTORING).exists():
         raise UsageError(
             f"the restore of a backup into {home.root} has not ended",
-            hint="wait for `aip restore`, or repeat it",
+            hint="wait for `aip restore`, or repeat it if it was interrupted",
         )
 
 
@@ -276,7 +276,7 @@ def version_difference(theirs: Mapping[str, str], ours: Mapping[str, str]) -> st
 def check_client_version(
     record: PlatformRecord, hint: str = "`aip down`, then `aip up`: active runs continue"
 ) -> None:
-    """Raise `PlatformUnavailable` if the platform has another version of AIP than this client."""
+    """Raise `PlatformUnavailable`, with `hint`, if the platform in `record` runs a different AIP version than this client."""
     if difference := version_difference(record.versions, {"AIP": VERSION}):
         raise PlatformUnavailable(f"the platform was started by another version: {difference}", hint=hint)
 
@@ -284,7 +284,9 @@ def check_client_version(
 def check_ray_version(theirs: Mapping[str, str], hint: str) -> None:
     """Raise `PlatformUnavailable` if Ray or Python differ, since Ray refuses such processes."""
     if difference := version_difference(theirs, versions_here()):
-        raise PlatformUnavailable(f"this Ray is not the one installed here: {difference}", hint=hint)
+        raise PlatformUnavailable(
+            f"version mismatch: this Ray is not the one installed here: {difference}", hint=hint
+        )
 
 
 def autoscaler_file(platform: PlatformRecord) -> str:

@@ -1,16 +1,16 @@
-"""Pools of cells: what a pool declares, which cells it wants, which are running, and which belong to a single agent.
+"""Pools of cells: each pool's declaration, the cells that it should have, and the cells that are running.
 
 `Pool` keeps the state and decides which cells are `wanted`. The orchestrator has the pool's supervisor run those cells.
 
     cell        name               its agents
-    shared      cell-POOL-NUMBER   those that placement puts there; as many cells as the agents need at the pool's density
+    shared      cell-POOL-NUMBER   any agents of the pool; a cell is added when the others have `density` agents each
     dedicated   cell-POOL-pDIGEST  one agent, pinned to it (`isolation: process`). The name follows from the agent's address, so
                                    that a restarted orchestrator finds the same cell
     node        cell-POOL-nNODE    models and remote tool servers, for the callers on its node (`root/node_cells.py`)
 
 Shared cells start as soon as agents need them, but are removed slowly. A cell that has been superfluous for a minute is
-*drained*: it stays a member without slots, and its agents finish their turns, checkpoint, and move to the other cells
-(semantics A4). It ends when it is empty. When the last cell of a node has ended, the autoscaler may remove the node.
+*drained*: it accepts no new agents, and its agents finish their turns, checkpoint, and move to the other cells (semantics A4).
+It ends when it is empty. When the last cell of a node has ended, the autoscaler may remove the node.
 
 A pool without agents and runs is idle. Its cells end after `idle_pool_s`, or at once if other work waits for their slots. A
 pool is not idle while messages wait for a cell that is starting: that may take minutes if an autoscaler has to add a machine.
@@ -47,7 +47,7 @@ SPARE_BUSY = 0.5  # Draining must leave the other cells at most this busy.
 # dropped.
 NAMES_MAX = 10_000
 
-# The proxy classes that represent an untrusted agent in its cell. The `sandboxed` module defines them.
+# The proxy classes that stand in for a sandboxed agent inside a cell. `actors/sandboxed.py` defines them.
 SANDBOXED = "aip.actors.sandboxed:Sandboxed"
 SANDBOXED_REENTRANT = "aip.actors.sandboxed:SandboxedReentrant"
 # The class that receives the calls to a service (a run without tasks). `runs/service.py` defines it.
@@ -77,14 +77,15 @@ class PoolSpec(msgspec.Struct, frozen=True):
     at_control: bool = False  # Whether the pool's agents need the control node's secrets or files.
     # type@digest -> the names that plans give such agents, for policies
     names: dict[str, tuple[str, ...]] = {}
-    outside: frozenset[str] = frozenset()  # Types whose agents pass requests on to outside systems.
+    outside: frozenset[str] = frozenset()  # The agent types that forward requests to external systems.
     node: str = ""  # The kind of node that the pool's cells need, or "" for an ordinary node.
     together: str = ""  # Pools with the same value run on one node.
     # The name of the agents' data folder. If unset, it does not affect the pool's id.
     data: str | msgspec.UnsetType = msgspec.UNSET
     # For a rehearsal's pool, the run and the side of the comparison. Such cells cannot perform effects.
     rehearses: tuple[str, str] | msgspec.UnsetType = msgspec.UNSET
-    # Whether the pool's code predates typed step results (`plain_results.py`). Edited code gets a new pool.
+    # Whether the pool's code is so old that it expects dicts as step results (`plain_results.py`). Edited code gets a new pool,
+    # without this flag.
     plain_results: bool | msgspec.UnsetType = msgspec.UNSET
     # Whether the plan has `ungoverned: refuse`. If unset, it does not affect the pool's id.
     refuses_ungoverned: bool | msgspec.UnsetType = msgspec.UNSET
@@ -92,7 +93,7 @@ class PoolSpec(msgspec.Struct, frozen=True):
     repeated_tools: tuple[str, ...] | msgspec.UnsetType = (
         msgspec.UNSET
     )  # The plan's `repeat_framework_tools`.
-    is_explicit: bool | msgspec.UnsetType = msgspec.UNSET  # Whether the plan has `apiVersion: aip/v2`.
+    is_explicit: bool | msgspec.UnsetType = msgspec.UNSET  # True for plans of `apiVersion: aip/v2`.
     # The fields of the plan's `Environment` (`aip/compute/environment.py`).
     environment: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
 
@@ -101,7 +102,8 @@ class PoolSpec(msgspec.Struct, frozen=True):
         return None if self.repeated_tools is msgspec.UNSET else self.repeated_tools
 
     def __post_init__(self) -> None:
-        if not self.code_root:  # A stored pool may refer to AIP's own classes by their former names.
+        # AIP's own classes may have moved since the pool was stored: update their paths.
+        if not self.code_root:
             types = {kind: current(entry) for kind, entry in self.types.items()}
             if types != self.types:
                 msgspec.structs.force_setattr(self, "types", types)
@@ -118,11 +120,11 @@ class PoolSpec(msgspec.Struct, frozen=True):
     @property
     def run(self) -> str:
         """The id of the service run whose process hosts these agents instead of cells, or "" for any other pool."""
-        kind = next(iter(self.types), "")  # All types in the pool belong to the same run.
+        kind = next(iter(self.types), "")  # Any type will do, since a service's types share one run.
         return str(self.configs[kind]["run"]) if self.types.get(kind) == SERVICE else ""
 
     def joined(self, more: PoolSpec) -> PoolSpec:
-        """Return this pool merged with more types of the same code. A service's pool keeps only its newest run's types."""
+        """Return this spec merged with `more`, a newer spec of the same pool. For a service's pool, `more` replaces it."""
         if self.run or more.run:
             return more
         names = {
@@ -152,7 +154,7 @@ class PoolSpec(msgspec.Struct, frozen=True):
 
 
 def make_room(pools: Iterable[Pool], room: int, now: float) -> None:
-    """Stop idle pools, the longest idle first, while the wanted cells need more slots than exist."""
+    """Stop idle pools, the longest idle first, until the cells of all `pools` fit into `room` agent slots."""
     holding = [pool for pool in pools if pool.wanted]
     wanted = sum(sum(map(pool.slots, pool.wanted)) for pool in holding)
     for pool in sorted(holding, key=lambda pool: pool.idle_since):
@@ -177,7 +179,8 @@ class Pool:
         # The number of calls from the pool's runs that wait at the rate limiters of model vendors.
         self.waiting = 0
         self.waiting_since: float | None = None  # The time since which calls have been waiting continuously.
-        # Until this time, the pool requests no new nodes on account of its number of agents.
+        # Until this time, more agents do not cause new nodes to be requested, since a model vendor's rate limit may be the
+        # bottleneck (`root/spreading.py`).
         self.vendor_bound_until: float | None = None
         # Maps each wanted node cell to the time at which it was last running, or was first wanted.
         self.node_cells: dict[str, float] = {}
@@ -188,8 +191,9 @@ class Pool:
         # Run -> the number of its agents that start with the run, in shared cells
         self.expected: dict[str, int] = {}
         self.idle_since = now
-        self._messages_at = -math.inf  # When messages from outside of runs last asked for a cell.
-        self._awaited_at = -math.inf  # When such messages last waited for a cell to start.
+        # When a message last arrived for an agent that belongs to no active run.
+        self._messages_at = -math.inf
+        self._awaited_at = -math.inf  # When such a message was last waiting for its cell to start.
         self.draining: set[str] = set()  # Cells whose agents are moving to others.
         self.successors: dict[str, str] = {}  # New dedicated cell that is starting -> its agent
         self._on_leaving_nodes: set[str] = set()  # Cells whose node is about to shut down.
@@ -203,11 +207,16 @@ class Pool:
     def hold(self, run: str, agents: int) -> None:
         """Keep the pool alive for a run that starts with this many `agents`."""
         self.runs.add(run)
-        if self.spec.isolation != "process":  # Dedicated cells are requested individually instead.
+        # `expected` sizes shared cells. `want` requests dedicated cells.
+        if self.spec.isolation != "process":
             self.expected[run] = agents
 
     def want(self, pins: Iterable[str], warm: Container[str], now: float) -> None:
-        """Mark the cells that must run from the start as wanted. Other dedicated cells start with their agent's first message."""
+        """Mark the cells that a starting run needs as wanted.
+
+        `pins` are the agent addresses that get a dedicated cell. Those in `warm` start now, and the others at their first
+        message.
+        """
         self.idle_since, self.is_replaced = now, False
         pinned = {address: self.pins.get(address) or self._own_cell(address) for address in pins}
         self.pins |= pinned
@@ -316,7 +325,7 @@ class Pool:
             self.draining.add(
                 min(serving, key=lambda cell: (cells_by_node[self._node(cell)], -_number(cell)))
             )
-            # The next cell is drained sooner, but not before this one has ended.
+            # Halve the wait before the next cell is drained. That still happens only after this cell has ended.
             self._spare_since = now - SPARE_S / 2
 
     def replace_cells_on(self, nodes: Mapping[str, float], now: float) -> bool:
@@ -358,7 +367,7 @@ class Pool:
             self.draining |= leaving
 
     def _succeed(self, successor: str) -> None:
-        """Move the agent's pin to its new cell."""
+        """Assign an agent to its new dedicated cell `successor`, and start draining its old cell."""
         address = self.successors.pop(successor)
         self.draining.add(self.pins[address])
         self.pins[address] = successor
@@ -390,7 +399,7 @@ class Pool:
         leaving = cells & self.wanted
         self.wanted -= cells
         for cell in cells - self.members.keys():
-            # These cells never started. `left` unpins the others when they exit.
+            # This cell never started, so `left` will not be called to unassign its agent.
             self._unpin(cell, is_active)
         return bool(leaving)
 
@@ -408,7 +417,7 @@ class Pool:
         self._unpin(cell, is_active)
 
     def _unpin(self, cell: str, is_active: Callable[[str], bool]) -> None:
-        """Drop the pin of a dedicated cell that has ended, unless the agent's run may want the cell again."""
+        """Forget which agent an ended dedicated `cell` belonged to, unless that agent's run is still active."""
         if cell in self.wanted:
             return
         for address in [address for address, pinned in self.pins.items() if pinned == cell]:
@@ -424,9 +433,9 @@ class Pool:
         return f"cell-{self.spec.pool}-n{node.removeprefix('node-')}"
 
     def _own_cell(self, address: str, after: str = "") -> str:
-        """Return the name of an agent's dedicated cell.
+        """Return the name of the dedicated cell for the agent at `address`, other than the cell `after`.
 
-        A moving agent alternates between two names, since both cells run at once.
+        Each agent has two possible cell names, since its old and new cells run at the same time while it moves between nodes.
         """
         names = [
             f"cell-{self.spec.pool}-p{hashlib.sha256(name.encode()).hexdigest()[:10]}"

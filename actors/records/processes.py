@@ -293,7 +293,7 @@ def _command(process: psutil.Process) -> list[str]:
 
 def signal_all(targets: Iterable[psutil.Process], verb: str) -> None:
     for process in targets:
-        # psutil compares start times, so that a reused pid is not signalled. `left` names processes that refuse signals.
+        # psutil compares start times, so a reused pid is not signalled. Survivors are reported later, in `Stopped.left`.
         with contextlib.suppress(psutil.NoSuchProcess, psutil.AccessDenied):
             getattr(process, verb)()
 
@@ -306,8 +306,8 @@ def wait_until_gone(targets: list[psutil.Process], deadline_s: float) -> list[ps
 
 
 def _remove_files(home: Home, record: PlatformRecord) -> None:
-    """Remove the folder first and the record last, so that an interrupted removal can be resumed."""
-    shutil.rmtree(record.temp_dir, ignore_errors=True)  # `end` reports remaining files.
+    """Remove the platform's temporary folder, token and record. The record goes last, so that a retry finds the rest."""
+    shutil.rmtree(record.temp_dir, ignore_errors=True)  # `end` reports any files that could not be removed.
     # In a copied folder, `token_path` points to the original.
     (home.platform / "token").unlink(missing_ok=True)
     record_path(home).unlink(missing_ok=True)

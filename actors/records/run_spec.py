@@ -47,14 +47,14 @@ class Rehearsal(msgspec.Struct, frozen=True):
     """The settings of a run that rehearses new code on recorded cases. See `aip/client/deployment/rehearsal.py`."""
 
     cases: list[str]  # The ids of the transcripts to rehearse.
-    versions: dict[str, RunSpec]  # The specs of the new (`rehearsed`) and previous (`control`) versions.
+    versions: dict[str, RunSpec]  # Maps "rehearsed" to the new code's spec, and "control" to the old code's.
     config: dict[str, Any]  # The configuration of the policy that judges the rehearsed calls.
     has_new_rules: bool
     rules_only: bool  # If set, model answers also come from the recording.
     view: dict[str, Any]  # The `rehearsal` field of the run's view.
     allows_side_effects: bool = False  # If set, the plan's code runs without a sandbox.
     unread: list[str] = []  # Cases that are skipped because the submitter may not read them.
-    keeps_policy: bool = False  # If set, the policy stays the same and only the plan's own rules are new.
+    keeps_policy: bool = False  # If set, only the plan's own rules differ from the active policy.
 
 
 class OnTrial(msgspec.Struct, frozen=True):
@@ -62,7 +62,7 @@ class OnTrial(msgspec.Struct, frozen=True):
 
     before: RunSpec
     since_s: float
-    # The previous version's counts of turns, failures and rejected requests, by agent.
+    # Maps each agent to its (turns, failures, rejected requests) under the version before the update.
     baseline: dict[str, tuple[int, int, int]]
 
 
@@ -97,15 +97,16 @@ class RunSpec(msgspec.Struct, frozen=True):
     demand: Demand = Demand()  # The resources that count against the project's quota while the run is active.
     plan: str = ""  # The plan's name, for kill orders on all its runs.
     code_from: str = ""  # The source folder of the run's code, or "" if it came through a gateway.
-    # For each type, the older versions that its agents ran before the run's code was updated. Stored as `elders`.
+    # Maps each agent type to the older versions of it that this run used before its code was updated. Serialised as `elders`.
     predecessors: dict[str, list[str]] = msgspec.field(default_factory=dict, name="elders")
     submitter: Submitter | None = None  # None means a person at the command line.
     serves: tuple[str, ...] = ()  # The plan's agents that are called from outside (`runs/service.py`).
-    # For an updated service, each agent's older types, newest first. `updated_by` is the person who made the last update.
+    # For an updated service, this maps each agent's name to its previous types, newest first.
     earlier: dict[str, list[str]] = {}
     updated_by: str = ""
     untrusted: str = ""  # The `untrusted` setting inherited from the parent run's plan.
-    # A service's encoded `Schedule`s, each with its run template (None for a trigger). `triggers` has each `Trigger`'s fields.
+    # A service's schedules, as pairs of an encoded `Schedule` and the spec of the runs that it starts. The spec is None if the
+    # schedule fires a trigger instead. `triggers` holds each `Trigger` as a dict.
     schedules: list[tuple[bytes, RunSpec | None]] = []
     triggers: tuple[dict[str, Any], ...] = ()
     chat_approvals: str = "blocking"
@@ -170,7 +171,9 @@ def read_spec(home: Home, run: str) -> RunSpec:
     except FileNotFoundError:
         raise NotFound(f"there is no run {run!r}", hint="see `aip run list`") from None
     except msgspec.DecodeError as error:
-        raise Corrupt(f"{folder(home, run) / SPEC_FILE}: {error}") from None
+        raise Corrupt(
+            f"cannot decode the run specification {folder(home, run) / SPEC_FILE}: {error}"
+        ) from None
 
 
 def spec_version(home: Home, run: str) -> tuple[int, int]:
@@ -178,7 +181,7 @@ def spec_version(home: Home, run: str) -> tuple[int, int]:
     try:
         status = os.stat(f"{home.root}/{stores.RUNS.relative()}/{run}/{SPEC_FILE}")  # A `Path` is slower.
     except (OSError, ValueError):
-        return 0, 0  # `read_spec` reports the error.
+        return 0, 0  # The file is missing or unreadable, which `read_spec` will report to the caller.
     return status.st_ino, status.st_mtime_ns
 
 
@@ -197,7 +200,7 @@ _decode_ownership = msgspec.msgpack.Decoder(Ownership).decode
 
 
 def ownership(home: Home, run: str) -> Ownership:
-    """Read the owner and demand of a run. Raises `NotFound`."""
+    """Read who owns a run and how much quota it needs. Raises `NotFound`."""
     if not KEY.match(run):
         raise NotFound(f"there is no run {run!r}", hint="see `aip run list`")
     try:
@@ -209,7 +212,8 @@ def ownership(home: Home, run: str) -> Ownership:
 def submitter_of(home: Home, spec: RunSpec) -> Submitter | None:
     """Return the person who submitted a run, or None if it was submitted at the command line.
 
-    Old specifications of project runs have no submitter. Only operators could submit those runs, so that role is assumed.
+    Older AIP versions stored no submitter for a project's runs. Only operators could submit those runs, so the operator role is
+    assumed.
     """
     if spec.submitter is not None or not spec.project:
         return spec.submitter
@@ -220,7 +224,7 @@ def submitter_of(home: Home, spec: RunSpec) -> Submitter | None:
 
 
 def plans_of(spec: RunSpec, name: str) -> list[str]:
-    """Return the plan names whose kill orders cover this run: `name`, and for a rehearsal also the rehearsed plan."""
+    """Return the plans whose kill orders apply to a run: its own plan `name`, and any plan that the run rehearses."""
     return [name, *([spec.rehearsal.versions["rehearsed"].plan] if spec.rehearsal else ())]
 
 
@@ -246,7 +250,7 @@ class Addresses:
         self._plan = plan
 
     def served(self, agent: str, key: str) -> str:
-        """Return the address at which outside callers reach `agent` under `key`. Raises `UsageError` if the key is too long."""
+        """Return the address of the instance `key` of a service's `agent`. Raises `UsageError` if `key` is too long."""
         return f"{self._spec.types[agent]}/{served_key(self._spec.run, agent, key)}"
 
     def of(self, agent: str, replica: int = 0) -> str:
@@ -283,7 +287,7 @@ def renamed(use: PoolUse, old: str, new: str) -> PoolUse:
 
 
 def child_id(parent: str, key: str) -> str:
-    """Derive a child run's id: `r-` and 18 digits, made of the parent's timestamp and a hash of the parent's id and `key`."""
+    """Derive a child run's id: the timestamp part of the id `parent`, followed by a hash of `parent` and `key`."""
     alphabet = "0123456789abcdefghjkmnpqrstvwxyz"
     number = int.from_bytes(hashlib.sha256(f"{parent}\0{key}".encode()).digest()[:8], "big")
     digits = "".join(alphabet[number >> 5 * place & 31] for place in range(8))

@@ -1,7 +1,7 @@
-"""Opens the journal of the platform's ledger, and migrates the sums from the three journals that it replaced.
+"""Opens the journal of the platform's budget ledger, and imports the spending totals from three legacy journals.
 
-The old journals are read only until the first snapshot, which contains their sums, is written. So a migration can safely be
-killed at any step.
+The legacy journals are read only until the ledger's first snapshot is written, which contains the totals. So a migration can
+safely be killed at any step.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def open_ledger(home: Home, holder: str) -> tuple[PlatformLedger, StateJournal]:
             _take_former(home, ledger)
             journal.journal.append(
                 CHANGE, encode((time.time(), Forget("")))
-            )  # A snapshot must cover at least one record.
+            )  # This record changes nothing, but the snapshot below needs at least one record.
             journal.journal.compact(ledger.snapshot())
         # Delete the old journals only at a later start: readers may be using them, and replicas need the snapshot first.
         else:
@@ -70,7 +70,7 @@ def open_ledger(home: Home, holder: str) -> tuple[PlatformLedger, StateJournal]:
 
 
 def erase_spender(home: Home, person: str) -> None:
-    """Erase a person's name from the spending report and their items from the rule memory. The platform must be stopped."""
+    """Erase `person` from the spending report, and from the history that policy rules keep. The platform must be stopped."""
     ledger, opened = open_ledger(home, "an erasure")
     with closing(opened.journal) as journal:
         ledger.spending.erase(person, None)
@@ -92,7 +92,7 @@ def _take_former(home: Home, ledger: PlatformLedger) -> None:
     changes = decode(snapshot.state) if (snapshot := proxy.newest_snapshot()) else []
     changes += [decode(record.payload) for record in proxy.replay()]
     for change in msgspec.convert(changes, list[Hold | Settle | Forget]):
-        if isinstance(change, Hold):  # The project's sum already includes this hold.
+        if isinstance(change, Hold):  # Do not charge the project again: its imported total includes this.
             msgspec.structs.force_setattr(change.account, "payer", "")
         ledger.change(change, now)
     days = decode(snapshot.state) if (snapshot := called.newest_snapshot()) else {}

@@ -31,7 +31,8 @@ class Trigger(msgspec.Struct, frozen=True):
     secret: str = ""
     events: tuple[str, ...] = ()
     follow_ups: str = (
-        "take"  # These defaults are those of `aip/v1`: see `aip/orchestration/event_filters.py`.
+        # The defaults from here on are those of `aip/v1` plans (`aip/orchestration/event_filters.py`).
+        "take"
     )
     mode: str = "both"
     attempts: int = 0
@@ -57,9 +58,9 @@ class Trigger(msgspec.Struct, frozen=True):
 
 
 def find(types: Iterable[TypeRecord], project: str, service: str, name: str) -> tuple[TypeRecord, Trigger]:
-    """Return a service's trigger and its type, or raise `NotFound`.
+    """Return the agent type that declares the trigger `name` of `service`, and the trigger. Raises `NotFound`.
 
-    Only the pools of services are searched, since user code writes the manifests of other pools.
+    Only the service's own pool is searched: user code writes the manifests of other pools, and could forge a trigger there.
     """
     pool = service_pool_name(project, service)
     for record in types:

@@ -1,7 +1,8 @@
 """The registry: which agents are running, and what each type of agent can do.
 
-    types    the manifest of each deployed type; journaled; declared by the orchestrator with each pool
-    agents   the running agents by type; reported by their cells every second under a lease, and forgotten when it expires
+    data     description
+    types    the manifest of each deployed type. The orchestrator declares these, and they are journaled
+    agents   the running agents, by type. Cells report them every second, and a report expires unless renewed
     names    the names that plans give agents of a type, and which types are sandboxed; read from the orchestrator when needed
     records  the reputation of agents (`reputation_records.py`)
     updates  resources that agents reported as changed (`resource_updates.py`)
@@ -10,10 +11,10 @@
 
 A client that caches the types polls their `revision`, and reloads the `manifests` when it has increased.
 
-`find(capability)` returns the running agents with that capability. It adds one address for each other matching type that was
-deployed outside a plan, since an agent is always addressable (semantics A1). The caller chooses among them by reputation. Calls
-to a known address never need the registry. A caller finds only agents of its own project. `search` is for people and programs:
-it ranks local and outside agents by search words, reputation and liveness.
+`find(capability)` returns the running agents with that capability. For a matching type that was deployed outside a plan and has
+no running agent, it adds one address, since a call starts the agent (semantics A1). The caller chooses among the results by
+reputation. Calls to a known address never need the registry. A caller finds only agents of its own project. `search` is for
+people and programs: it ranks this platform's agents and external agents by search words, reputation and liveness.
 """
 
 from __future__ import annotations
@@ -274,9 +275,9 @@ class Registry(Process):
         )
 
     async def _names(self) -> Membership:
-        """Return the membership, which holds the names that plans give to each type.
+        """Fetch the orchestrator's table of pools and cells, which also holds the names that plans give to each agent type.
 
-        It is empty while the orchestrator is unreachable.
+        The table is empty while the orchestrator is unreachable.
         """
         if self._membership is not None:
             return self._membership
@@ -285,7 +286,7 @@ class Registry(Process):
             membership = await OrchestratorClient(self.peers).membership.once()
         except (NotSent, CellLost):
             return Membership(0)
-        if declared == self._declared:  # Types may have been declared in the meantime.
+        if declared == self._declared:  # Do not cache a result that a new type declaration has outdated.
             self._membership = membership
         return membership
 

@@ -1,8 +1,9 @@
 """The registry's reputation records, which have their own journal in `state/reputation`.
 
+    request     what happens
     report      a run reports its ratings of agents, once, when it ends
     rebuild     the ratings are read again from the journals of all ended runs, and replace those runs' earlier reports
-    bounds      upper bounds for policies. Cells get them with the answers to their heartbeats, at most one change a minute
+    bounds      cells get each reputation's upper bound for their policies, in heartbeat replies, at most once a minute
 
 The platform's owner is treated like any other person here, under their own name.
 """
@@ -40,7 +41,7 @@ class ReputationRecords:
         types: Collection[str],
         clock: Callable[[], float] = time.time,
     ) -> None:
-        """`types` holds the deployed types, since a new version has a reputation before any run reports on it."""
+        """`types` holds the deployed types. They are needed because a new version inherits a reputation before it is rated."""
         self.known = Reputations()
         self._types = types
         self._clock = clock
@@ -48,7 +49,7 @@ class ReputationRecords:
             DiskStorage(stores.REPUTATION.at(home), holder), self.known, form=FORM, start_task=start_task
         )
         self._bounds = Bounds()
-        self._changed: set[str] = set()  # Agents whose reputation has changed since the bounds were computed.
+        self._changed: set[str] = set()  # Agents that were rated or deployed since `bounds` last ran.
         self._changed_at_s = self._faded_at_s = 0.0
 
     def report(self, reports: Collection[Evidence]) -> None:
@@ -61,11 +62,14 @@ class ReputationRecords:
             )
 
     def declared(self, kind: str) -> None:
-        """Mark a newly deployed type for the next update of the bounds."""
+        """Have the next call of `bounds` compute the reputation of the newly deployed agent type `kind`."""
         self._changed.update(self.known.in_versions([kind]))
 
     def bounds(self) -> Bounds:
-        """Return the upper bounds for policies. They are recomputed each minute for changed agents, and each hour for all."""
+        """Return the upper bound of each agent's reputation, which policies read.
+
+        The bounds are recomputed each minute for agents whose reputation changed, and each hour for all agents.
+        """
         now_s, table = self._clock(), self._bounds.table
         if now_s - self._faded_at_s >= FADE_EVERY_S:
             self.known.forget(now_s)
@@ -82,7 +86,7 @@ class ReputationRecords:
         return self._bounds
 
     def weakest(self, agent: str, person: str) -> Beta:
-        """Return the evidence on an agent's weakest factor, counting only the ratings that apply to `person`."""
+        """Return the distribution of `agent`'s worst-rated reputation factor, using only the ratings that count for `person`."""
         return weakest(self.known.marks(agent, self._clock(), person))
 
     def agents(self, project: str) -> list[str]:

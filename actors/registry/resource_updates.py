@@ -28,7 +28,10 @@ class ResourceUpdates:
             self._numbers.popitem(last=False)
 
     def after(self, number: int, revision: int) -> Updates:
-        """Return the updates after sequence number `number`. A negative number marks a first poll, and returns no updates."""
+        """Return the updates after sequence number `number`, or none if it is negative (a first poll).
+
+        `revision`, the version of the deployed types, is passed through to the result.
+        """
         changed: list[tuple[str, str]] = []
         if number >= 0:
             for key in reversed(self._numbers):

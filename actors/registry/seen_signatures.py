@@ -42,6 +42,6 @@ class SeenSignatures:
         if len(self._seen) >= SEEN_MAX:
             raise BulkheadFull(
                 f"too many signed requests: the limit is {SEEN_MAX} within {KEPT_S:g} s",
-                hint="use the access token",
+                hint="use the access token instead of signing each request",
             )
         self._seen[name] = now + KEPT_S

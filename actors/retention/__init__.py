@@ -10,9 +10,9 @@
 
 Guarantees
     Off unless set     A kind of data is removed only if aip.yaml sets a time for it. An invalid file removes nothing.
-    Needed data stays  The catalog only proposes runs. Each run is checked against its own files, the broker and the journal.
+    Needed data stays  Before a run is removed, its files, pending messages and the journal must confirm that it is unused.
     Audited            A removal is in the audit log before the first file is deleted.
     Removed is gone    A sweep or removal ends with a purge of the journals, which leaves no byte of the removed data.
     Bounded work       A sweep's cost grows with expired data, active work and deployed code, not with the data kept.
-                       Only the purge writes a snapshot of the shard, with a line for each agent.
+                       The exception is the purge, which rewrites the agent state store, with an entry for each agent.
 """

@@ -63,7 +63,10 @@ _DIGEST = re.compile(rb"[0-9a-f]{64}")
 
 class CatalogKeeper:
     def __init__(self, home: Home, declarations: Declarations, write: Callable[[int, bytes], None]) -> None:
-        """Create this before the new orchestrator's term is journaled. `write` journals a record and applies it."""
+        """Create this before the orchestrator journals its own start, while `declarations.term` is still its predecessor's.
+
+        `write` journals a record and applies it to `declarations`.
+        """
         self._home = home
         self._declarations = declarations
         self._write = write
@@ -77,7 +80,7 @@ class CatalogKeeper:
         # Runs that start or end at the same time share a transaction.
         self._new: Batcher[RunSpec, None] = Batcher(partial(self.call, self._store_new), lambda spec: 0)
         self._changed: Batcher[str, None] = Batcher(self._file_changed)
-        # The previous orchestrator may not have added these runs to the catalog.
+        # Check all active runs: the previous orchestrator may have died before adding them to the catalog.
         self._missed = set(declarations.active)
         if self.catalog.noted("progress") != Progress.BUILDING:
             self._built.set()
@@ -93,7 +96,9 @@ class CatalogKeeper:
             if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
                 self._built.clear()
                 await asyncio.to_thread(self.catalog.reset, self._term)
-            raise PlatformUnavailable(f"the catalog of runs failed: {error}", hint="try again") from None
+            raise PlatformUnavailable(
+                f"a query of the catalog of runs failed: {error}", hint="try again"
+            ) from None
 
     async def store(self, spec: RunSpec) -> None:
         """Write the specification of a run that is accepted, updated or given new code."""
@@ -103,7 +108,7 @@ class CatalogKeeper:
             await self._new.submit(spec)
 
     def _store_new(self, specs: list[RunSpec]) -> list[None]:
-        """Store all of these runs or none."""
+        """Create the folders, catalog entries and specification files of new runs, all or nothing."""
         created: list[Path] = []
         try:
             with self.catalog.changing_folder():
@@ -189,7 +194,7 @@ def today_s(now: float) -> float:
 
 
 def end_of(home: Home, run: str) -> RunView | None:
-    """Return the view of an ended run, or None if the run has not ended or cannot be read."""
+    """Return the stored summary of an ended run, or None if the run has not ended or cannot be read."""
     try:
         view = stored_run(home, run)
         return view if view["state"] in ENDED and view["finished_at_s"] else None
@@ -203,7 +208,7 @@ def entry_of(home: Home, run: str, *, is_active: bool) -> Entry:
         spec = read_spec(home, run)
     except UNREADABLE:
         return Entry(run)
-    # A crash may leave the specification of a run that was never accepted. Its key is free.
+    # A crash may leave the specification of a run that never began. Such a run must not claim its idempotency key.
     entry = _open_entry(run, spec)._replace(key=spec.idempotency_key if has_begun(home, run) else "")
     if is_active or not KEY.match(run) or (view := end_of(home, run)) is None:
         return entry
@@ -248,7 +253,10 @@ def code_of_run(home: Home, run: str, watched_since_s: float = math.inf) -> Iter
 
 
 def bundles_of(pool: PoolSpec) -> set[str]:
-    """Return every digest-like string in a pool's code root and configs, where sandboxes and tool servers name bundles."""
+    """Return the digests of the code bundles that a pool may use.
+
+    Sandboxes and tool servers name bundles in their configs, so every string that looks like a digest counts.
+    """
     texts = msgspec.json.encode((pool.code_root, pool.configs))
     return {digest.decode() for digest in _DIGEST.findall(texts)}
 

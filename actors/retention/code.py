@@ -1,14 +1,14 @@
-"""Removes old code: the types that nothing uses, the pools without types, and the bundles in `code/` that nothing names.
+"""Removes old code: unused agent types, pools without types, and unreferenced code bundles in `code/`.
 
-Each edit under `aip dev`, each service update and each upgrade leaves all three behind. A type is kept while any of these
+Each edit under `aip dev`, each service update and each upgrade leaves such code behind. A type is kept while any of these
 holds:
 
     a retained run, a schedule or a published plan uses it
     it has agents outside of runs, whose states an upgrade may still take over, or it has agents in memory
-    an upgrade from it or to it can be rolled back, or a service update that replaced it can
-    a message that may be delivered, or a subscription, names it
-    an open run, or an agent outside of runs, has spawned an agent of it: the parent may keep that address
-    it is the newest version of a class that was deployed on its own, or it is one of a service's names
+    an upgrade from it or to it, or a service update that replaced it, can still be rolled back
+    a pending message or a subscription refers to it
+    an open run, or an agent outside of runs, has spawned an agent of this type, and may still hold that agent's address
+    it is the newest version of a class that was deployed on its own, or outside callers reach a service through it
 
 Older versions of a service need no code, because the newest version takes over their states.
 """
@@ -55,7 +55,10 @@ class UnusedCode:
 
 
 class CodeRemover:
-    """Removes unused code. `has_cells` checks whether a pool has or wants cells; `changed` syncs pools with declarations."""
+    """Removes unused code.
+
+    The callback `has_cells` returns whether a pool has or needs cells. `changed` is called after types or pools were removed.
+    """
 
     def __init__(
         self,
@@ -74,7 +77,10 @@ class CodeRemover:
         self._declared: set[str] | None = None  # The types declared since the current sweep began.
 
     async def declaring(self, pool: PoolSpec) -> None:
-        """Protect a pool's types from the current sweep before they are declared. If their removal has begun, wait for it."""
+        """Keep the current sweep from removing the types of `pool`, which is about to be deployed.
+
+        If the sweep is already deleting code, wait until it has finished.
+        """
         if self._declared is not None:
             self._declared.update(pool.types)
         async with self._removing:
@@ -126,7 +132,10 @@ class CodeRemover:
         return code
 
     def _named_by_runs(self) -> set[str]:
-        """Return the code that templates and open runs use. Raises `Corrupt` for a damaged run, which may need any code."""
+        """Return the types and bundle digests that schedules, published plans and open runs use.
+
+        Raises `Corrupt` if a run is damaged, since its code is then unknown.
+        """
         home = self._root.home
         names: set[str] = set()
         for templates in (Home(store.at(home)) for store in TEMPLATES):
@@ -193,7 +202,7 @@ def _is_old(home: Home, pool: PoolSpec, before_s: float) -> bool:
 
 
 def _old_files(home: Home, before_s: float, is_unused: Callable[[str], bool]) -> list[Path]:
-    """Return the unused old bundles, the files stored beside them, and the temporary files that killed processes left."""
+    """Return the paths to delete in `code/`: unused bundles older than `before_s`, their side files, and stale temp files."""
 
     def is_due(path: Path) -> bool:
         if path.name.startswith((ASIDE, ".new-")):
@@ -208,9 +217,10 @@ def _old_files(home: Home, before_s: float, is_unused: Callable[[str], bool]) ->
 
 
 def _delete(home: Home, files: Iterable[Path], before_s: float, pools: Collection[str]) -> None:
-    """Delete files and bundles. A bundle is renamed away atomically, unless `pack` has just reused it.
+    """Delete the code bundles and other `files` that are still older than `before_s`, and the spawn logs of removed pools.
 
-    A bundle's encrypted documents are never deleted before the bundle itself.
+    A bundle is first renamed, so that it disappears atomically. A bundle that `pack` has just reused is skipped. A bundle's
+    encrypted documents are never deleted before the bundle itself. `pools` names the pools that remain.
     """
     for path in files:
         if not path.is_dir():
@@ -234,7 +244,7 @@ def _delete(home: Home, files: Iterable[Path], before_s: float, pools: Collectio
 
 
 def _lineage_of_other_pools(home: Home, pools: Collection[str]) -> Iterator[Path]:
-    """Yield the spawn records of cells in removed pools, if all the spawned agents belonged to removed runs."""
+    """Yield the spawn logs of cells whose pool is not in `pools`, if every agent in the log belonged to a removed run."""
     for path in _lineage(home).glob("cell-*"):
         if pool_of(path.name.removesuffix(".old")) not in pools:
             with contextlib.suppress(FileNotFoundError):

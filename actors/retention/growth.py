@@ -57,7 +57,7 @@ def measure(home: Home, now_s: float) -> tuple[Part, ...]:
 
 
 def _can_grow(store: Store) -> bool:
-    """Return whether the store has its own folder and is not the fixed-size reserve."""
+    """Return whether to measure `store`: it has its own folder, and is not the fixed-size file that reserves disk space."""
     return store.files[0].names != ITSELF and store.relative() not in ("state", stores.RESERVE.path)
 
 
@@ -71,7 +71,10 @@ def _is_rewritten(store: Store) -> bool:
 def _files(
     folder: str, apart: frozenset[str], most: int, weight: float = 1.0
 ) -> Iterator[tuple[float, float]]:
-    """Yield the modification time and disk usage of a sample of entries. Sizes are scaled up to cover the skipped entries."""
+    """Yield (modification time, disk usage) for a sample of about `most` entries under `folder`, skipping paths in `apart`.
+
+    Each size is scaled up to stand for the entries that were not sampled.
+    """
     try:
         names = sorted(name for name in os.listdir(folder) if f"{folder}/{name}" not in apart)
     except OSError:

@@ -75,7 +75,7 @@ class Root:
         return stores.has_messages(self.home)
 
     async def forget_in_rules(self, **which: Any) -> None:
-        """Call `RuleMemoryClient.forget_conversations` if the rule memory exists."""
+        """Delete the history that policy rules keep about the runs or conversations selected by `which`, if any is stored."""
         if stores.RULE_MEMORY.at(self.home).exists():
             await self.rule_memory.forget_conversations(**which)
 
@@ -84,7 +84,8 @@ class InUse(msgspec.Struct, frozen=True):
     """The runs and types that the broker's messages and subscriptions name."""
 
     runs: frozenset[str] = frozenset()  # The runs that pending messages refer to.
-    # Runs with failed messages to their agents. A person may retry those, so the records of completed effects must remain.
+    # The runs whose agents have failed messages. A person may retry such a message, so the run's record of completed effects
+    # must be kept, or the retry would repeat them.
     recipients: frozenset[str] = frozenset()
     types: frozenset[str] = frozenset()
 
@@ -188,9 +189,9 @@ class Remover:
             await asyncio.sleep(LOOK_AGAIN_S)
 
     async def remove(self, runs: Sequence[str], before_s: float | None, by: str) -> dict[str, str]:
-        """Remove the runs that are not `needed`, and return the needed ones.
+        """Remove those of `runs` that are no longer needed. Return the other runs, each with the reason for keeping it.
 
-        Without `before_s`, one needed run prevents all removals.
+        If `before_s` is None, a person chose the runs, and nothing is removed unless all of them can be.
         """
         async with self._lock:
             await self._complete()
@@ -222,7 +223,7 @@ class Remover:
                 count += await self._complete()
         return count
 
-    # Steps 2 to 6 of a removal
+    # Carrying out a removal
 
     async def complete(self) -> None:
         """Complete the removal that a crash or an error has interrupted, if there is one."""
@@ -257,7 +258,7 @@ class Remover:
         return gone
 
     async def purge(self) -> None:
-        """Erase removed data from the journal files. On `DiskFull` the purge remains due."""
+        """Erase removed data from the journal files. If this fails, as on a full disk, `is_purge_due` stays set."""
         self.is_purge_due = False
         try:
             await self._root.shard.purge()
@@ -281,7 +282,8 @@ class Remover:
             _empty(home, run)  # Free disk space first, because the catalog needs room to write.
             for lineage in (f"run-{run}", f"run-{run}.old"):
                 (stores.KILL.at(home) / "lineage" / lineage).unlink(missing_ok=True)
-        stores.RUN_INDEX.at(home).unlink(missing_ok=True)  # The index contains the runs' errors and people.
+        # This index would retain the runs' errors and user names.
+        stores.RUN_INDEX.at(home).unlink(missing_ok=True)
         with catalog.changing_folder():
             for run in runs:
                 catalog.release(store.held_by(run) | store.dropped_by(run))
@@ -319,7 +321,10 @@ class Remover:
 
 
 def _is_over(home: Home, run: str) -> bool:
-    """Return whether a service has ended with no unfinished task. Retrying a `finally` task would need its agents' states."""
+    """Return whether the service `run` has ended with every task succeeded or skipped.
+
+    Otherwise a person may retry a `finally` task, which needs the state of the service's agents.
+    """
     view = end_of(home, run)
     return view is not None and all(
         task["state"] in ("succeeded", "skipped") for task in view["tasks"].values()
@@ -327,7 +332,7 @@ def _is_over(home: Home, run: str) -> bool:
 
 
 def _empty(home: Home, run: str) -> None:
-    """Delete all of a run's files except its view, which keeps it listed as ended until its folder is removed."""
+    """Delete all of a run's files except its summary, so that the run is listed as ended until its folder is removed."""
     with contextlib.suppress(FileNotFoundError):
         for path in sorted(folder(home, run).iterdir(), key=lambda path: path.name != SPEC_FILE):
             if path.is_dir() and not path.is_symlink():

@@ -162,7 +162,7 @@ class Sweeper:
         if self._remover.is_purge_due or report.code.count or by != BY:
             with suppress(
                 DiskFull
-            ):  # The removals are done. `finish` reports the full disk, and tries again.
+            ):  # The sweep itself succeeded. `finish` retries the purge later, and reports the full disk.
                 await self._remover.purge()
 
     async def finish(self) -> None:
@@ -182,6 +182,7 @@ class Sweeper:
             removed = await self._remover.remove_family(run, by)
             self._artifacts_due_s = time.monotonic() + artifacts.GRACE_S
             await self._artifacts(SweepReport(dry_run=False, retention={}), BY, set())
-            with suppress(DiskFull):  # The run is removed. `finish` reports the full disk, and tries again.
+            # The run is already removed. `finish` retries the purge, and reports the full disk.
+            with suppress(DiskFull):
                 await self._remover.purge()
             return removed

@@ -57,7 +57,10 @@ class Retention:
         *,
         has_process: Callable[[str], bool],
     ) -> None:
-        """Create this before the new orchestrator's term is journaled. It deletes entries from `pools` and `supervisors`."""
+        """Create this before the orchestrator journals its own start, while `declarations.term` is still its predecessor's.
+
+        When code is removed, this object deletes the affected entries from `pools` and `supervisors`.
+        """
         home = process.site.home
         give_defaults_if_new(home, declarations)
         self._process = process
@@ -93,7 +96,7 @@ class Retention:
         self._problems: dict[str, str] = {}
 
     def service_ended(self, run: str) -> None:
-        """Have the shard forget the agents of a service, once they have stopped."""
+        """Schedule the deletion of the stored agents of the ended service `run`. They are deleted once they have stopped."""
         self._root.write(Kind.TO_FORGET, _encode([run]))
         self._has_work.set()
 
@@ -153,7 +156,8 @@ class Retention:
     @handles(OrchestratorClient.gc)
     async def _gc(self, by: str, dry_run: bool = False, older_than_s: float | None = None) -> SweepReport:
         only_clients("remove data")
-        # Postpone the first sweep: a platform started for a dry run must not really delete the data a minute later.
+        # Postpone the first automatic sweep. Otherwise a platform started just for `aip gc --dry-run` would delete the data a
+        # minute later.
         self._swept_s = self._swept_s or time.monotonic()
         await self._prepare_removal()
         return await self._sweeper.sweep(by, dry_run, older_than_s)

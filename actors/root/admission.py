@@ -99,7 +99,7 @@ class Runs:
         if (service := service_pool(spec)) is None:
             return
         pools, earlier = self.pools, self.pools.run_of(service.spec)
-        # After a timeout, the submission is refused because its names are taken.
+        # Ignore a timeout: the caller then finds the service's names still taken, and refuses the submission.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(NAMES_FREE_WITHIN_S):
                 has_ended = bool(earlier) and await self._has_ended(earlier)
@@ -109,7 +109,7 @@ class Runs:
                     await asyncio.sleep(LOOK_EVERY_S)
 
     async def _has_ended(self, run: str) -> bool:
-        """Return whether clients see the run as ended. Its process reports that before it writes its final view."""
+        """Return whether `run` has ended. An active run's process is asked first, since it ends before its summary is stored."""
         if run in self._active:
             with contextlib.suppress(AIPError):
                 return (await RunClient(self.process.peers, run).short.within(STARTED_WITHIN_S)())[
@@ -166,7 +166,7 @@ class Runs:
             self.process.task(with_room(partial(self._revive, run)))
 
     async def _serve_again(self, run: str) -> None:
-        with contextlib.suppress(AIPError):  # On failure, the service's next call starts it.
+        with contextlib.suppress(AIPError):  # If the restart fails, the next call to the service tries again.
             last = await asyncio.to_thread(last_view, self._home, run)
             if last is not None and (last["state"], last.get("moved_by")) == ("paused", BY_KILL_ORDER):
                 await self.bring_back(run)
@@ -177,7 +177,10 @@ class Runs:
             return
         last = await asyncio.to_thread(last_view, self._home, run)
         if last is not None and last["state"] in ENDED:
-            raise NotFound(f"run {run} has ended: {last['state']}", hint="see `aip run list`")
+            raise NotFound(
+                f"run {run} has ended: {last['state']}; it cannot be called any more",
+                hint="see `aip run list`",
+            )
         self._waking.add(run)  # Concurrent callers wait for this same start.
         try:
             project = await asyncio.to_thread(lambda: ownership(self._home, run).project)
@@ -219,7 +222,7 @@ class Runs:
         await self.supervisors.stop(spec.run)
         self.pools.colocation.end(spec.run)
         await asyncio.gather(*self.pools.release_agents(spec.run))
-        # The limit on money may have been raised since the run was submitted.
+        # Keep the stored spending limit, which may have been raised since the run was submitted.
         demand = msgspec.structs.replace(spec.demand, usd_micro=stored.demand.usd_micro)
         try:
             await self.quotas.accept(msgspec.structs.replace(spec, demand=demand), is_bound=False)
@@ -236,14 +239,14 @@ class Runs:
         try:
             spec, journal_bytes = read_spec(self._home, run), journaled_bytes(self._home, run)
             plan = spec.plan or await asyncio.to_thread(plan_name, spec)
-            # Record the run under its plan before the run's process reads the kill fence.
+            # Link the run to its plan before its process starts, so that kill orders on the plan apply to the run.
             for name in plans_of(spec, plan):
                 self.process.kill_check.record_spawn(PLAN + name, f"run/{run}")
             await self.pools.add_for(spec)
             if spec.updated_by and (service := service_pool(spec)) and self.pools.run_of(service.spec) == run:
-                # The previous orchestrator may have died before it declared the updated service.
+                # Declare the updated service again, in case the previous orchestrator died before doing so.
                 await self.pools.declare_service(service)
-            # This is not awaited, because a schedule may be starting this run.
+            # Sync the schedules in the background: a schedule may be starting this run, so waiting could deadlock.
             if spec.schedules or spec.updated_by:
                 self.process.task(with_room(partial(self.schedules.follow, run)))
             # The run's process requests the membership when it opens, so publish any changes.
@@ -283,7 +286,8 @@ class Runs:
             for pool in self.pools.served_by(run):
                 task(with_room(partial(self.pools.end_service, pool)))
         elif state == "paused":
-            self._epoch = 0  # Check again: the kill order may have been revoked while the run was exiting.
+            # Make `wake_due` recheck: the kill order that paused the run may already be revoked.
+            self._epoch = 0
         self.schedules.run_ended(run)
         self.pools.colocation.end(run)
         self.slot_markets.ended(run)

@@ -1,15 +1,16 @@
 """Asks Ray's autoscaler for nodes ahead of upcoming work, before a cell has to wait for a slot.
 
-Ray sees the demand of a cell that waits for a slot. Only the orchestrator knows about these other demands:
+Ray itself sees only the cells that are already waiting for a slot. The orchestrator also foresees these needs:
 
-    a plan whose replicas fill more cells than there are    its second cell is wanted only once the first one is full
-    a pool whose cells are busy (`spreading.py`)            its next cell needs a node with a free processor
-    the next run in the queue for slots (`run_queue.py`)    it has no cell before its turn; for a long queue, twice the current
-                                                            slots are requested first
+    need                                              why Ray cannot see it yet
+    a plan's agents will fill more cells than exist   the next cell starts only once the previous one is full
+    a pool's cells are busy (`spreading.py`)          its next cell needs a node with a free processor
+    a run is queued for slots (`run_queue.py`)        a queued run has no cells. For a long queue, twice the current
+                                                      slots are requested first
 
 A request names the *total* number of slots that the cluster should have, including used ones, as `request_resources` counts
-them. Each run causes only one request. It is withdrawn once there is room for the run, or after `PATIENCE_S`, and unused nodes
-are then removed like any idle node.
+them. Each run causes only one request. The request is withdrawn once there is room for the run, or after `PATIENCE_S`, and
+unused nodes are then removed like any idle node.
 
 Ray keeps a single request per cluster until the next one replaces it. So a previous orchestrator's request is found and
 withdrawn, another program's request is left alone, and `aip down` withdraws ours if Ray keeps running. A request is met
@@ -29,12 +30,14 @@ from ..records.pool import Pool
 
 LOOK_EVERY_S = 1.0
 PATIENCE_S = 1_200.0  # A request lasts as long as a cell would wait for a machine.
-LINE = "line/"  # The key prefix of a request for the whole run queue, made once per cluster size.
+# Prefixes the key that stands for all queued runs in `needs`. The cluster's slot count follows.
+LINE = "line/"
 # How long the request for the whole queue lasts. An autoscaler that can meet it starts within this time. After that, only the
 # next run's slots are requested.
 LINE_PATIENCE_S = 30.0
 BUNDLE_SLOTS = 100  # Bundles must be small enough to fit any node that hosts agents.
-BUNDLES_MAX = 200  # Bundles must be few, since the autoscaler repacks them on every round.
+# A request has at most this many resource bundles, since the autoscaler repacks them on every round.
+BUNDLES_MAX = 200
 
 
 class AutoscalerHints:
@@ -60,7 +63,10 @@ def _patience_s(run: str) -> float:
 
 
 def needs(pools: Iterable[Pool], cells_max: int, next_in_line: Mapping[str, int]) -> dict[str, int]:
-    """Return, for each run, the total number of slots that the cluster would need."""
+    """Map each run that needs more cells to the total number of agent slots that the cluster would then need.
+
+    `next_in_line` has the same figures for queued runs, and is merged into the result.
+    """
     # Skip pools on the control node, which need no slots, and pools on special nodes, whose slots are of another kind.
     apart = [pool for pool in pools if not pool.spec.at_control and not pool.spec.node]
     # Colocated pools request their shared node separately.
@@ -120,7 +126,7 @@ def request(slots: int) -> bool:
 
 
 def _standing() -> list[Mapping[str, Any]]:
-    """Return the bundles of the cluster's current request, which autoscaler v1 and v2 store in different places."""
+    """Return the resource bundles that are currently requested from Ray's autoscaler, whether that is v1 or v2."""
     from ray._private.ray_constants import AUTOSCALER_RESOURCE_REQUEST_CHANNEL
     from ray.autoscaler.v2.sdk import get_cluster_resource_state
     from ray.autoscaler.v2.utils import is_autoscaler_v2

@@ -29,7 +29,7 @@ NodeCapacity = Sequence[Mapping[str, float]]  # The total resources of each node
 
 
 class NoSuchNode(Unavailable):
-    """No node of this cluster, present or future, has the room that agents of a plan need."""
+    """A plan's agents need a larger node, or another kind of node, than this cluster has or can add."""
 
     code = "user.unavailable.node"
 
@@ -61,7 +61,7 @@ def refuse_unplaceable(run: RunSpec, offers: NodeCapacity | None, density: int) 
                 hint=f"start one with `ray start {offer}`, see docs/operate/cluster.md; or leave `node` out",
             )
         raise NoSuchNode(
-            f"{request.agents}: they want {request.slots} slots on one node, and the largest has {largest}",
+            f"cannot place {request.agents}: they want {request.slots} slots on one node, and the largest has {largest}",
             hint="lower their `density`" + (", or leave `together` out" if request.together else ""),
         )
 

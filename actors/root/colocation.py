@@ -1,17 +1,17 @@
 """Colocation: runs all agents of a plan with `together: true` on one node, so that they can exchange files.
 
-Pools that belong together have the same *group* name. The node of a cell is chosen each time it starts:
+Pools that belong together have the same *group* name. Each time a cell starts, its node is chosen as follows:
 
     state of the group                                where the new cell starts
     some cells are running                            on their node
-    no cell is running, but runs have stayed active   on the group's last node, if it still exists
+    no cell is running, but a run is still active     on the group's last node, if it still exists
     otherwise                                         on a node with room for the whole group, preferably its last node
 
-So a group moves only once when its node is lost: the first cell to start finds the new node, and the others follow.
+If a group's node is lost, the first cell to restart chooses the new node, and the other cells follow it there.
 
-Ray finds the node through a placement group with a single bundle as large as the whole group. If no node has room, the
-autoscaler sees that demand. The bundle is released at once, since cells reserve their own resources. If other work takes the
-room in between, a cell waits for it on that node.
+To find a node, a Ray placement group reserves the resources of all the group's cells at once. If no node has room, this makes
+the autoscaler add one. The reservation is released immediately, since cells reserve their own resources. If other work takes
+the room in between, a cell waits for room on that node.
 
 A group's last node is journaled for passivated runs, because their agents' files are on that node's disk.
 """
@@ -55,7 +55,11 @@ def room(uses: Iterable[PoolUse], density: int) -> dict[str, float]:
 def place(
     nodes: Collection[str], last: str, is_kept: bool, living: Mapping[str, Mapping[str, Any]]
 ) -> str | None:
-    """Return the node for a group's new cell, or None if a node has to be found first."""
+    """Return the node for a new cell of a colocated group, or None if a node has to be found first.
+
+    Prefer one of `nodes`, which host the group's cells. Otherwise use its `last` node, if its runs have stayed active there
+    (`is_kept`). Only nodes in `living` count.
+    """
     running = [node for node in sorted(nodes) if node in living]
     if running:
         return running[0]
@@ -85,7 +89,8 @@ class Colocation:
         self.last: dict[str, str] = {}  # The last node of each group.
         # The resources of each active run, by group and run.
         self._runs: dict[str, dict[str, dict[str, float]]] = {}
-        self._kept: set[str] = set()  # Groups that had active runs ever since their node was chosen.
+        # Groups that must stay on their last node, since runs are still active there.
+        self._kept: set[str] = set()
         self._asking: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def begin(self, run: str, uses: Iterable[PoolUse]) -> None:
@@ -130,7 +135,7 @@ class Colocation:
         return {record.node for pool in self._of(group) for record in pool.members.values()}
 
     async def _find(self, spec: PoolSpec) -> str:
-        """Find a node with room for the group's largest active run. Waits as long as the group still needs a cell."""
+        """Find a node with room for the largest active run that is colocated with pool `spec`. Wait while a cell is needed."""
         from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 
         group, slots = spec.together, slots_of(spec.node)
@@ -151,7 +156,9 @@ class Colocation:
                 await asyncio.sleep(LOOK_EVERY_S)
         finally:
             remove_placement_group(bundle)
-        raise PlatformUnavailable("no cell is waiting for a node any more")
+        raise PlatformUnavailable(
+            "the search for a node was abandoned: no cell is waiting for a node any more"
+        )
 
 
 def remove_reservations() -> None:

@@ -1,11 +1,12 @@
-"""The platform's ledger in the orchestrator (`aip/orchestration/platform_ledger.py`; semantics R4, X1).
+"""The orchestrator's ledger of budgets and quotas (`aip/orchestration/platform_ledger.py`; semantics R4, X1).
 
-A change is journaled before it is acknowledged, so it survives `kill -9` of any process. If a hold's process is gone, no other
-hold waits for it, and it is charged in full after two sweeps. Holds from cells queue here in arrival order; a proxy retries
-instead.
+A change is journaled before it is acknowledged, so it survives `kill -9` of any process. A *hold* reserves an amount for a call
+in progress. If the process that owns a hold dies, the hold is charged in full after two sweeps, and other requests stop waiting
+for its release. Cells' requests that do not fit yet queue here in arrival order. Proxies for external programs retry instead.
 
-Calls through the gateway belong to no run. Their money is held here, against the part of the project's quota that its runs do
-not use. Their leases and budget parts (`ctx.split`) are kept in an in-memory `RunLedger` without limits.
+Calls through the gateway belong to no run. Their cost is reserved here, against the part of the project's quota that the
+project's runs do not use. The allowances granted to their cells, and their sub-budgets (`ctx.split`), are kept in an in-memory
+`RunLedger` without limits.
 """
 
 from __future__ import annotations
@@ -55,7 +56,8 @@ from ..runs.budget import PARTS_KEPT_MAX, RunLedger
 from ..runs.hold_queue import HoldQueue
 from .rule_memory import RuleMemoryKeeper
 
-SWEEP_EVERY_S = 60.0  # Within this time, a restarted orchestrator knows every running process.
+# This is long enough for a restarted orchestrator to find all running processes before it sweeps.
+SWEEP_EVERY_S = 60.0
 HELD_S_MAX = DAY_S  # No call takes this long, so the settlement of an older hold must have been lost.
 
 Note = Callable[[str, str, dict[str, Any]], None]
@@ -108,7 +110,7 @@ class LedgerKeeper:
             await self._journal.close()
 
     def _log_sums(self) -> None:
-        """Write the sums that have increased to the audit log, from which a restored platform can recover them."""
+        """Write the spending totals that have increased to the audit log, so that a restored platform can recover them."""
         rows = self.state.take_grown()
         for start in range(0, len(rows), ROWS_MAX):
             self._note("budget.sums", "ledger", {"rows": rows[start : start + ROWS_MAX]})
@@ -140,9 +142,10 @@ class LedgerKeeper:
         return None
 
     def _final(self, hold: Hold, refusal: ErrorRecord) -> ErrorRecord:
-        """Return the final form of a refusal.
+        """Return the error to send to the caller whose reservation `hold` was refused with `refusal`.
 
-        A budget's refusal is journaled for the operator, and a quota's refusal becomes a quota error.
+        If a budget was exceeded, the refusal is also journaled for the operator. If the project's quota was exceeded, it is
+        converted to a quota error.
         """
         details, tenant, now = refusal.details, _tenant_of(hold.account.payer), self.clock()
         if "budget" in details and not _is_probe(hold.amounts):
@@ -154,13 +157,16 @@ class LedgerKeeper:
         return refusal
 
     def _holders(self, hold: Hold, account: str, unit: str) -> Iterator[tuple[str, int]]:
-        """Yield the holds of running processes that count against the limit that `hold` exceeds."""
+        """Yield (name, amount) for each running process's reservation that counts against the same limit as `hold`.
+
+        `account` and `unit` identify that limit.
+        """
         for meter in core.meters(hold.account, hold.person, self.clock()):
             if meter.unit == unit and account in (meter.name, meter.account.name):
                 holders = reversed(self.state.holders(meter).items())
                 yield from (held for held in holders if self._is_there(cell_of(held[0])))
 
-    # The `Room` interface, for the hold queue
+    # The methods that `HoldQueue` calls (its `Room` protocol)
 
     def has(self, name: str) -> bool:
         return name in self.state.holds
@@ -200,7 +206,9 @@ class LedgerKeeper:
                 if change.shared is None:
                     await self._quotas.usage(account.tenant)
                 elif account.payer or not account.name.startswith(f"plan:{account.tenant}/"):
-                    raise SenderNotAllowed(f"{account.name} is not a plan of this cell's project")
+                    raise SenderNotAllowed(
+                        f"cannot reserve budget: {account.name} is not a plan of this cell's project"
+                    )
                 if (refusal := self.queue.ask(change)) is not None:
                     return self._final(hold, refusal)
         except AIPError as error:
@@ -218,7 +226,7 @@ class LedgerKeeper:
             raise SenderNotAllowed(f"{peer} may not report the budget of {terms.account.run}")
         self._write(terms, self.clock())
 
-    # Leases and parts of calls
+    # Budgets of gateway calls, which belong to no run
 
     def _calls_of(self, account: str, holder: str) -> RunLedger:
         _check_cell(holder, tenant := _tenant_of(account))
@@ -238,7 +246,8 @@ class LedgerKeeper:
             self.clock(),
         )
         left = self._quotas.left_for_calls(tenant, now) - sum(self.state.of_calls(account, now))
-        granted.left[USD] = max(0, min(left, granted.left.get(USD, left)))  # Policies read this amount.
+        # Cap the reported remainder at the project's quota.
+        granted.left[USD] = max(0, min(left, granted.left.get(USD, left)))
         return granted
 
     @handles(PayerClient.settle)
@@ -269,7 +278,7 @@ class LedgerKeeper:
     async def _decided_holds(self, account: str, holder: str) -> list[str]:
         return await self._calls_of(account, holder).queue.news(holder)
 
-    # Guarded programs and keys
+    # Budgets of external programs and access keys
 
     @handles(ProxyLedgerClient.budget_used)
     async def _used(self, account: str) -> dict[str, int]:
@@ -319,7 +328,7 @@ class LedgerKeeper:
         return self.budgets(tenant)
 
     def measures(self) -> Iterator[Measure]:
-        with suppress(AIPError):  # Ignore a damaged journal here, since every paid call reports it.
+        with suppress(AIPError):  # Skip the metrics if the journal is damaged. Every paid call reports that.
             states = [(budget["state"], budget["people"]) for budget in self.budgets()]
             for state in ("low", "spent"):
                 yield Measure("aip_budgets", states.count((state, None)), state)
@@ -393,7 +402,9 @@ def _check_cell(holder: str, tenant: str | None = None) -> None:
     if peer is not None and (
         str(peer) != holder or tenant not in (None, project_of_pool(pool_of(peer.name)))
     ):
-        raise SenderNotAllowed(f"{peer} may not spend for {tenant or DEFAULT} as {holder}")
+        raise SenderNotAllowed(
+            f"{peer} may not spend for {tenant or DEFAULT} as {holder}: wrong process or project"
+        )
 
 
 def _check_client() -> None:

@@ -1,11 +1,11 @@
-"""Cleans up after exited processes on the control node: health pages, sockets, and free gaps in the orchestrator's heap.
+"""Deletes the health pages and sockets of dead processes on the control node, and returns the orchestrator's free memory.
 
-A process removes its page and socket on a clean exit, and a successor with the same name takes them over. But most names are
-never reused, so without this cleanup each killed process would appear as unresponsive in every report of its node.
+A process removes its page and socket on a clean exit, and a restarted process with the same name reuses both. But most names
+are never reused, so without this cleanup each killed process would appear as unresponsive in every report of its node.
 
-Ray never frees its record of an actor in the process that started it (`HandleActorStateNotification` in its
-`actor_manager.cc`). These small records lie between large freed blocks, which the C library does not return by itself. Only a
-restart frees the records, so the orchestrator restarts itself at `limits.ended_processes_max`.
+Ray keeps a record of each actor in the process that started the actor, and never frees it (`HandleActorStateNotification` in
+Ray's `actor_manager.cc`). These small records fragment the heap, so the C library does not return the freed blocks between them
+by itself. Only a restart frees the records, so the orchestrator restarts itself at `limits.ended_processes_max`.
 """
 
 from __future__ import annotations
@@ -38,7 +38,10 @@ async def keep_removing(
 
 
 def remove_leftovers(health: Path, socket: Callable[[str], Path], supervised: Collection[str]) -> None:
-    """Delete dead processes' pages and sockets. Call this on the supervisors' loop, so that no successor starts meanwhile."""
+    """Delete the sockets and health files of dead processes, except those in `supervised`.
+
+    Call this on the supervisors' event loop, so that no process of the same name starts meanwhile.
+    """
     for page in read_all(health):
         if page.name.startswith(PASSING) and page.name not in supervised and not psutil.pid_exists(page.pid):
             socket(page.name).unlink(missing_ok=True)

@@ -112,14 +112,17 @@ class MembershipPublisher:
         try:
             await asyncio.wait_for(CellClient(self._peers, name).membership.once(payload), PUSH_TIMEOUT_S)
         except (NotSent, CellLost, TimeoutError, AIPError):
-            # A cell or a run requests the membership itself once it is reachable again.
+            # Drop an unreachable client. Cells and runs need no retry: they fetch the update themselves later.
             self.clients.pop(name, None)
 
 
 def membership(
     epoch: int, pools: Mapping[str, Pool], predecessors: Mapping[str, tuple[str, ...]]
 ) -> Membership:
-    """Build the membership of these pools. Dedicated cells get a separate pool, so that only pinned agents are placed there."""
+    """Build the table of the cells in each of `pools`, which other processes use to place and find agents.
+
+    Dedicated cells are listed as a separate pool, so that no other agents are placed in them.
+    """
     members: dict[str, tuple[CellRecord, ...]] = {}
     local: dict[str, dict[str, str]] = {}
     for name, pool in pools.items():

@@ -1,13 +1,14 @@
-"""Node cells run models and remote tool servers on the nodes of their callers, so that no prompt crosses the control node.
+"""A node cell makes model and tool server calls directly from its callers' node, so that prompts bypass the control node.
 
-Such an agent is stateless. It keeps a single address, but has an activation on each node: a cell's calls go to the node cell on
-its own node (`Membership.local`), and all other calls go to the control node. So kill orders, policies and records see one
-agent. A node cell runs only AIP's code, takes no slots, and ends after the last agent cell on its node.
+The agent for a model or a remote tool server is stateless. It keeps a single address, but has an instance on each node: a
+cell's calls go to the node cell on its own node (`Membership.local`), and all other calls go to the control node. Because the
+address is the same, kill orders, policies and records see one agent. A node cell runs only AIP's code, takes no slots, and ends
+after the last ordinary cell on its node.
 
-An agent stays on the control node if it uses a loopback address, cloud credentials, or an address for which the control node
-has a proxy or its own certificates, unless it sets `calls_from: caller` or the node is on the same host. A tool server that
-opens sessions stays too, unless it sets `calls_from: caller`. Tool servers that are programs, or have `effects`, a `login` or
-`sampling`, always stay. Nodes of a special kind get no node cells.
+Such an agent stays on the control node if it uses a loopback address, cloud credentials, or an address for which the control
+node has a proxy or its own certificates. This does not apply if it sets `calls_from: caller`, or if the other node is on the
+same host. A tool server that opens sessions stays too, unless it sets `calls_from: caller`. Tool servers that are local
+programs, or have `effects`, a `login` or `sampling`, always stay. Special nodes, such as `gpu`, get no node cells.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ Nodes = Mapping[str, Mapping[str, Any]]
 def portable_types(spec: PoolSpec, is_same_host: bool) -> set[str]:
     """Return the pool's types whose outbound calls may be made from another node."""
     from aip.orchestration.egress import (
-        is_here,  # Imported late: it loads the parser, which a single node does not need.
+        is_here,  # Imported late: this loads the plan parser, and single-node platforms never get here.
     )
     from aip.orchestration.parse.agents import AT_CONTROL_KEYS, MODEL_AGENTS, TOOL_SERVER
 

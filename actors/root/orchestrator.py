@@ -11,12 +11,12 @@ It is a detached, named actor, which Ray restarts however often it ends.
     ├─ councils  a replica for each member      one supervisor per replica
     └─ runs      runs-0, …; each active run     one supervisor per run, transient
 
-Its state is a journal of declarations (`records/declarations.py`). After a restart it adopts the running children as they are,
-and starts the missing ones. Its components answer most requests (`clients/orchestrator.py`): `pools.py`, `admission.py`,
-`service_updates.py`, `schedules.py`, `project_quotas.py` and `retention/`.
+The orchestrator's state is a journal of what should run (`records/declarations.py`). After a restart it adopts the running
+children as they are, and starts the missing ones. Most requests (`clients/orchestrator.py`) are handled by its components:
+`pools.py`, `admission.py`, `service_updates.py`, `schedules.py`, `project_quotas.py` and `retention/`.
 
-Every start and end of a cell makes a new membership (`records/membership.py`). Messages between agents do not pass through this
-process.
+Whenever a cell starts or ends, the orchestrator publishes a new list of cells (`records/membership.py`). Messages between
+agents do not pass through this process.
 """
 
 from __future__ import annotations
@@ -295,7 +295,7 @@ class Orchestrator(Process):
         self.membership.is_closed = is_closed
         self.task(self.membership.publish())
 
-    # The tree
+    # The supervision tree
 
     def _supervisors(self) -> Iterator[Branch]:
         yield from (self.control, self.nodes, self.state, *self.run_supervisors.of_processes())
@@ -310,9 +310,10 @@ class Orchestrator(Process):
         *,
         after: Branch | None = None,
     ) -> Branch:
-        """Make a supervisor.
+        """Create a supervisor.
 
-        A supervisor that replaces `after` continues its generation numbers, since a generation can never be reused.
+        Each start of a child gets a generation number, which must never be reused. If this supervisor replaces the supervisor
+        `after`, it continues that one's numbering.
         """
         first = self.generation * GENERATIONS_PER_TERM if after is None else after.next_generation
         ordered = strategy is not Strategy.ONE_FOR_ONE
@@ -436,7 +437,8 @@ class Orchestrator(Process):
         elif name in self.clerk.supervisors:
             self.clerk.supervise(name)
         else:
-            # Every other part depends on control and state: the orchestrator restarts itself and adopts the running actors.
+            # A core supervisor gave up, and everything depends on it. Restart the orchestrator, which adopts the running
+            # actors.
             self.host.restart_orchestrator()
 
     async def _restore(self) -> None:
@@ -447,12 +449,12 @@ class Orchestrator(Process):
         self.run_supervisors.adopt(alive)
         if not self.host.is_embedded:
             await asyncio.to_thread(remove_reservations)
-        # The broker may have messages to deliver, and the bank settlements in doubt.
+        # Start the broker if it has messages to deliver, and the bank if it may have unfinished payments.
         has_work = {BROKER: stores.has_messages(self.site.home), BANK: (self.site.home.state / BANK).exists()}
         for name in ON_DEMAND:
             if name in alive or has_work.get(name):
                 await self._want(name)
-        # Surviving service runs may be handling outside calls, so they are adopted like cells.
+        # Remember the services whose processes survived: they may be handling calls, so they are adopted like cells.
         self._serving = [spec.run for spec in pools if run_process(spec.run) in alive]
         for spec in pools:
             self.pools.restore(spec, alive)
@@ -526,7 +528,8 @@ class Orchestrator(Process):
                 self._used_at = now
             is_busy = bool(self.runs.accepting) or self.pools.naming.locked() or self._drained is not None
             is_due = self._ended_children >= self.site.limits.ended_processes_max and not is_busy
-            is_due &= not self.host.is_embedded  # Only Ray keeps records of ended processes.
+            # The restart frees Ray's memory, and an embedded platform has no Ray.
+            is_due &= not self.host.is_embedded
             if is_due or self.run_supervisors.generations_used > GENERATIONS_PER_TERM // 2:
                 await self._restart()
 
