@@ -27,7 +27,8 @@ ATTRIBUTES_MAX = 32
 EARLIER_MAX = 1_000
 # The maximum number of audiences, and of scopes, per issuer. The scopes are sent in a header.
 LISTED_MAX = 32
-PUBLIC_MAX = 1_000  # The maximum number of public types. Each adds its own paths in every replica.
+# The maximum number of agent types under `public`. Each type adds URL paths to every gateway replica.
+PUBLIC_MAX = 1_000
 ORIGINS_MAX = 100  # The maximum number of origins. Every cross-origin request is compared with all of them.
 # Claims that often hold email addresses.
 ADDRESS_CLAIMS = ("email", "preferred_username", "upn", "unique_name")
@@ -49,7 +50,7 @@ def _network(text: str) -> str:
 def _secret(text: str) -> str:
     if text and not is_reference(text):
         raise ValueError(
-            "write secret:NAME and keep the key with `aip secret set NAME`; never the key itself"
+            "not a secret reference: write secret:NAME and store the key with `aip secret set NAME`; never the key itself"
         )
     return text
 
@@ -66,7 +67,9 @@ def _origin(text: str) -> str:
     """Normalize an origin to the form that browsers send (RFC 6454, 6.2)."""
     match = _ORIGIN.fullmatch(text.lower())
     if match is None or int(match[3] or 0) > 65_535:
-        raise ValueError("write scheme and host in ASCII, without a path or `*`: https://chat.example.com")
+        raise ValueError(
+            "invalid origin: write scheme and host in ASCII, without a path or `*`: https://chat.example.com"
+        )
     scheme, host, port = match.groups()
     return f"{scheme}://{host}" + ("" if port in (None, _DEFAULT_PORTS.get(scheme)) else f":{port}")
 
@@ -95,15 +98,16 @@ class Issuer(_Section):
     """A trusted issuer of tokens. Its keys (RFC 7517) are read from a file, a URL, or the URL found by discovery."""
 
     issuer: Annotated[str, Field(min_length=1)]
-    # The issuer's people are named `user:NAME/SUBJECT`, or `user:SUBJECT` if this is "". Issuers with the same name share
-    # people.
+    # The NAME in `user:NAME/SUBJECT`, the id of a person from this issuer. With "", the id is `user:SUBJECT`. Issuers with the
+    # same name share their people.
     name: Annotated[str, Field(pattern=f"^{ISSUER}$"), AfterValidator(_issuer_name)] | None = None
-    # Earlier AIP versions named people without their issuer. This lists the subjects of such names that belong to this issuer.
-    # A pattern matches only names that are not yet assigned.
+    # Earlier AIP versions stored people as `user:SUBJECT`, without their issuer. This lists which of those subjects belong to
+    # this issuer. A wildcard matches only subjects that are not yet assigned to an issuer.
     earlier_people: Annotated[
         tuple[Annotated[str, Field(min_length=1)], ...], Field(max_length=EARLIER_MAX)
     ] = ()
-    # A token's audience must be one of these. Clients that log in on their own request the URL of their protocol.
+    # A token's audience must be one of these values. A client that logs in by itself requests the URL of the endpoint that it
+    # calls, such as `https://HOST/mcp`.
     audience: Annotated[
         tuple[Annotated[str, Field(min_length=1)], ...],
         Field(min_length=1, max_length=LISTED_MAX),
@@ -114,7 +118,7 @@ class Issuer(_Section):
     person: Annotated[str, Field(min_length=1)] = "sub"  # The claim that names the person.
     # Whether to accept an email address that the token does not mark as verified. None accepts it, and `aip doctor` warns.
     trust_emails: bool | None = None
-    # The claim that identifies the account to which the person is bound. `claims.py` chooses the default.
+    # The claim with the stable account id to which a person's name is tied. If it is None, `claims.py` chooses the claim.
     subject: Annotated[str, Field(min_length=1)] | None = None
     jwks_file: Path | None = None
     # This must be https, because anyone who can alter the response can sign as any person.
@@ -147,13 +151,17 @@ class Issuer(_Section):
     @model_validator(mode="after")
     def _one_place(self) -> Issuer:
         if (self.jwks_file and self.jwks_url) or not (self.jwks_file or self.jwks_url or self.console):
-            raise ValueError("name one of jwks_file and jwks_url")
+            raise ValueError(
+                "the issuer needs exactly one source of keys: name one of jwks_file and jwks_url"
+            )
         return self
 
     @model_validator(mode="after")
     def _has_a_use(self) -> Issuer:
         if not (self.audience or self.console):
-            raise ValueError("name an audience for its tokens, or `console` for single sign-on")
+            raise ValueError(
+                "the issuer has no use: name an audience for its tokens, or `console` for single sign-on"
+            )
         if self.console and not re.match(SECURE_URL, self.issuer):
             raise ValueError("`console` needs an issuer with an https URL; http is only for this machine")
         return self
@@ -170,7 +178,7 @@ class CredentialIssuer(_Section):
     role: Literal["user", "viewer", "operator"] = "operator"
     # The allowed capabilities, as for `aip project key --may`. If empty, only the policy limits them.
     may: tuple[str, ...] = ()
-    # The same as `Issuer.attributes`.
+    # The caller's attributes for policies, as a map from attribute name to claim name.
     attributes: Annotated[dict[str, str], Field(max_length=ATTRIBUTES_MAX)] = {}
 
 
@@ -181,8 +189,8 @@ class DidRule(_Section):
     did: Annotated[str, Field(pattern=r"^did:(wba|web|key):[A-Za-z0-9._%:-]{1,300}$")]
     project: Annotated[str, Field(min_length=1)]
     role: Literal["user", "viewer", "operator"] = "operator"
-    may: tuple[str, ...] = ()  # The same as `CredentialIssuer.may`.
-    # Private address ranges in which the DID's host may be. Plain http is used only for this machine.
+    may: tuple[str, ...] = ()  # The allowed capabilities. If empty, only the policy limits them.
+    # The private address ranges from which the DID document may be fetched. Plain http is used only for localhost.
     private: tuple[Annotated[str, AfterValidator(_network)], ...] = ()
 
     def covers(self, did: str) -> bool:
@@ -204,7 +212,10 @@ TOKENS = {
 
 
 class Payments(_Section):
-    """Payments of anonymous clients for offers (docs/advanced/economy.md). Receiving them needs no wallet key."""
+    """Settings for accepting payments from anonymous clients that call paid capabilities (docs/advanced/economy.md).
+
+    Receiving a payment needs no wallet key.
+    """
 
     # The service that verifies and settles payments. Plain http is allowed only for localhost, since forged responses would
     # allow free calls.
@@ -220,7 +231,7 @@ class Payments(_Section):
     def _known_token(self) -> Payments:
         if self.token is None and (self.network, self.asset.lower()) not in TOKENS:
             raise ValueError(
-                "the token is not known: write `token: {name: …, version: …}` as its contract says"
+                "the token is not known for this `asset`: write `token: {name: …, version: …}` with the values of its contract"
             )
         return self
 
@@ -268,7 +279,8 @@ class Limits(_Section):
 
     # The default is enough for a busy program, but stops a runaway loop.
     requests_per_s: Annotated[float, Field(gt=0)] = 500.0
-    burst: Annotated[int, Field(ge=1)] = 25_000  # A front end may have one key for 10,000 people.
+    # The default is high, since a chat front end may use one key for 10,000 people.
+    burst: Annotated[int, Field(ge=1)] = 25_000
     # Requests without a valid key: enough for a person who mistypes, too few for a program that guesses.
     strangers_per_s: Annotated[float, Field(gt=0)] = 1.0
     all_strangers_per_s: Annotated[float, Field(gt=0)] = 50.0
@@ -288,15 +300,16 @@ class GatewaySettings(_Section):
     issuers: tuple[Issuer, ...] = ()
     credentials: tuple[CredentialIssuer, ...] = ()
     dids: tuple[DidRule, ...] = ()
-    # Agent types of the project `default` whose descriptions can be read without a key. Calls still need a key.
+    # Agent types in the project `default` whose descriptions anyone may read. Calling them still needs an access key.
     public: Annotated[
         tuple[Annotated[str, Field(pattern=r"^[a-z][a-z0-9_.-]{0,62}$")], ...], Field(max_length=PUBLIC_MAX)
     ] = ()
-    # Sites whose pages may call the mounts for chat front ends (`cors.py`).
+    # The origins of web pages that may call the gateway's chat endpoints from a browser (`cors.py`).
     origins: Annotated[
         tuple[Annotated[str, AfterValidator(_origin)], ...], Field(max_length=ORIGINS_MAX)
     ] = ()
-    payments: Payments | None = None  # Without this section, offers cannot be bought without a key.
+    # Without this section, clients that have no access key cannot pay for calls.
+    payments: Payments | None = None
     proxy: Proxy = Proxy()
     limits: Limits = Limits()
 
@@ -309,6 +322,7 @@ def load(home: Home) -> GatewaySettings:
     try:
         return read_whole(home.root / FILE_NAME, GatewaySettings, FILE_BYTES_MAX)
     except SettingsInvalid as error:
-        if error.hint == error.default_hint:  # The default hint refers to aip.yaml.
+        # The default hint refers to aip.yaml, which is the wrong file here.
+        if error.hint == error.default_hint:
             error.hint = "docs/operate/gateway.md shows every setting"
         raise

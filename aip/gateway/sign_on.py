@@ -1,8 +1,9 @@
 """Single sign-on for the console: the code flow of OpenID Connect Core 1.0 (3.1) with PKCE (RFC 7636).
 
+    request                         response
     GET  /v1/console/sign-on        the issuers that have `console` in gateway.yaml
-    POST /v1/console/sign-on        the address of the issuer's page, and a verifier, which the browser's tab keeps
-    POST /v1/console/sign-on/keys   a console key, for the issuer's code and that verifier
+    POST /v1/console/sign-on        the URL of the issuer's login page, and a PKCE verifier for the browser tab to store
+    POST /v1/console/sign-on/keys   a console access key, in exchange for the authorization code and that verifier
 
 The state and the nonce are hashes of the verifier. So only the tab that began a sign-on can finish it, at any replica and even
 after a restart, and the gateway stores nothing in between. The issuer's tokens are discarded once the key is issued.
@@ -40,7 +41,8 @@ from .requests import RequestBody, json_response, read_body, service_of
 from .settings import ConsoleClient, Issuer
 
 PATH = "/console/sign-on"
-# Requests per second; an office may share one address.
+# The paths that need no key, each with its limit in requests per second per client address. The limit allows for a whole office
+# behind one address.
 PUBLIC = dict.fromkeys((f"/v1{PATH}", f"/v1{PATH}/keys"), 5.0)
 AGAIN = "sign in again"
 # If a person has several roles, the last one listed here wins.
@@ -125,9 +127,11 @@ async def _claims(request: Request, keys: KeySet, client: ConsoleClient, body: S
     """Redeem the authorization code, and return the person's verified claims."""
     issuer, provider = keys.issuer, await keys.provider()
     if body.state != _hash(f"state {body.verifier}"):
-        raise KeyRefused("this sign-on did not begin in this tab")
+        raise KeyRefused("this sign-on did not begin in this tab of the browser")
     if body.iss != issuer.issuer and (body.iss or provider.authorization_response_iss_parameter_supported):
-        raise KeyRefused(f"the answer to this sign-on is not from {issuer.issuer}")  # RFC 9207.
+        raise KeyRefused(
+            f"the answer to this sign-on is not from {issuer.issuer}: `iss` is wrong or missing (RFC 9207)"
+        )
     form = {"grant_type": "authorization_code", "code": body.code, "code_verifier": body.verifier}
     form |= {"redirect_uri": callback_url(request), "client_id": client.client_id}
     basic = None
@@ -135,7 +139,9 @@ async def _claims(request: Request, keys: KeySet, client: ConsoleClient, body: S
         try:
             password = await asyncio.to_thread(resolve, client.client_secret, service_of(request).home)
         except NotFound as error:  # Hide its text, which contains paths, from the anonymous caller.
-            raise PlatformUnavailable(f"the gateway lacks {client.client_secret}", hint=error.hint) from None
+            raise PlatformUnavailable(
+                f"the client secret is not set: the gateway lacks {client.client_secret}", hint=error.hint
+            ) from None
         if "client_secret_basic" in provider.token_endpoint_auth_methods_supported:
             basic = quote(form.pop("client_id"), safe=""), quote(password, safe="")
         else:
@@ -161,8 +167,8 @@ async def _claims(request: Request, keys: KeySet, client: ConsoleClient, body: S
         try:
             more = await fetch_json("GET", provider.userinfo_endpoint, headers=bearer)
         except PlatformUnavailable as error:
-            # AD FS answers 401 for tokens not meant for UserInfo, and has no claims there, so ignore that. Any other failure
-            # may mean that claims are missing.
+            # Microsoft AD FS answers 401 at UserInfo for tokens meant for another resource, and has no further claims there. So
+            # a 401 is ignored if the ID token names the person. Any other failure may mean that claims are missing.
             if error.details.get("status") != 401 or claim_in(claims, issuer.person) is None:
                 raise
             return claims
@@ -178,7 +184,10 @@ async def _claims(request: Request, keys: KeySet, client: ConsoleClient, body: S
 def role_of(
     person: str, claims: Mapping[str, Any], issuer: Issuer, page: Page, wanted: str
 ) -> tuple[str, Role]:
-    """Return a project, preferably `wanted`, and the person's highest role by groups and membership. Raises `NotAllowed`."""
+    """Return the project that the person signs in to, and their highest role in it. Raises `NotAllowed` if they have no role.
+
+    Roles come from the groups in `claims` and the project memberships in `page`. The project `wanted` is preferred.
+    """
     client, usual = issuer.console, issuer.project or DEFAULT
     assert client is not None
     roles = [(project.name, held) for project in page.all() if (held := project.role_of(person)) is not None]
@@ -191,8 +200,8 @@ def role_of(
     is_omitted = client.groups_claim in (claims.get("_claim_names") or ()) or claims.get("hasgroups")
     if not roles and client.groups and groups is None and is_omitted:
         raise NotAllowed(
-            f"the issuer left out the groups of {person}, as Microsoft Entra does beyond 200",
-            hint="have it send only the groups assigned to the application, or app roles with `groups_claim: roles`",
+            f"the issuer left out the groups of {person}, as Microsoft Entra does beyond 200 groups",
+            hint="let the issuer send only the groups assigned to the application, or use app roles with `groups_claim: roles`",
         )
     if issuer.role:
         roles.append((usual, Role.USER))

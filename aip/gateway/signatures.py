@@ -1,11 +1,11 @@
 """Authenticates requests that other platforms' agents sign with their DID key (ANP-02), and issues them a short-lived key.
 
-    Signature-Input, Signature, Content-Digest       → the DID is named in gateway.yaml, its key signed this request
-    Authentication-Info: access_token="aip_…"        ← an ordinary key for `KEY_S`, which also authenticates this request
+    request headers    Signature-Input, Signature and Content-Digest, made with the key of a DID listed in gateway.yaml
+    response header    Authentication-Info: access_token="aip_…", an ordinary access key that is valid for `KEY_S` seconds
 
-A signature can be used only once across all replicas, because the registry remembers it
-(`aip.actors.registry.seen_signatures`). Some clients sign every request, so a replica reuses a DID's key while it is valid.
-Public paths are served regardless of the signature.
+The access key also authenticates the signed request itself. A signature can be used only once across all replicas, because the
+registry remembers it (`aip.actors.registry.seen_signatures`). Some clients sign every request, so a replica reuses a DID's
+access key while it is valid. Public paths are served regardless of the signature.
 
 **Finding the keys.** The DID is first looked up in gateway.yaml, so that an unknown client cannot make the gateway fetch
 anything. A `did:key` contains its key. The document of a `did:wba` or `did:web` is fetched from its host, which must have a
@@ -52,10 +52,10 @@ if TYPE_CHECKING:
 
 FETCH_S = 5.0
 RENEWED_S = 60.0  # A new key is issued this long before the old one expires, so a client has time to use it.
-KEYS_MAX = 10_000  # The maximum number of DIDs whose issued keys a replica remembers.
+KEYS_MAX = 10_000  # The maximum number of access keys, one per DID, that a gateway replica caches for reuse.
 FRESH_S = 300.0  # How long a DID document is cached, and so how long a removed key may still be trusted.
 DOCUMENTS_MAX = 1_000  # The maximum number of cached DID documents. Each is a few kilobytes.
-# Maps the reasons of `ProofRefused` to the error names of ANP-02, 3.2.4.1.
+# Maps the `reason` of a `ProofRefused` to its error name in the Agent Network Protocol (ANP-02, 3.2.4.1).
 ERRORS = {
     "expired": "invalid_timestamp",
     "early": "invalid_timestamp",
@@ -141,7 +141,10 @@ class SignatureMiddleware:
         fetch: Fetch = fetch_document,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        """Wrap `app`. `url` is the gateway's URL from gateway.yaml, and `scopes` are the scopes of the issued keys."""
+        """Wrap `app`. `url` is the gateway's URL from gateway.yaml, and `scopes` are the scopes of the issued access keys.
+
+        `once` refuses a signature that was used before, and `give` stores an issued key.
+        """
         self._app = app
         self._rules = rules
         self._own = urlsplit(url)
@@ -149,7 +152,8 @@ class SignatureMiddleware:
         self._scopes = scopes
         self._once = once
         self._give = give
-        self._keys: dict[str, tuple[float, str]] = {}  # Each DID's issued key: its expiry time and its text.
+        # Maps a DID to the expiry time and the text of the access key issued to it.
+        self._keys: dict[str, tuple[float, str]] = {}
         self._refusals = refusals
         self._public = public
         self._respond = respond
@@ -180,7 +184,12 @@ class SignatureMiddleware:
         await self._app(scope, again(body, receive), answer)
 
     async def _admit(self, scope: Scope, receive: Receive) -> tuple[str, float, bytes]:
-        """Return a key for the signer, its remaining seconds, and the body. Raises `ProofRefused`, `NotAllowed` or `TooOften`."""
+        """Verify the request's signature.
+
+        Return an access key for the signer, the key's remaining seconds, and the request body.
+
+        Raises `ProofRefused`, `NotAllowed` or `TooOften`.
+        """
         address, request = client_address(scope), Request(scope, receive)
         self._limits.check(address, "", time.monotonic())
         try:
@@ -209,7 +218,7 @@ class SignatureMiddleware:
             lasts_s=KEY_S,
             scopes=self._scopes,
             may=rule.may,
-            # Setting `presentation` has the key removed after it expires, like the keys issued for credentials.
+            # Access keys with a `presentation` are deleted once they expire, so set a random one.
             presentation=secrets.token_hex(16),
         )
         await self._give(key)
@@ -224,7 +233,7 @@ class SignatureMiddleware:
                 return rule
         raise NotAllowed(
             f"{signed.did[:300]} is not allowed at this gateway",
-            hint="the platform's owner names it in gateway.yaml: `dids`",
+            hint="the platform's owner can allow it by listing it under `dids` in gateway.yaml",
         )
 
     def _url_of(self, scope: Scope, request: Request) -> str:
@@ -244,7 +253,7 @@ class SignatureMiddleware:
             raise ProofRefused(
                 f"the request was signed for {host.netloc[:100]}, which is not known to be this gateway",
                 reason="audience",
-                hint="name the address that clients use in gateway.yaml: `url: https://HOST`",
+                hint="set `url: https://HOST` in gateway.yaml to the address that clients use",
             )
         return f"{scope['scheme']}://{host.netloc}{target}"
 

@@ -50,7 +50,10 @@ def _viewer(request: Request) -> Viewer:
 
 
 def _counts(caller: Caller, plan: str) -> bool:
-    """Return whether the caller may rehearse turns that they cannot read. The rehearsed code sees them, so it must be trusted."""
+    """Return whether the caller's rehearsals of `plan` may include conversations that the caller may not read.
+
+    The rehearsed code sees those conversations, so this needs a deploy key and a grant to the project.
+    """
     return caller.deploys and caller.project.allows(f"rehearse:{plan}")
 
 
@@ -107,7 +110,10 @@ async def rehearsal_cases(request: Request) -> Response:
 async def rehearsal_report(request: Request) -> Response:
     kind, page = request.query_params.get("kind", ""), int_parameter(request, "page", 1)
     if kind not in ("", *KINDS) or not page:
-        raise UsageError("unknown kind of change, or page 0", hint=f"the kinds are {', '.join(KINDS)}")
+        raise UsageError(
+            "invalid `kind` or `page`: unknown kind of change, or page 0",
+            hint=f"the kinds are {', '.join(KINDS)}",
+        )
     cases = {case["transcript"]: case for case in await cases_for(request)}
     summary = await asyncio.to_thread(report, list(cases.values()))
     changed = [

@@ -1,12 +1,12 @@
-"""The rules for plans submitted over HTTP. Their authors have no account on this machine, and a plan must not give them access.
+"""The rules for plans submitted over HTTP, which keep a remote author from gaining access to this machine.
 
-    a plan may have                           because
-    agents with `isolation: container`        their code runs in a sandbox, from its first import on
-    agents of AIP's own (`LLMAgent`, …)       they run no code of the author's
-    anything else                             only where the platform's owner granted it to the project
+    kind of agent                             rule
+    agents with `isolation: container`        allowed, since their code runs in a sandbox from its first import on
+    AIP's built-in agents (`LLMAgent`, …)     allowed, since they run none of the author's code
+    anything else                             allowed only if the platform's owner granted it to the project
 
-The rules also apply to each plan that a plan runs. They are checked before any of the plan's code is imported. A deploy
-key is exempt from them.
+The rules also apply to nested plans. They are checked before any of the plan's code is imported. A plan submitted with a deploy
+key (an access key for trusted code) is exempt from them.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def violations(plan: Plan, project: Project, *, has_code: bool) -> list[Problem]
         place = agent.position
         for message, hint in _refused(agent, project, has_code):
             problems.append(Problem("plan.guest", place.file, place.line, place.column, message, hint))
-    # A service has an agent, so `place` is set.
+    # A plan with schedules or triggers is a service, which has at least one agent. So the loop above has set `place`.
     if feature := ("schedules" if plan.schedules else plan.triggers and "triggers"):
         problems.append(
             Problem("plan.guest", place.file, 1, 1, f"{feature} need a deploy key", "leave them out")
@@ -65,7 +65,10 @@ def violations(plan: Plan, project: Project, *, has_code: bool) -> list[Problem]
 
 
 def missing_secrets(plan: Plan, home: Home) -> Iterator[Problem]:
-    """Yield a problem for each missing secret that the plan's models or tools need. Plans of deploy keys get only this check."""
+    """Yield a problem for each missing secret that the plan's models or tools need.
+
+    A plan submitted with a deploy key skips the other checks of this module, but not this one.
+    """
     for agent in (spec for spec in plan.agents.values() if spec.use in OWN_AGENTS):
         at, used = agent.position, [agent.config.get(key) for key in ("api_key", "headers", "env")]
         for name in sorted({name for text in _texts(used) for name in _SECRET.findall(text)}):

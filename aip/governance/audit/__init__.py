@@ -9,14 +9,14 @@ Guarantees
   - Producers number their events. A missing number becomes an `audit.gap` entry: loss is recorded, never silent.
   - An effect waits until its entry is synced (`AuditFeed.record`), and fails if the log cannot be reached. Without an audit log
     there are no effects.
-  - Personal values can be erased (`erasure.py`) and old segments dropped (`segments.py`), and every other proof still holds. Both
-    acts are entries themselves.
+  - Personal values can be erased (`erasure.py`) and old segments dropped (`segments.py`), without invalidating any proof. Each
+    erasure and each drop is itself recorded as an entry.
 
 Limits: the log does not show that a producer told the truth, or reported everything. Where the log, its key and every witness
 belong to one person, that person can write another history; only a checkpoint kept elsewhere shows it.
 
-Cells do not log each admitted message. Each flush of a cell is one `flush` entry with the number of messages and the Merkle
-root of their records, which are kept beside the log for a while (`message_records.py`).
+Cells do not write an entry for each message that they admit. A cell periodically writes one `flush` entry with the number of
+admitted messages and the Merkle root of their records. The records are kept beside the log for a while (`message_records.py`).
 
     written by    feed.py (in each process) -> log_writer.py (in the log's process, or offline)
     stored as     segments.py (compressed.py, archive.py), merkle_tree.py, message_records.py

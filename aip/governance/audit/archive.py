@@ -36,7 +36,7 @@ def due(path: Path, keep_days: float, now: float, signed: int) -> list[SealedRan
 
 
 def summary(path: Path, going: Sequence[SealedRange]) -> dict[str, int]:
-    """Return the number of the given segments, their number of entries and their current size in bytes."""
+    """Count the segments in `going`, their entries and their bytes on disk, as `segments`, `entries` and `size_bytes`."""
     firsts = {segment.first for segment in going}
     size_bytes = sum(
         segment.path.stat().st_size for segment in unarchived_segments(path) if segment.first in firsts
@@ -46,12 +46,12 @@ def summary(path: Path, going: Sequence[SealedRange]) -> dict[str, int]:
 
 
 def detail(going: Sequence[SealedRange], by: str) -> dict[str, object]:
-    """Return the detail of the `audit.archived` entry for these segments."""
+    """Return the `detail` field of the `audit.archived` entry, which records that `by` archives the segments `going`."""
     return {"first": going[0].first, "end": going[-1].end, **({"by": by} if by else {})}
 
 
 def move(path: Path, going: Sequence[SealedRange]) -> None:
-    """Move segments into the archive, compressed. Raises `OSError`."""
+    """Compress the segments `going` of the log at `path`, and move them into the archive. Raises `OSError`."""
     for segment in going:
         if (plain := sealed_path(path, segment.first)).exists():
             compress(plain)

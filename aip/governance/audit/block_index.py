@@ -4,8 +4,9 @@ A row per entry would take three times the space of the compressed log. A block 
 KiB of a segment. A term is a 32-bit hash, so a block that is found may have no matching entry, and the reader checks each
 entry.
 
+    SQL table   content
     blocks      the location of each block, and the times of its entries
-    postings    the blocks that contain each term, ordered by their latest time
+    postings    the blocks that contain each term, ordered by the time of each block's newest entry
     names       entry kinds and run ids, which queries can also match by prefix
     begun       effects that had begun and not ended at the end of the last block
 """
@@ -112,7 +113,8 @@ class BlockIndex:
             "SELECT blocks.* FROM postings CROSS JOIN blocks USING (n) WHERE term = ? AND postings.latest BETWEEN ? AND ?"
             " AND earliest < ? ORDER BY postings.latest DESC, postings.n DESC"
         )
-        latest = until + 2 * (span or 0.0)  # The span is doubled to allow for rounding errors.
+        # A block that starts before `until` ends before `until + span`. The factor 2 allows for rounding errors.
+        latest = until + 2 * (span or 0.0)
         streams = [map(Block._make, self._execute(statement, (key, since, latest, until))) for key in terms]
         merged = heapq.merge(*streams, key=lambda block: (block.latest, block.n), reverse=True)
         return (block for block, _ in groupby(merged))

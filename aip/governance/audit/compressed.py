@@ -76,7 +76,7 @@ class _BlockReader(io.RawIOBase):
         fixed_bytes = len(_BEGINNING) + _FIELD.size
         data = os.pread(self._file, fixed_bytes + 4 * BLOCKS_MAX + len(_EMPTY), 0)
         if len(data) < fixed_bytes or not data.startswith(_BEGINNING):
-            raise self._damaged("not a segment that AIP has compressed")
+            raise self._damaged("the header is invalid, so this is not a segment that AIP has compressed")
         *_, version, self._size_bytes, self._block_bytes = _FIELD.unpack_from(data, len(_BEGINNING))
         if version > VERSION:
             raise FromLater(f"{self.name} has version {version} of its format, which this AIP does not know")
@@ -87,7 +87,7 @@ class _BlockReader(io.RawIOBase):
         first = _first_member(self._size_bytes, self._block_bytes, sizes)
         self._offsets = list(accumulate(sizes, initial=len(first)))
         if not data.startswith(first) or self._offsets[-1] != os.fstat(self._file).st_size:
-            raise self._damaged("its blocks do not match its table of blocks")
+            raise self._damaged("the file is damaged: its blocks do not match its table of blocks")
 
     def _block(self, number: int) -> bytes:
         if self._last[0] != number:

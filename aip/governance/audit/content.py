@@ -15,7 +15,8 @@ from ...runtime.turns.audit_note import PREFIX
 from .entry_fields import AGENT_FIELDS, run_said
 
 CONTENT = "content"  # The field of an entry's detail that holds the encrypted content.
-# The key holder used when the person is unknown. Erasing a person never destroys this key, since many people share it.
+# The name of the key that encrypts content whose person is unknown. Many people share this key, so an erasure never destroys
+# it.
 ANYBODY = "aip:anybody"
 
 FACTS = frozenset(
@@ -23,8 +24,8 @@ FACTS = frozenset(
     fence from holder id key kind member person personal persons policy primary project revision role root rows rules run sender
     approvals rule opa_decision opa_policy spelled state step task tasks tenant to transaction work""".split()  # noqa: SIM905
 )
-# These entry kinds never contain message data: they cover the platform's health and operators' actions. For audit events that
-# an agent writes, the agent's author decides what they contain.
+# Entries of these kinds are stored unencrypted. They cover the platform's health and operators' actions, and never contain
+# message data. `PREFIX` marks the events that agents write, whose content is the agent author's responsibility.
 WITHOUT_CONTENT = (
     PREFIX,
     *"""agent.announced agent.blocked_loop artifacts. audit. backup. cell.killed cell.not_adopted clock. code. consensus.
@@ -32,14 +33,17 @@ WITHOUT_CONTENT = (
     process.ended process.killed process.start project. retention. role. settings. site. slots. speaker.
     supervisor. upgrade.""".split(),  # noqa: SIM905
 )
-# The fields that hold effect keys. The key of a tool call contains a digest of its arguments.
+# The fields that hold an effect's idempotency key. They are masked, since a tool call's key contains a digest of its arguments.
 KEYS = ("key", "asked")
 
 
 def split(
     kind: str, detail: Mapping[str, Any], mask: Callable[[str], str] = str
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Split an entry's detail into facts and content. `mask` hides the digests in an effect key."""
+    """Split an entry's `detail` into facts, which stay readable, and content, which is to be encrypted.
+
+    `mask` hides the digests in an effect's idempotency key, so that the key can be listed among the facts.
+    """
     if kind.startswith(WITHOUT_CONTENT):
         return dict(detail), {}
     facts: dict[str, Any] = {}
@@ -77,9 +81,9 @@ def holder(person: str) -> str:
 
 
 def holder_of(kind: str, subject: str, facts: Mapping[str, Any], submitter: Callable[[str], str]) -> str:
-    """Return the key holder for an entry's content: the person for whom the work was done.
+    """Return the name of the key that encrypts an entry's content. The key belongs to the person for whom the work was done.
 
-    `submitter` returns the person who submitted a workflow.
+    `submitter` takes a run id and returns the person who submitted that run.
     """
     person = str(facts.get("person") or "")
     for address in () if person else (subject, *(str(facts.get(name, "")) for name in AGENT_FIELDS)):

@@ -38,7 +38,7 @@ OWN_NUMBER = -1  # The `number` field of entries that the log writes itself.
 
 _HASH_MEMBER = b',"hash":"'
 _HASH_MEMBER_BYTES = len(_HASH_MEMBER) + 64 + 1
-# The distance from the hash to the end of the shortest entry. The search for the `hash` member skips these bytes.
+# The minimum number of bytes from an entry's hash to the end of its line. A backward search for the `hash` member skips them.
 _BEHIND_HASH_BYTES = len(
     f'{GENESIS}","index":0,"kind":"","number":0,"previous":"{GENESIS}","producer":"","subject":""}}'
 )
@@ -119,10 +119,13 @@ class AuditChain:
         self._producers = dict(producers or {})
 
     def segment(self, at: float, after: str) -> bytes:
-        """Return the first line of a new segment, which holds the state needed to continue the chain without earlier segments."""
+        """Return the first line of a new segment, which holds the state needed to continue the chain without earlier segments.
+
+        `after` is the file name of the previous segment.
+        """
         producers: dict[str, int] = {}
         room = PRODUCERS_BYTES_MAX
-        # Start with the most recently active producer.
+        # Not all producers may fit in the line, so start with the most recently active one.
         for producer, expected in reversed(self._producers.items()):
             room -= len(producer.encode()) + 30
             if room > 0:
@@ -137,7 +140,7 @@ class AuditChain:
         """Append the batch to the chain and return its lines without newlines."""
         if any(note.number < 0 for note in batch.notes):
             raise InvalidPayload(
-                "the number of a note must be 0 or more; negative numbers are for the log's own entries"
+                "the number of an audit event must be 0 or more; negative numbers are for the log's own entries"
             )
         lines = []
         expected = self._producers.get(batch.producer)
@@ -160,7 +163,10 @@ class AuditChain:
         return self._line("audit", OWN_NUMBER, at, kind, subject, detail)
 
     def mark(self, producer: str) -> tuple[int, str, str, int | None]:
-        """Return the chain's position, to which `back` can roll back. Before a rollback, only `producer` may add events."""
+        """Return a snapshot of the chain's position, which `back` can restore.
+
+        The snapshot is valid only while no producer other than `producer` adds events.
+        """
         return self.index, self.head, producer, self._producers.get(producer)
 
     def back(self, mark: tuple[int, str, str, int | None]) -> None:

@@ -78,7 +78,7 @@ class Vault:
             or set(personal) != {"of", "values"}
             or not is_person(personal["of"])
         ):
-            # Values without a person could never be erased: do not write them.
+            # Personal values that name no person could never be erased, so they are replaced with an error marker.
             return msgspec.structs.replace(
                 note, detail={**note.detail, PERSONAL: {"refused": "not from personal()"}}
             )
@@ -105,9 +105,11 @@ class Vault:
         return msgspec.structs.replace(note, detail={**note.detail, member: sealed})
 
     def opened(self, entry: Mapping[str, Any], member: str = PERSONAL) -> dict[str, Any] | None:
-        """Decrypt an entry's content, or its personal values as `of` and `values`.
+        """Decrypt and return the field `member` of an entry's detail.
 
-        Returns None if the entry has none, or if the key was destroyed.
+        Personal values are returned as `{"of": person, "values": …}`.
+
+        Returns None if the entry has no such encrypted field, or if its key was destroyed.
         """
         personal = entry["detail"].get(member)
         if not isinstance(personal, Mapping) or "sealed" not in personal:
@@ -121,7 +123,9 @@ class Vault:
                 sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], _bound_to(entry["kind"], personal["key"])
             )
         except (InvalidTag, ValueError):
-            raise Corrupt(f"entry {entry['index']}: its personal values fail authentication") from None
+            raise Corrupt(
+                f"entry {entry['index']}: its personal values fail authentication, so their ciphertext is damaged"
+            ) from None
         opened: dict[str, Any] = msgspec.json.decode(plain)
         return opened
 
@@ -133,7 +137,7 @@ class Vault:
         return stored[0] if stored else None
 
     def spellings(self, person: str, log: Iterable[bytes]) -> dict[str, str]:
-        """Return the ids of a person's keys by name.
+        """Map each spelling of the person's name to the id of its encryption key, by searching the lines in `log`.
 
         Agents may have written both `user:Ada` and `ada`, and each has its own key.
         """

@@ -58,7 +58,7 @@ class AuditFeed:
         self._admitted: list[Envelope] = []
         self._settled: list[tuple[Envelope, float, float, str]] = []
         self._notes: list[Note] = []
-        # The Merkle root and records of each unsent flush, by event number.
+        # Maps the number of each unsent `flush` event to the Merkle root and the encoded records of its messages.
         self._flushes: dict[int, tuple[bytes, bytes]] = {}
         self._flushes_bytes = 0
         self._sending = asyncio.Lock()
@@ -162,7 +162,7 @@ class AuditFeed:
             self._flushes_bytes += len(encoded)
 
     def _close_settled(self) -> None:
-        """Log the finished calls with their sender and cause, one entry per run and person.
+        """Log the finished calls with their sender and cause, as one `messages` entry for each pair of run and person.
 
         `aip run trace` reads these entries.
         """

@@ -1,13 +1,15 @@
 """Query the audit log through an SQLite index beside it, which can be deleted at any time.
 
 For the active segment the index holds the position of each entry and the fields that queries use: time, kind, subject, run,
-tenant, producer, refused or not. For sealed segments it only knows which blocks of entries have a value (`block_index.py`).
-Results are read from the log itself, and each is checked to be the entry that the index names. An index that is missing,
-damaged, of an older format or of another log is built again from the log (some ten seconds for a million entries).
+tenant, producer, and whether it is a refusal. For sealed segments it only records which blocks of entries contain each value
+(`block_index.py`). Results are read from the log itself, and each is checked to be the entry that the index names. An index
+that is missing, damaged, of an older format or of another log is rebuilt from the log (about ten seconds for a million
+entries).
 
-Results come newest first, by the time that producers state. A query with one field, with or without a range of time, uses one SQL
-index. With two fields, the one listed first in `_FIELDS` is looked up, and the result is searched for the other one, up to
-`EXAMINED_MAX` entries of each of the two parts; a result that was cut short there is not `complete`.
+Results come newest first, by the time that producers state. A query with one field, with or without a time range, uses one SQL
+index. With two fields, the one listed first in `_FIELDS` is looked up, and its matches are scanned for the other field. The
+scan stops after `EXAMINED_MAX` entries in the active segment, and as many in the sealed segments. The result is then not
+`complete`.
 
 `entry_fields.py` defines the run of an entry and whether it is refused.
 """
@@ -302,7 +304,7 @@ class AuditIndex:
         return self._database.execute(statement, {**values, "rows": query.limit + 1})
 
     def _hit_scan_limit(self, query: Query) -> bool:
-        """Return whether the scan for a second field stopped at `EXAMINED_MAX` entries."""
+        """Return whether the query skipped rows, because its index lookup gave more than `EXAMINED_MAX` rows to filter."""
         for kind in self._kinds(query):
             index, inner, outer, values = _conditions(query, kind)
             if outer == "1":
@@ -337,7 +339,8 @@ class AuditIndex:
                 yield at
             else:
                 raise UsageError(
-                    f"more than {KINDS_MAX} kinds of entries begin with this prefix", hint="ask for fewer"
+                    f"more than {KINDS_MAX} kinds of entries begin with this prefix",
+                    hint="use a longer prefix to ask for fewer",
                 )
 
     # Indexing
@@ -383,7 +386,10 @@ class AuditIndex:
         self._database = self._open()
 
     def _fits(self) -> bool:
-        """Return whether the last indexed entries are still at their positions in the log, and no older segment was restored."""
+        """Return whether the index still matches the log.
+
+        It does not if the last indexed entries have moved, or if a segment from before the first indexed one was restored.
+        """
         row = self._database.execute(
             "SELECT n, segment, byte FROM entries ORDER BY n DESC LIMIT 1"
         ).fetchone()
@@ -424,9 +430,9 @@ class AuditIndex:
         return len(rows) == ROWS_AT_ONCE
 
     def _index_sealed(self) -> bool:
-        """Replace one transaction's worth of rows from sealed segments with blocks.
+        """Index the next batch of entries from sealed segments as blocks, and delete their per-entry rows.
 
-        Returns whether there were any such entries.
+        Returns whether any entries were left to index.
         """
         blocks, end = self._blocks, active_first(self._log) or 0
         if blocks.end() >= end:

@@ -144,7 +144,7 @@ class LogWriter:
         return self._write(self._chain.entered(batch), mark)
 
     def enter(self, at: float, kind: str, subject: str, detail: dict[str, Any]) -> bytes:
-        """Write an entry whose producer is the log itself, and return its line."""
+        """Write an entry about the log itself, such as `audit.dropped`, and return its line."""
         self.check()
         self._make_room(at)
         mark = self._chain.mark("")
@@ -192,7 +192,10 @@ class LogWriter:
         write_private(witnessed_path(self._path), note, replace=True)
 
     def droppable(self, end: int) -> list[SealedRange]:
-        """Return the oldest sealed segments before entry `end` that a checkpoint covers, after checking their leaf hashes."""
+        """Return the oldest sealed segments that end before entry `end` and are covered by a signed checkpoint.
+
+        Raises `Corrupt` if their entries do not match the Merkle tree.
+        """
         covered = [segment for segment in sealed_ranges(self._path) if segment.end <= min(end, self._signed)]
         going = covered[:SEGMENTS_AT_ONCE_MAX]
         for segment in going:
@@ -200,7 +203,7 @@ class LogWriter:
         return going
 
     def drop(self, going: Sequence[SealedRange], at: float, by: str = "") -> None:
-        """Delete the segments that `droppable` returned, after writing a durable `audit.dropped` entry."""
+        """Write a durable `audit.dropped` entry, then delete the segments `going`, which must come from `droppable`."""
         if not going:
             return
         paths = [sealed_path(self._path, segment.first) for segment in going]
@@ -235,7 +238,7 @@ class LogWriter:
         lock = os.open(folder / "audit.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         if not try_lock(lock):
             os.close(lock)
-            raise LogHeld(f"the audit log in {folder} has a writer already")
+            raise LogHeld(f"the audit log in {folder} has a writer already, and allows only one")
         return lock
 
     def _open(self) -> None:
@@ -265,7 +268,7 @@ class LogWriter:
             self._tree.append(leaves)
         if self._tree.size != self._chain.index:
             raise Corrupt(
-                f"{self._path.parent}: the log ends with entry {self._chain.index - 1}, but only {self._tree.size} can be found",
+                f"{self._path.parent}: the log ends with entry {self._chain.index - 1}, but only {self._tree.size} entries exist",
                 hint=_HINT,
             )
 
@@ -290,13 +293,16 @@ class LogWriter:
             return
         if checkpoint.size > self._tree.size:
             raise Corrupt(
-                f"{self._path.parent}: {checkpoint.size} entries were signed for, {self._tree.size} are there: the tail was cut",
+                f"{self._path.parent}: {checkpoint.size} entries were signed, only {self._tree.size} remain: the tail was cut",
                 hint=_HINT,
             )
         if self._tree.root(checkpoint.size) != checkpoint.root:
             self._rebuild_tree()
         if self._tree.root(checkpoint.size) != checkpoint.root:
-            raise Corrupt(f"{self._path.parent}: the entries are not those that were signed for", hint=_HINT)
+            raise Corrupt(
+                f"{self._path.parent}: the log was changed: the entries are not those that were signed for",
+                hint=_HINT,
+            )
         self._signed, self._note = checkpoint.size, checkpoint_path(self._path).read_text()
 
     def _rebuild_tree(self) -> None:
@@ -373,12 +379,15 @@ class LogWriter:
             for leaves in _leaves_at_once(file):
                 if self._tree.leaves(at, len(leaves)) != leaves:
                     raise Corrupt(
-                        f"{path}: its entries do not match the Merkle tree and are evidence, so the segment was not dropped",
+                        f"{path}: its entries do not match the Merkle tree, so the segment was not dropped but kept as evidence",
                         hint=_HINT,
                     )
                 at += len(leaves)
         if at != end:
-            raise Corrupt(f"{path}: holds entries {first} to {at - 1}, not to {end - 1}", hint=_HINT)
+            raise Corrupt(
+                f"{path}: the segment holds entries {first} to {at - 1}, but should end with entry {end - 1}",
+                hint=_HINT,
+            )
 
 
 def _leaves_at_once(found: Iterable[bytes]) -> Iterator[list[bytes]]:

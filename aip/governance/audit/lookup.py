@@ -29,7 +29,10 @@ def about_run(path: Path, run: str) -> Iterator[dict[str, Any]]:
 
 
 def lines_of_kinds(path: Path, kinds: Sequence[str]) -> Iterator[bytes]:
-    """Yield, in log order, a superset of the lines whose kind starts with one of `kinds`, ending with the log's last lines."""
+    """Yield, in log order, the lines whose kind starts with one of `kinds`.
+
+    Other lines are yielded too, always including the log's last lines, so the caller must filter them.
+    """
     return _narrowed(path, lambda index: index.of_kinds(kinds)) if kinds else lines(path)
 
 

@@ -142,7 +142,10 @@ class FileLevels:
         try:
             return os.pread(self._file(level), count * HASH_BYTES, first * HASH_BYTES)
         except FileNotFoundError:
-            raise Corrupt(f"{self._folder / str(level)} is not there", hint="`aip audit verify`") from None
+            raise Corrupt(
+                f"the Merkle tree's file {self._folder / str(level)} is not there",
+                hint="check the log with `aip audit verify`",
+            ) from None
 
     def append(self, level: int, hashes: bytes) -> None:
         written = os.write(self._file(level), hashes)
@@ -175,7 +178,7 @@ class Tree:
     def __init__(self, levels: Levels | None = None) -> None:
         self._levels = levels if levels is not None else MemoryLevels()
         self._size = self._levels.size(0)
-        # Complete the upper levels, in case a writer died after appending to one level but before the next.
+        # `cut` also fills in missing hashes on the upper levels, in case a writer died between appending to two levels.
         self.cut(self._size)
 
     @classmethod
@@ -207,7 +210,7 @@ class Tree:
         return self._size
 
     def cut(self, size: int) -> None:
-        """Truncate the tree to `size` leaves, after a crash that only the first `size` entries survived.
+        """Truncate the tree to `size` leaves. Use this after a crash in which the log lost its later entries.
 
         Never remove leaves of existing entries.
         """
@@ -249,7 +252,8 @@ class Tree:
         read = self._levels.read(level, index << rest, 1 << rest)
         if len(read) != HASH_BYTES << rest:
             raise Corrupt(
-                f"the tree's level {level} is too short for the tree's size", hint="`aip audit verify`"
+                f"the tree's level {level} is too short for the tree's size",
+                hint="check the log with `aip audit verify`",
             )
         return root_of(split_hashes(read))
 
@@ -291,8 +295,9 @@ class Frontier:
 
     Leaves may be missing. For each missing range the reader gets the fewest subtree roots that cover it (`gap_nodes`):
 
-        leaves      0 1 2 3 4 5 6 7 8        the reader has 2, 3, 6
-        nodes       [0,2) n  [4,6) n  [7,9) n n
+        leaves of the tree       0 1 2 3 4 5 6 7 8
+        leaves the reader has    2, 3, 6
+        subtree roots it gets    [0,2), [4,6), [7,8), [8,9)
 
     If the root is the signed one, each leaf is at its place and none was changed, added, moved or removed, and a gap has exactly
     as many leaves as stated. Nothing is known about the leaves in a gap.
@@ -314,7 +319,9 @@ class Frontier:
     def append_tiles(self, roots: Sequence[bytes]) -> None:
         """Append complete tiles, given by their roots. The tree must currently end at a tile boundary."""
         if self.size % TILE_HASHES:
-            raise UsageError(f"a tree of {self.size} leaves does not end with a whole tile")
+            raise UsageError(
+                f"tiles cannot be appended: a tree of {self.size} leaves does not end with a whole tile"
+            )
         for root in roots:
             self._append_node(TILE_HEIGHT, root)
 
@@ -351,7 +358,7 @@ def inclusion_proof(leaves: Tree | Iterable[bytes], index: int, size: int | None
     tree = leaves if isinstance(leaves, Tree) else Tree.of(leaves)
     end = tree.size if size is None else size
     if not 0 <= index < end <= tree.size:
-        raise UsageError(f"no leaf {index} in the first {end} of {tree.size}")
+        raise UsageError(f"there is no leaf {index} in the first {end} of {tree.size} leaves")
     first, siblings = 0, []
     while end - first > 1:
         middle = first + _split(end - first)
@@ -371,7 +378,9 @@ def consistency_proof(
     tree = leaves if isinstance(leaves, Tree) else Tree.of(leaves)
     end = tree.size if new_size is None else new_size
     if not 0 < old_size <= end <= tree.size:
-        raise UsageError(f"no proof from {old_size} to {end} in a tree of {tree.size}")
+        raise UsageError(
+            f"sizes out of range: no proof from {old_size} to {end} in a tree of {tree.size} leaves"
+        )
     first, is_old_tree, siblings = 0, True, []
     while old_size != end:
         middle = first + _split(end - first)
@@ -388,7 +397,7 @@ def consistency_proof(
 def verify_inclusion(leaf: bytes, index: int, size: int, proof: Sequence[bytes], root: bytes) -> None:
     """Verify an inclusion proof for the leaf hash `leaf`, or raise `Unverified` (RFC 9162 section 2.1.3.2)."""
     if not 0 <= index < size:
-        raise Unverified(f"inclusion: no leaf {index} in a tree of {size}")
+        raise Unverified(f"inclusion: no leaf {index} in a tree of {size} leaves")
     _check_hashes("inclusion", leaf, root, *proof)
     at, last, digest = index, size - 1, leaf
     for sibling in proof:
@@ -419,10 +428,12 @@ def verify_consistency(
         if proof:
             raise Unverified("consistency: trees of the same size need no proof, but one was given")
         if old_root != new_root:
-            raise Unverified(f"consistency: two roots for one size, {old_size}: a split view")
+            raise Unverified(
+                f"consistency: two roots for one size, {old_size}, so the log has two histories: a split view"
+            )
         return
     if not proof:
-        raise Unverified("consistency: the proof is empty")
+        raise Unverified("consistency: the proof is empty, although the trees differ in size")
     _check_hashes("consistency", old_root, new_root, *proof)
     steps = list(proof) if old_size & (old_size - 1) else [old_root, *proof]
     at, last = old_size - 1, new_size - 1
@@ -443,13 +454,15 @@ def verify_consistency(
         raise Unverified("consistency: the proof is shorter than the tree is high")
     if old != old_root or new != new_root:
         raise Unverified(
-            f"consistency: the tree of {new_size} does not begin with the tree of {old_size}: its past was changed"
+            f"consistency: the tree of {new_size} leaves does not begin with the tree of {old_size} leaves: its past was changed"
         )
 
 
 def _check_hashes(what: str, *hashes: bytes) -> None:
     if len(hashes) > PROOF_HASHES_MAX + 2 or any(len(digest) != HASH_BYTES for digest in hashes):
-        raise Unverified(f"{what}: not a proof of at most {PROOF_HASHES_MAX} hashes of {HASH_BYTES} bytes")
+        raise Unverified(
+            f"{what}: malformed proof: expected at most {PROOF_HASHES_MAX} hashes of {HASH_BYTES} bytes"
+        )
 
 
 def _split(count: int) -> int:

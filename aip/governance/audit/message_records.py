@@ -1,6 +1,6 @@
 """Stores the per-message records that `flush` entries summarise, in files beside the audit log, up to a size limit.
 
-    audit.messages/000000004711     frames, one for each flush; named by the first entry that they can belong to
+    audit.messages/000000004711     a file of frames, one per flush, that belong to entries with index 4711 or later
 
     frame     32 bytes      the Merkle root that the flush's entry states
               4 bytes       length of the rest
@@ -10,9 +10,9 @@
 vouches for each of them. `path_of` proves one record to a reader who has the entry. A record holds a salted SHA-256 of a
 message's content, not the content.
 
-Records may be missing. The oldest file is removed when there are more than `keep_bytes`, and with the log's own segments; records
-are written without an fsync; a process that cannot reach the log drops them first; a disk error with them stops nothing else. The
-entry with its count and root always stays.
+Records may be missing, but the `flush` entry with their count and root always stays. The oldest file is removed when the files
+exceed `keep_bytes`, or when the log drops the segments that it belongs to. Records are written without an fsync, and a disk
+error in writing them stops nothing else. A process that cannot reach the log drops records before it drops audit events.
 """
 
 from __future__ import annotations
@@ -102,7 +102,8 @@ class MessageRecordWriter:
         self._folder.mkdir(mode=0o700, exist_ok=True)
         self.trim()
         path = self._folder / f"{first:0{INDEX_DIGITS}d}"
-        # The file already exists if no entry was added since a writer died or wrote a partial frame.
+        # The file may exist already, if the log gained no entry since a crash or a partial write. Then keep only its complete
+        # frames.
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         self._size = max((end for _, _, end in _frames(path)), default=0)
         cut_file(self._file, self._size)
@@ -141,8 +142,8 @@ class MessageRecords:
         raw = self.raw(entry)
         if raw is None:
             raise NotFound(
-                f"the messages of entry {entry['index']} are not kept, or it has none",
-                hint="their count and root are in the log; `audit.keep_messages_mib` of aip.yaml says how many are kept",
+                f"the messages of entry {entry['index']} are not kept any more, or the entry has none",
+                hint="the log keeps their count and Merkle root; `audit.keep_messages_mib` in aip.yaml limits the stored records",
             )
         try:
             records = _records.decode(raw)
@@ -178,7 +179,7 @@ def _files(folder: Path) -> list[Path]:
 
 
 def _frames(path: Path) -> Iterator[tuple[bytes, int, int]]:
-    """Yield the root of each complete frame with the start and end offsets of its records. Stops at a torn frame."""
+    """Yield (Merkle root, start offset, end offset) for each batch of records in the file. Stops at a partly written batch."""
     try:
         file = path.open("rb")
     except FileNotFoundError:

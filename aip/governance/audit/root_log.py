@@ -74,7 +74,9 @@ class RootLog:
         checkpoint = verify(note, [shard])
         latest = self._latest.get(checkpoint.origin)
         if latest is None and len(self._latest) >= SHARDS_MAX:
-            raise Unverified(f"{checkpoint.origin}: a root log has at most {SHARDS_MAX} shards")
+            raise Unverified(
+                f"{checkpoint.origin} cannot be added: a root log has at most {SHARDS_MAX} shards"
+            )
         if latest is not None and latest[1].size:
             before = latest[1]
             verify_consistency(before.size, checkpoint.size, before.root, checkpoint.root, proof)
@@ -96,7 +98,7 @@ class RootLog:
         return Checkpoint(self.origin, self._tree.size, self._tree.root())
 
     def prove(self, origin: str) -> ShardProof:
-        """Prove that the root log holds the last checkpoint of a shard."""
+        """Return the proof that the root log holds the latest checkpoint of the log named `origin`."""
         if origin not in self._latest:
             raise Unverified(f"{origin} is not a shard of {self.origin}")
         index, checkpoint = self._latest[origin]
@@ -173,7 +175,7 @@ class RootFolder:
         before = self.logs[log.origin].size if log.origin in self.logs else 0
         if before > log.size:
             raise Unverified(
-                f"{before} entries of {log.origin} were seen, and it now signs {log.size}: a rollback"
+                f"an earlier checkpoint covered {before} entries of {log.origin}, the new one only {log.size}: a rollback"
             )
         proof = consistency_proof(log.tree, before, log.size) if 0 < before < log.size else []
         if self._log.accept(log.note, key, proof) == len(self._notes):
@@ -197,6 +199,6 @@ class RootFolder:
             return [msgspec.json.decode(line, type=str) for line in data[:end].splitlines()]
         except msgspec.DecodeError as error:
             raise Corrupt(
-                f"{self._leaves}: {error}",
+                f"{self._leaves} is damaged: {error}",
                 hint="restore the file from a copy, since a new root log would contradict the old one",
             ) from None

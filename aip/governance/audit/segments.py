@@ -158,7 +158,10 @@ def ranges_of(path: Path, segments: Iterable[Segment]) -> Iterator[SealedRange]:
 
 
 def first_head(path: Path, sealed: int | None = None) -> Head | None:
-    """Return the first entry of the active or a sealed segment, or None if the file is missing or has no complete line."""
+    """Return the first entry of the active segment, or of the sealed segment that starts at index `sealed`.
+
+    Returns None if the file is missing or has no complete line.
+    """
     try:
         with open_file(path) if sealed is None else open_sealed(path, sealed) as file:
             return _head_of(file)
@@ -330,7 +333,7 @@ def _read_into(chain: AuditChain, path: Path) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """How long audit entries are kept after they are written. `short` permits less than six months."""
+    """How long audit entries are kept after they are written. `keep_days` may be below six months only if `short` is set."""
 
     keep_days: float
     short: bool = False
@@ -338,8 +341,8 @@ class Retention:
     def __post_init__(self) -> None:
         if self.keep_days < 0 or (self.keep_days < KEEP_DAYS_MIN and not self.short):
             raise UsageError(
-                f"keep_days: {self.keep_days:g} is less than {KEEP_DAYS_MIN}",
-                hint="the EU AI Act requires six months; set `short` if it does not apply to you",
+                f"keep_days: {self.keep_days:g} is less than {KEEP_DAYS_MIN}, the minimum",
+                hint="the EU AI Act requires six months; set `short` if that law does not apply to you",
             )
 
 
@@ -348,7 +351,7 @@ def dropped_before(segments: Sequence[SealedRange], retention: Retention, now: f
 
     A segment may be dropped if it is old enough and lies within the first `signed` entries, which a checkpoint covers.
 
-    A segment's age is that of the first entry of the *next* segment, since all its own entries are at least that old.
+    A segment's age is measured from the first entry of the *next* segment, which is no older than any of the segment's entries.
     """
     end = 0
     for segment in segments:

@@ -34,7 +34,7 @@ class SignedLog:
         if not note_text and not file.is_file():
             raise NotFound(
                 f"the log {path} has no {'witnessed' if witnessed else 'signed'} checkpoint yet",
-                hint="a running platform signs one every second and asks its witnesses: `aip up`, then try again",
+                hint="a running platform signs one every second and sends it to its witnesses: run `aip up`, then try again",
             )
         self.note = note_text or file.read_text(encoding="utf-8", errors="replace")
         try:
@@ -67,14 +67,14 @@ class SignedLog:
         if following < end:
             # Retention only drops the oldest entries, so missing entries at the end mean that the log was truncated.
             raise NotVerified(
-                f"the log {self.path} ends with entry {following - 1}, and its checkpoint signs {self.size}: it was cut",
+                f"the log {self.path} ends with entry {following - 1}, but its checkpoint signs {self.size} entries: it was cut",
                 hint="see `aip audit verify`",
             )
 
     def line(self, index: int) -> bytes:
         if not 0 <= index < self.size:
             raise NotFound(
-                f"the log's checkpoint signs entries 0 to {self.size - 1}, not {index}",
+                f"the entry is out of range: the log's checkpoint signs entries 0 to {self.size - 1}, not {index}",
                 hint="an entry is signed within a second of being written",
             )
         line = next(self.lines(index, index + 1), None)

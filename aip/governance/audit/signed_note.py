@@ -161,7 +161,7 @@ class Signer:
         message, stated = text.encode(), b""
         if self.kind == COSIGNATURE:
             if at_s is None or not 0 < at_s < 2**63:
-                raise UsageError("a cosignature needs a valid time")
+                raise UsageError("`at_s` is missing or out of range: a cosignature needs a valid time")
             message, stated = cosigned(text, at_s), struct.pack(">Q", at_s)
         return self.verifier.line(stated + self._key.sign(message))
 
@@ -268,7 +268,10 @@ def _checkpoint(text: str) -> Checkpoint:
             raise ValueError(f"{size!r} is not a valid size")
         return Checkpoint(origin, int(size), decoded, tuple(extensions))
     except (ValueError, UsageError) as error:
-        raise Unverified(f"not a checkpoint: {error}", hint="origin, size and root, a line each") from None
+        raise Unverified(
+            f"not a checkpoint: {error}",
+            hint="a checkpoint has three lines: the log's origin, its size and its Merkle root",
+        ) from None
 
 
 def cosigned(text: str, at_s: int) -> bytes:
@@ -291,7 +294,8 @@ def _parse_key(text: str, what: str, form: str) -> tuple[str, int, bytes]:
 def _check_name(name: str) -> None:
     if not _is_name(name):
         raise UsageError(
-            f"{name!r} cannot name a key", hint="a name like example.org/log: no spaces, no plus signs"
+            f"{name!r} is not a valid key name",
+            hint="use a name like example.org/log: no spaces, no plus signs",
         )
 
 
@@ -322,7 +326,8 @@ def _read(path: Path) -> Signer:
         data = file.read(KEY_FILE_BYTES_MAX)
     if exposed:
         raise KeyUnsafe(
-            f"others can read the signing key {path}", hint=f"make a new one, or: chmod 600 {path}"
+            f"others can read the signing key {path}",
+            hint=f"create a new key, or restrict this one with chmod 600 {path}",
         )
     if is_sealed(data):
         data = opener_at(path).open(data)

@@ -2,17 +2,18 @@
 
 Each problem begins with one of these words:
 
+    word           meaning
     changed        the content of a line does not match its hash; a line is not an entry, or too long for one; a compressed
                    segment is damaged
-    moved          an entry has another number than the next one: entries are missing, added or in another order
+    moved          an entry does not have the expected index: entries are missing, added or reordered
     broken chain   an entry does not follow the one before it
     missing        the log does not begin with entry 0, and no entry says that the others were dropped or archived
     cut tail       the log's own signed checkpoint covers more entries than there are
     rewritten      the entries do not have the root that a checkpoint states for them
     rollback       an earlier checkpoint covers more entries than the log now signs: an older tree was signed again
-    split view     two signed checkpoints contradict each other: they have one size and two roots, or the entries have the root of
-                   the log's own checkpoint and not that of an earlier one (a rollback that grew again looks the same)
-    tree           the kept leaf hashes are not those of the entries
+    split view     two signed checkpoints contradict each other: they have the same size but different roots, or the entries
+                   match the log's own checkpoint but not an earlier one (as also after a rollback followed by new entries)
+    tree           the stored leaf hashes do not match the entries
     signature      the log's checkpoint is not signed with the key beside it
 
 A last line without its newline is reported as `torn`, which is not a problem: its writer died before it confirmed the entry. If
@@ -21,12 +22,11 @@ a checkpoint covers that entry, the tail was cut.
 `trusted` holds checkpoints from elsewhere, such as a witness's or last month's print-out. Without them the log is compared with
 its own last checkpoint only, which a person with the files and the key can rewrite too.
 
-Speed: the log is read in ranges of about 1 MiB. `check_range` checks all lines of a range at once: each is an entry, has its
-hash, follows the line before in number and hash, and has the leaf hash that the tree keeps. If anything does not hold it
-returns None, and the same bytes are checked line by line to name the problem, with the same decoder and hashes. Ranges do not
-depend on each other, so several processes can check them; the caller checks number, chain and roots between ranges. The
-processes are forked, so that they read the open file even if it is renamed. A process with threads does not fork, and a forked
-process that dies is replaced by the caller itself.
+Speed: the log is read in ranges of about 1 MiB. `check_range` checks all lines of a range at once: each line must be an entry,
+match its hash, follow the previous line in index and hash, and match the stored leaf hash. If any check fails, the same bytes
+are checked line by line to name the problem, with the same decoder and hashes. Ranges are independent, so several processes can
+check them; the parent checks indexes, chain and roots between ranges. The processes are forked, so that they read the open file
+even if it is renamed. A process with threads does not fork. If a forked process dies, the parent checks its ranges.
 
 Lines need not be canonical JSON. Hashes and leaves are over the stored bytes, so another spelling of the same values is another
 entry, and logs from before RFC 8785 was followed can be verified.
@@ -121,7 +121,8 @@ class Report:
 def verify(path: Path, trusted: Iterable[Checkpoint] = (), *, processes: int = 1) -> Report:
     """Verify the log whose active segment is `path`. Raises OSError if it cannot be read."""
     report = Report()
-    # Read the checkpoints in this order and before the lines, since a running writer only appends after them.
+    # A running writer updates the lines, then its own checkpoint, then the witnessed one. Read them in the opposite order, so
+    # that no checkpoint is ahead of what it is compared with.
     witnessed = _read_checkpoint(witnessed_checkpoint, path, report)
     signed = _read_checkpoint(own_checkpoint, path, report)
     report.checkpoint = signed.size if signed else None
@@ -360,7 +361,7 @@ class EntryRange:
     first_at: float
     last_at: float
     leaves: list[bytes]
-    counted: tuple[bytes, ...]  # Lines of the log's own entries of a kind in `COUNTED`.
+    counted: tuple[bytes, ...]  # The lines of the gap, drop and archive entries that the log itself wrote.
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,17 +8,17 @@ stored one. All readers who require a witness's cosignature see the same log.
     an unknown origin                                      UnknownLog          (404 in the HTTP form of the protocol)
     no signature by the log's key, or a wrong one          NotTheLog           (403)
     an old size above the checkpoint's                     BadRequest          (400)
-    an old size other than the stored one                  Conflict, with the stored size: ask again from there   (409)
+    an old size other than the stored one                  Conflict            (409), which gives the size to retry with
     another root at the same size: a split view            Inconsistent        (422)
     a proof that does not hold: history was changed        Inconsistent        (422)
-    a continuation                                         a cosignature, after the new checkpoint is stored
+    a checkpoint that extends the stored one               a cosignature, after the new checkpoint is stored
 
 `Witness` is pure: storage (`WitnessStore`) and the time are arguments. `WitnessStore.keep` must be durable when it returns, and a
 store has one `Witness` at a time: nothing else may be stored between the check and `keep`. A checkpoint refused as inconsistent
 goes to `WitnessStore.evidence`: two notes signed by one key that cannot both be true.
 
-A witness does not read, judge or keep entries. After the loss of its store it trusts the first checkpoint it sees. A witness
-under the same account as the log is as honest as that account.
+A witness does not read, judge or store entries. After losing its store it trusts the first checkpoint that it sees. A witness
+that runs under the same user account as the log does not protect against that user.
 """
 
 from __future__ import annotations
@@ -103,7 +103,10 @@ class Witness:
         stored = self._memory.kept(checkpoint.origin)
         before = parse(stored) if stored is not None else Checkpoint(checkpoint.origin, 0, EMPTY_ROOT)
         if old_size != before.size:
-            raise Conflict(f"the last checkpoint seen here has {before.size} entries", size=before.size)
+            raise Conflict(
+                f"the proof starts at the wrong size: the last checkpoint seen here has {before.size} entries",
+                size=before.size,
+            )
         try:
             _check_continues(before, checkpoint, proof)
         except Unverified as error:
@@ -128,7 +131,7 @@ def _by_the_log(note: str, log: Verifier | None) -> Checkpoint:
 def _check_continues(before: Checkpoint, after: Checkpoint, proof: Sequence[bytes]) -> None:
     if before.size == 0:
         if proof:
-            raise Unverified("the proof must be empty if the previous log was empty")
+            raise Unverified("unexpected hashes: the proof must be empty if the previous log was empty")
         return
     verify_consistency(before.size, after.size, before.root, after.root, proof)
 
@@ -152,7 +155,7 @@ class WitnessFolder:
             return Verifier.parse(path.read_text())
         except FileNotFoundError:
             if sum(1 for _ in self._folder.glob("*.vkey")) >= LOGS_MAX:
-                raise UsageError(f"this witness keeps {LOGS_MAX} logs already") from None
+                raise UsageError(f"this witness keeps {LOGS_MAX} logs already, and accepts no more") from None
             write_private(path, f"{log}\n", replace=True)
             return log
 

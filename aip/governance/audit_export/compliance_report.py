@@ -28,7 +28,8 @@ from .export import Revision, Tally
 DAY_S = 86_400
 SIX_MONTHS_DAYS = 183  # Articles 19(1) and 26(6) of the EU AI Act require keeping logs for six months.
 LISTED_MAX = 200  # The maximum number of kill orders, and of decisions, listed. Totals remain exact.
-OPEN_MAX = 100_000  # The maximum number of open approval gates, and of effects, tracked (about 20 MB).
+# The most undecided approvals, and the most unfinished effects, that a report tracks (about 20 MB).
+OPEN_MAX = 100_000
 ANY_TIME = Selection()
 KINDS_MAX = 500  # The maximum number of entry kinds counted separately. The platform writes about 40.
 
@@ -113,7 +114,8 @@ class LogFacts:
         elif kind in ("effect.done", "effect.failed", "effect.kept") or (kind == "effect.refused" and key[1]):
             self._effects.discard(key)
         elif kind == "effect.refused":
-            # A cell refused the effect after logging its start. Such an entry has the effect's name but not its key.
+            # A refusal logged by a cell has the effect's name but no key. So close all of the agent's open effects with that
+            # name.
             name = entry_fields.text_of(entry, "effect")
             self._effects -= {
                 begun for begun in self._effects if begun[0] == key[0] and begun[1].startswith(f"{name}:")
@@ -150,7 +152,7 @@ class LogFacts:
 
 
 def log_facts(entries: Iterable[Entry], selection: Selection = ANY_TIME) -> LogFacts:
-    """Count the entries in the selected period, and find the policy revision in force at its start."""
+    """Count the entries in the period of `selection`, and find the policy revision that was in force when the period began."""
     facts = LogFacts()
     for entry in entries:
         if selection.in_time(entry):

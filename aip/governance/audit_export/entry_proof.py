@@ -8,11 +8,11 @@
     aip.example/audit                          the checkpoint, verbatim
     …
 
-For a `flush` entry, `extra` may have a second line: one of its messages, with the proof that its record is under the entry's
-root.
+For a `flush` entry, which summarises a batch of messages, `extra` may have a second line. That line holds the record of one
+message, with its inclusion proof under the Merkle root in the entry.
 
-Under a root of several logs (`root_log.py`), a second proof in the same format follows, with the log's checkpoint as its `extra`
-and the root's checkpoint instead of the log's. Then only the key of the root is needed.
+If the log's checkpoints are collected in a root log (`root_log.py`), a second proof in the same format follows. It has the
+log's checkpoint as its `extra`, and ends with the root log's checkpoint. Then only the root log's public key is needed.
 
 Any tool that reads the format can check the tree and the signatures. Verification costs O(log n) and needs two public keys at
 most.
@@ -63,9 +63,9 @@ class _Message(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def prove(log: SignedLog, index: int, message: str = "") -> str:
-    """Return the proof that the log's checkpoint covers an entry.
+    """Return the proof that the log's checkpoint covers the entry at `index`.
 
-    For a `flush` entry, also prove the message with id `message`.
+    If the entry summarises a batch of messages (kind `flush`), `message` may give the id of a message to prove as well.
 
     Raises `NotVerified` if the log does not match its checkpoint, `NotFound` if the message is not kept.
     """
@@ -81,7 +81,7 @@ def prove(log: SignedLog, index: int, message: str = "") -> str:
 
 
 def prove_under(log: SignedLog, index: int, message: str, shard: ShardProof, root_note: str) -> str:
-    """Return the result of `prove`, followed by the proof that a root log contains the log's checkpoint."""
+    """Return the text of `prove`, followed by `shard`, the proof that a root log (`root_log.py`) holds the log's checkpoint."""
     return f"{prove(log, index, message)}\n{_text(shard.checkpoint.text.encode(), shard.index, shard.path, root_note)}"
 
 
@@ -96,7 +96,8 @@ def _message(log: SignedLog, entry: dict[str, Any], sought: str) -> bytes:
         if decode_record(record).id == sought:
             return msgspec.json.encode(_Message(record, index, path_of(records, index)))
     raise NotFound(
-        f"entry {entry['index']} has no message {sought}", hint="`aip audit query --messages` lists them"
+        f"entry {entry['index']} has no message {sought}",
+        hint="`aip audit query --messages` lists the messages of each entry",
     )
 
 
@@ -118,14 +119,17 @@ def verify_proof(text: str, trusted: Sequence[signed_note.Verifier], witnesses_m
         ) from None
     entry = msgspec.json.decode(line)
     if not isinstance(entry, dict) or entry.get("index") != index or entry.get("hash") != line_hash(line):
-        raise NotVerified(f"leaf {index} of the log is not an entry with that index")
+        raise NotVerified(f"leaf {index} of the log is not an entry with that index and a correct hash")
     return Proved(entry, checkpoint, witnesses, _proved_message(entry, message) if message else None)
 
 
 def _under_root(
     stated: str, outer: str, trusted: Sequence[signed_note.Verifier], witnesses_min: int
 ) -> tuple[signed_note.Checkpoint, dict[str, int]]:
-    """Verify the log's checkpoint under a root log. Return it with the witnesses that cosigned the root log's checkpoint."""
+    """Verify `outer`, the proof that a root log holds the checkpoint `stated`.
+
+    Return that checkpoint, and the time at which each witness cosigned the root log's checkpoint, by witness name.
+    """
     leaf, index, path, root_text = _parts(outer)
     root = signed_note.verify(root_text, trusted, witnesses_min)
     checkpoint = verify_shard(ShardProof(signed_note.parse(stated), index, root.size, tuple(path)), root)
@@ -139,7 +143,7 @@ def _proved_message(entry: dict[str, Any], told: bytes) -> Envelope:
         message = msgspec.json.decode(told, type=_Message)
         root, count = root_of(entry), entry["detail"].get("admitted")
         if root is None or not isinstance(count, int):
-            raise Unverified(f"entry {entry['index']} is not a flush entry")
+            raise Unverified(f"entry {entry['index']} is not a flush entry, so it has no messages to prove")
         verify_inclusion(leaf_hash(message.record), message.index, count, message.path, root)
         return decode_record(message.record)
     except Unverified as error:

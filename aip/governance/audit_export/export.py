@@ -5,20 +5,20 @@ Guarantees
   - The records are in the log's order. If the export is *complete*, no entry of its range is missing.
   - The proof names the policy revision in force at the beginning, and those activated since, with their entries.
 Limits
-  - Gaps are hashes, so nobody can check that the omitted entries do not match the filter. Export a range without filters if that
-    matters.
-  - The policy revision "in force at the beginning" may not be the latest one before it, since a gap lies between them.
+  - Omitted entries (gaps) appear only as hashes, so nobody can check that they did not match the filter. If that matters,
+    export a range without filters.
+  - The proof cannot rule out that a gap hides a later policy revision than the one that it names for the start of the range.
   - Producers may not have reported everything. Events that they numbered and lost are counted (`lost`).
 
-A range is a range of *entries*, chosen by times: from the first to the last matching entry, with all entries between, since
-those of several producers interleave. Entries that retention dropped are a gap. Everything streams: a million entries need no
-more memory than ten.
+An export covers a range of entry indexes, from the first to the last entry in the selected period. Entries between those two
+are in the range whatever their time, since producers interleave. Entries that retention dropped are a gap. The export is
+streamed, so its memory use does not grow with the number of entries.
 
 The proof is a file beside the export, `FILE.proof.jsonl`:
 
     {"is":"header", …}     the request, the signed checkpoint, the format of the export
-    {"is":"gap", …}        leaves that the export does not hold, as the nodes that stand for them (`merkle_tree.Frontier`)
-    {"is":"context", …}    an entry outside the export that was in force for it: the policy revision at its beginning
+    {"is":"gap", …}        the Merkle subtree roots that replace the omitted entries (`merkle_tree.Frontier`)
+    {"is":"context", …}    the earlier entry that activated the policy revision in force at the start of the range
     {"is":"end", …}        the number of entries, times, policy revisions, and the digest of the export file
 
 Gaps and contexts are in the order of the log, and every index between them is an entry of the export. `verify_export` computes
@@ -51,7 +51,7 @@ FORMATS: dict[str, type[Format]] = {form.name: form for form in (JsonLines, Csv,
 
 PROOF_SUFFIX = ".proof.jsonl"
 PROOF_VERSION = 1
-# A context line holds an entry that is JSON-escaped a second time.
+# The longest line of a proof embeds a log entry as a JSON string, and escaping may double its size.
 PROOF_LINE_BYTES_MAX = 2 * LINE_BYTES_MAX + 2 * NOTE_BYTES_MAX
 CONTEXTS_MAX = 1_000  # The maximum number of policy revisions that a proof lists.
 
@@ -128,7 +128,7 @@ def write_part(file: BinaryIO, part: Header | Gap | Context | End) -> None:
 
 
 def read_proof(file: BinaryIO) -> Iterator[Header | Gap | Context | End]:
-    """Read the parts of a proof: one header, gaps and contexts, one end. Raises `NotVerified` for anything else."""
+    """Yield the parts of a proof file: a header, any gaps and contexts, and an end line. Raises `NotVerified` if malformed."""
     ended = False
     number = 0
     for number, line in enumerate(iter(lambda: file.readline(PROOF_LINE_BYTES_MAX), b""), 1):
@@ -139,7 +139,9 @@ def read_proof(file: BinaryIO) -> Iterator[Header | Gap | Context | End]:
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise NotVerified(f"line {number} of the proof cannot be read: {error}") from None
         if ended or isinstance(part, Header) != (number == 1):
-            raise NotVerified(f"line {number} of the proof does not belong there")
+            raise NotVerified(
+                f"line {number} of the proof does not belong there: the header must be first and the end last"
+            )
         _check(part, number)
         ended = isinstance(part, End)
         yield part
@@ -213,7 +215,10 @@ def scope_of(entries: Iterable[dict[str, Any]], selection: Selection) -> Scope:
         elif first is None and entry_fields.revision_of(entry):
             revision = int(entry["index"])
     if first is None or end is None:
-        raise NotFound("the log has no entry in that time", hint="see `aip audit query --since … --until …`")
+        raise NotFound(
+            "the log has no entry in that time range",
+            hint="try other periods with `aip audit query --since … --until …`",
+        )
     return Scope(first, end, revision)
 
 
@@ -298,7 +303,7 @@ def _decode(line: bytes) -> dict[str, Any]:
             f"an entry of the log cannot be read: {error}", hint="see `aip audit verify`"
         ) from None
     if not isinstance(entry, dict):
-        raise NotVerified("a line of the log is not an entry", hint="see `aip audit verify`")
+        raise NotVerified("a line of the log is not an entry (a JSON object)", hint="see `aip audit verify`")
     return entry
 
 

@@ -100,9 +100,9 @@ class Csv:
         try:
             cells = next(csv.reader([record_line.decode()], strict=True), [])
         except csv.Error as error:
-            raise ValueError(f"not a row: {error}") from None
+            raise ValueError(f"not a row of CSV: {error}") from None
         if len(cells) != len(COLUMNS):
-            raise ValueError(f"{len(cells)} columns instead of {len(COLUMNS)}")
+            raise ValueError(f"the row has {len(cells)} columns instead of {len(COLUMNS)}")
         return cells[-1].encode()
 
     def end(self, checkpoint: str, at: float) -> bytes:

@@ -1,17 +1,17 @@
 """The export format for security systems: OCSF 1.9 events, one JSON object for each line.
 
-    entry of the log                           OCSF class                              activity
+    entry of the log                           OCSF class and id                       activity id and name
     a call that ended (rows of `messages`)     API Activity 6003                       99 Call
     effect.begun | done | failed               API Activity 6003, success or failure   99 Effect
     *.refused                                  API Activity 6003, failure, denied      99 Call | Effect
-      and where a policy refused               + Detection Finding 2004                1 Create
+      if a policy refused, also                Detection Finding 2004                  1 Create
     kill…                                      Incident Finding 2005                   1 Create | 2 Update | 3 Close
-    run.*, gate.* by a person                  API Activity 6003                       99 the act
+    run.*, gate.* by a person                  API Activity 6003                       99, named after the action
     policy.*                                   Entity Management 3004 (a policy)       3 Update | 8 Enable …
     credential.*, role.*                       User Management 3007                    16-19
     process.*, agent.*, supervisor.*, cell.*   Application Lifecycle 6002              3 Start | 4 Stop
-      and what failed                          Application Error 6008                  1 General Error
-    anything else                              Base Event 0                            99 the kind
+      if the entry reports a failure           Application Error 6008                  1 General Error
+    anything else                              Base Event 0                            99, named after the entry's kind
 
 The first event of an entry carries the entry's own line in `raw_data`, so that it can be proved (`formats.py`). With the profile
 `record_integrity`, each event has a fingerprint (SHA-256 over its RFC 8785 form without `attestation_list`) and names the event

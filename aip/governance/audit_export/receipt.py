@@ -1,8 +1,9 @@
 """Creates and verifies the receipt for an action: the log entries of its approvals and outcome, each with a proof.
 
 The file is a JSON list of these proofs (`entry_proof.py`) and nothing else, so everything in a receipt comes from signed
-entries. The entries are linked by the salted names in `approvals` (`runtime.guard.approval.audit_name`), and an effect's
-outcome is linked by its key. A receipt cannot prove that the log has no later entry.
+entries. Entries belong to the same action if their `approvals` fields share a salted approval id
+(`runtime.guard.approval.audit_name`). An effect's outcome is matched by the effect's key. A receipt cannot prove that the log
+has no later entry.
 """
 
 from __future__ import annotations
@@ -64,7 +65,9 @@ def make(log: SignedLog, id: str, disclosed: Callable[[Entry], Any]) -> bytes:
     if any(entry not in chosen for entry in wanted):
         ids = [f"{work}/{key}" for key in named]
         raise UsageError(
-            f"{work} has {len(ids)} approvals", hint=f"name one: {', '.join(ids[-10:])}", ids=ids
+            f"the id is ambiguous: {work} has {len(ids)} approvals",
+            hint=f"name one: {', '.join(ids[-10:])}",
+            ids=ids,
         )
     return msgspec.json.encode([prove(log, entry["index"]) for entry in chosen])
 
@@ -90,7 +93,10 @@ def _names(entry: Entry) -> set[str]:
 
 
 def _end_of(log: SignedLog, use: Entry) -> list[Entry]:
-    """Return a list of at most one entry: the effect's outcome, or its resolution if it was in doubt."""
+    """Return a list of the signed entry that ends the effect begun by the entry `use`, or an empty list.
+
+    If the effect was in doubt or queued at first, the later entry that settled it is preferred.
+    """
     outcome: list[Entry] = []
     for entry in _entries(log, ENDS, use["subject"]) if use["kind"] == EFFECT_BEGUN else ():
         is_open = not outcome or outcome[0]["kind"] in ("effect.unknown", "effect.kept")

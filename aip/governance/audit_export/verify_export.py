@@ -1,9 +1,9 @@
-"""Verify an export with its two files and a public key, without a platform or a network.
+"""Verify an export with its proof file and a public key, without a platform or a network. The checks are:
 
     1  the checkpoint in the proof is signed by a trusted key (C2SP signed note)
     2  every record holds its entry's line; the line matches its hash, and follows the entry before if that is present
     3  every record is, byte for byte, the encoding of its entry
-    4  the entries at their places, and the nodes of the gaps, have the root of the checkpoint
+    4  the exported entries and the hashes of the omitted ones together give the checkpoint's Merkle root
     5  the statements of the proof (range, counts, times, policy revisions, digest) match the content
 
 Verification stops at the first problem, which it names with its line. Memory is bounded by the longest record, whatever the
@@ -40,13 +40,13 @@ from .export import (
 )
 from .formats import Format
 
-# A record holds an entry's line with every byte escaped for JSON or CSV, plus its other fields.
+# The size limit for a line of an export. It allows for an entry with every byte escaped for JSON or CSV, plus the other fields.
 RECORD_LINE_BYTES_MAX = 4 * LINE_BYTES_MAX
 
 
 @dataclass(frozen=True, slots=True)
 class Verified:
-    """The facts about an export that verification confirmed."""
+    """The result of verifying an export: its log, its range of entries and its totals."""
 
     file: str
     form: str
@@ -104,12 +104,14 @@ class _Verification:
                 self._context(part)
             elif isinstance(part, End):
                 return self._end(part)
-        raise NotVerified("the proof has no end")  # This is unreachable, since `read_proof` raises first.
+        raise NotVerified("the proof lacks its last line")  # Unreachable: `read_proof` raises first.
 
     def _gap(self, part: Gap) -> None:
         self._entries_to(part.first)
         if part.end > self._checkpoint.size:
-            raise NotVerified("the proof leaves out more entries than the log had")
+            raise NotVerified(
+                "a gap ends after the last entry: the proof leaves out more entries than the log had"
+            )
         try:
             self._tree.append_gap(part.end, part.digests())
         except ValueError:
@@ -165,7 +167,7 @@ class _Verification:
         for name in End.__struct_fields__:
             if getattr(actual, name) != getattr(stated, name):
                 raise NotVerified(
-                    f"the proof says {name} {getattr(stated, name)!r}, but it is {getattr(actual, name)!r}"
+                    f"the proof says {name} {getattr(stated, name)!r}, but the export gives {getattr(actual, name)!r}"
                 )
         return Verified(
             file=self._name,
@@ -249,7 +251,7 @@ def _form(header: Header) -> Format:
     form = kind() if kind is not None else None
     if form is None or form.version != header.form_version:
         raise NotVerified(
-            f"this AIP does not write {header.form} version {header.form_version}, so it cannot compare",
-            hint="verify it with the version of AIP that made it",
+            f"this AIP does not write {header.form} version {header.form_version}, so it cannot compare the records",
+            hint="verify the export with the version of AIP that made it",
         )
     return form

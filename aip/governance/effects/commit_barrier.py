@@ -57,7 +57,8 @@ def wait_for_commits(
     sleep: Callable[[float], None] = time.sleep,
 ) -> list[str]:
     """Wait for the commits in progress, after a kill order was issued. Returns the gateways still in the same commit step."""
-    # An empty file belongs to a gateway that has not opened its page, perhaps because the disk is full.
+    # Skip empty files. Their gateways have not set up the shared memory yet (perhaps the disk is full), so they cannot be
+    # committing.
     paths = [path for path in folder.glob(f"*{SUFFIX}") if path.stat().st_size]
     pages = {path.name.removesuffix(SUFFIX): shared_words(path) for path in paths}
     sleep(DRAIN_S)

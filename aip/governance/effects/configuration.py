@@ -64,7 +64,9 @@ class EffectsConfig(BaseModel):
     def _can_be_verified(self) -> EffectsConfig:
         identified = [name for name, config in self.connectors.items() if getattr(config, "identity", "")]
         if identified and self.issuer is None:
-            raise ValueError(f"{identified[0]} has an identity: set `issuer` to the gateway's public URL")
+            raise ValueError(
+                f"{identified[0]} has an identity, but `issuer` is missing: set `issuer` to the gateway's public URL"
+            )
         return self
 
     @field_validator("connectors")

@@ -36,7 +36,8 @@ from ...runtime.envelope import Envelope
 from ...runtime.token_bucket import TokenBucket
 
 TIMEOUT_S_MAX = 3_600.0  # Longer work should be started as a job and polled, not awaited as one effect.
-CONCURRENCY_MAX = 1_000  # The maximum sockets per connector. Beyond this, file descriptors run out first.
+# The highest `concurrency` allowed. Each effect needs a socket, and more would exhaust the file descriptors.
+CONCURRENCY_MAX = 1_000
 RATE_PER_S_MAX = 100_000.0
 # The maximum number of effects that may wait for a slot of one connector. Each holds its request in memory.
 WAITING_MAX = 1_000
@@ -115,7 +116,7 @@ class Personal(Protocol):
 
 @runtime_checkable
 class Dated(Protocol):
-    """A connector that sends along the time at which the agent requested an effect, which may be days before delivery."""
+    """A connector that tells the receiver when the agent requested an effect. Delivery may happen days later."""
 
     def asked_at(self, at: float) -> Connector:
         """Return this connector bound to one effect, which the agent requested at time `at`."""

@@ -88,24 +88,24 @@ class Url:
 @lru_cache(URLS_KEPT_MAX)
 def _parsed(text: str) -> Url:
     if len(text) > URL_CHARS_MAX:
-        raise ValueError(f"longer than {URL_CHARS_MAX} characters")
+        raise ValueError(f"the URL is longer than {URL_CHARS_MAX} characters")
     if not _PRINTABLE.match(text) or "\\" in text or "#" in text:
         raise ValueError("a URL may have only printable ASCII without \\ and # (encode the rest)")
     parts = urlsplit(text)
     scheme, host = parts.scheme.lower(), (parts.hostname or "").lower()
     if scheme not in PORTS:
-        raise ValueError("write it with http:// or https://")
+        raise ValueError("the URL's scheme is missing or unsupported: write it with http:// or https://")
     if "@" in parts.netloc:
         raise ValueError(
             "the URL may have no user name or password in it: credentials belong to the connector"
         )
     if ip_literal(host) is None and not _HOST.match(host):
-        raise ValueError("its host is neither a name nor an address")
+        raise ValueError("invalid URL: its host is neither a name nor an address")
     path = parts.path or "/"
     if _AMBIGUOUS.search(path) or any(part in ("", ".", "..") for part in path.split("/")[1:-1]):
         raise ValueError("its path has empty, dot or encoded parts, which programs read differently")
     if path.rpartition("/")[2] in (".", ".."):
-        raise ValueError("its path ends in a dot segment")
+        raise ValueError("invalid URL: its path ends in a dot segment (`.` or `..`)")
     return Url(scheme, host, parts.port or PORTS[scheme], path, parts.query)
 
 
@@ -147,7 +147,7 @@ def _pattern(path: str) -> re.Pattern[str]:
     fixed = path.removesuffix("/**") if rest else path
     if "**" in fixed or fixed.count("*") > 8:
         raise ValueError(
-            "`**` is only allowed at the end of a path, after a slash, and at most eight `*` are allowed"
+            "invalid pattern: `**` is only allowed at the end of a path, after a slash, and at most eight `*` are allowed"
         )
     body = "[^/]*".join(re.escape(part) for part in fixed.split("*"))
     return re.compile(f"{body}(/.*)?\\Z" if rest else f"{body}\\Z")
@@ -189,7 +189,7 @@ def check_gateway(text: str) -> str:
     if url.query:
         raise ValueError("the address of a gateway must have no query")
     if url.scheme == "http" and not is_this_machine(url.host):
-        raise ValueError("the key would be sent unencrypted: use https")
+        raise ValueError("with http, the key would be sent unencrypted: use https")
     return text
 
 
@@ -210,7 +210,7 @@ def allowed_addresses(host: str, answers: Iterable[str], private: Sequence[Netwo
     if not allowed:
         # The error omits the address, so that an agent cannot learn what a name resolves to in this network.
         raise NotAllowed(
-            f"{host} leads to no public address",
+            f"{host} leads to no public address, and private addresses are refused by default",
             hint="to allow it, list its address range under `private` of this connector",
         )
     return allowed

@@ -54,7 +54,7 @@ class FileConfig(ConnectorConfig):
     @classmethod
     def _is_whole(cls, value: Path) -> Path:
         if not value.is_absolute():
-            raise ValueError("the root must be an absolute path: write it from /")
+            raise ValueError("the root must be an absolute path, which starts with /")
         return value
 
 
@@ -68,11 +68,11 @@ class FileRequest(Request):
     def _stays_below(cls, value: str) -> str:
         parts = value.split("/")
         if len(parts) > DEPTH_MAX:
-            raise ValueError(f"more than {DEPTH_MAX} folders deep")
+            raise ValueError(f"the path is more than {DEPTH_MAX} folders deep")
         for part in parts:
             if part in ("", ".", "..") or not part.isprintable():
                 raise ValueError(
-                    "expected a path below the root: names joined by /, none of them empty, . or .."
+                    "expected a path below the root: names joined by `/`, none of them empty, `.` or `..`"
                 )
             if len(part.encode()) > NAME_BYTES_MAX:
                 raise ValueError(f"a name in the path has more than {NAME_BYTES_MAX} bytes")
@@ -81,7 +81,7 @@ class FileRequest(Request):
     @model_validator(mode="after")
     def _has_its_text(self) -> FileRequest:
         if (self.text is None) is not (self.mode == "remove"):
-            raise ValueError("every mode needs text except remove, which takes none")
+            raise ValueError("every mode needs `text`, except the mode `remove`, which takes none")
         return self
 
     def content(self) -> bytes:
@@ -100,7 +100,9 @@ class FileConnector:
             raise NotAllowed(f"{wish.mode} is not among the modes of this connector")
         size = len(wish.content())
         if size > self.config.write_bytes_max:
-            raise NotAllowed(f"{size} bytes exceed {self.config.write_bytes_max}")
+            raise NotAllowed(
+                f"the write is too large: {size} bytes exceed {self.config.write_bytes_max} (`write_bytes_max`)"
+            )
         return wish
 
     def describe(self, wish: FileRequest) -> str:
@@ -188,7 +190,9 @@ class _Write:
         self._file = os.open(self._name, flags, self._config.permissions, dir_fd=self._folder)
         status = os.fstat(self._file)
         if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1:
-            raise NotAllowed(f"{self._wish.path} is not a plain file with one name (no hard links)")
+            raise NotAllowed(
+                f"cannot append: {self._wish.path} is not a plain file, or has more than one hard link"
+            )
         if status.st_size + len(self._data) > self._config.file_bytes_max:
             raise NotAllowed(f"{self._wish.path} would exceed {self._config.file_bytes_max} bytes")
 
@@ -226,5 +230,5 @@ def _system_errors(path: str) -> Iterator[None]:
         yield
     except OSError as error:
         if error.errno in (errno.ELOOP, errno.ENOTDIR, errno.ENXIO):
-            raise NotAllowed(f"{path}: a part of it is a link, or has the wrong file type") from None
+            raise NotAllowed(f"{path}: a part of the path is a link, or has the wrong file type") from None
         raise EffectFailed(f"{path}: {error.strerror}") from None

@@ -3,29 +3,31 @@
     step      action                                                                 an effect that ends here is
     stamp     verify the requesting cell's MAC, which must be fresh and unused       refused; only the refusal is recorded
     request   validate against the connector's model and allow-lists; describe it    refused
-    fence     check the kill orders, before any work                                 refused
+    fence     check the kill orders (the kill fence) early                           refused
     grant     check that the plan grants this agent the connector                    refused
     policy    ask for a decision on the described request                            refused, also if there is no decision
     room      check the connector's rate limit, and wait for a slot                  refused, retryable
-    intent    fsync a ledger record, if the incarnation is current and the key new   fenced, given its old result, or in doubt
+    intent    fsync the intent to the ledger, the durable record of effects          refused, given its old result, or in doubt
     audit     fsync `effect.begun` to the audit log; nothing happens without it      failed
     prepare   do all reversible work, which the receiver may notice                  failed
     commit    check the kill orders and make the irreversible call, in ONE STEP      killed: failed, nothing was done
     outcome   wait for the result                                                    done, failed, or in doubt
     record    fsync the outcome to the ledger, and write its audit entry             in doubt if it could not be recorded
 
-"Failed" means that nothing happened and the same key may be tried again. Steps before `intent` leave no trace in the ledger. An
-effect that its receiver cannot accept yet is kept for retries, if the connector is configured so (`store_and_forward.py`).
+"Failed" means that nothing happened and the same key may be tried again. `intent` passes only if the key is new and the agent's
+incarnation is the current one. Steps before it leave no trace in the ledger. An effect that its receiver cannot accept yet is
+queued for retries, if the connector is configured so (`store_and_forward.py`).
 
-**The one step.** `commit` never waits or yields. It reads the fence's revision, checks the orders, reads the revision again and
-starts over if it moved; that read of one word is the last thing before the connector's call. If a kill order was issued:
+**The one step.** `commit` never waits or yields. It reads the revision counter of the kill orders, checks the orders, reads the
+counter again, and starts over if it changed. That second read is the last thing before the connector's call. If a kill order
+was issued:
 
     before that read            nothing is committed
     between read and return     the effect happens, and is recorded as `raced` since the revision has changed
     after the return            the effect came before the order
 
-The window of `raced` is some microseconds, or as long as the kernel suspends this process. The process that raises an order can
-wait for exactly that with `commit_barrier.py`; `aip kill` does, so that nothing is committed after it returns.
+The window for a race is a few microseconds, or as long as the kernel suspends this process. The process that issues an order
+can wait for that window to close (`commit_barrier.py`). `aip kill` does, so that nothing is committed after it returns.
 
 **At most once** for each key of an agent. A repeated key with a known outcome gets that outcome, without a call to the
 connector. The same key with another request is refused. A key with an unknown outcome raises `EffectInDoubt`, unless its
@@ -121,7 +123,8 @@ class Proposal:
     description: str
     key: str
     stamp: Stamp
-    approved: tuple[str, ...] | None = None  # For a queued effect, the persons who already approved it.
+    # The persons who already approved the effect, if it is being resent from the retry queue.
+    approved: tuple[str, ...] | None = None
     wish: Any = None  # The request as the connector has validated it.
 
 
@@ -134,14 +137,14 @@ class Ruling:
     revision: str = ""
     id: str = ""
     obligations: tuple[Mapping[str, Any], ...] = ()
-    # The revision and decision id from the organisation's OPA server.
+    # The audit log fields with the revision and decision id of an external OPA policy server.
     elsewhere: Mapping[str, str] = field(default_factory=dict)
     approved: tuple[str, ...] = ()  # The persons who have approved the effect.
     # The audit log fields that identify the approvals used.
     used: Mapping[str, Any] = field(default_factory=dict)
 
     def named(self) -> dict[str, Any]:
-        """Return the audit log fields that identify this decision."""
+        """Return the audit log fields that identify this policy decision and the approvals that it used."""
         return {"policy": self.revision, "decision": self.id, **self.elsewhere, **self.used}
 
 
@@ -158,7 +161,10 @@ class Policy(Protocol):
 
 
 class Ledger(Protocol):
-    """The durable record of effect intents and outcomes, by agent and key. Calls raise `Fenced` unless `cell` hosts the agent."""
+    """The durable record of which effects began and how they ended, by agent and idempotency key.
+
+    `begin_effect` raises `Fenced` if `cell` does not host the agent.
+    """
 
     def begin_effect(
         self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str
@@ -242,10 +248,10 @@ class Gateway:
         keeper: Keeper | None = None,
         ledger_of_kept: Ledger | None = None,
     ) -> None:
-        """Create a gateway. Without a `keeper`, undeliverable effects are not kept for retries.
+        """Create a gateway. `keeper` queues undeliverable effects for retries; without it, none are queued.
 
-        `ledger_of_kept` is the same ledger, but returns before its records are on disk. That is enough for an effect queued for
-        retries, since the broker stores it durably.
+        `ledger_of_kept` writes to the same ledger as `ledger`, but does not wait for the disk. It is used for effects that may
+        be queued, since the broker stores a queued effect durably.
         """
         self._stamps = stamps
         self._grants = grants
@@ -331,7 +337,7 @@ class Gateway:
                 await self._grants.check(effect.stamp)
                 await self._rule(effect, connector)
                 effect.step = Step.ROOM
-                # An effect that may be queued for retries takes a slot only during its delivery attempt.
+                # An effect that may be queued for retries takes its concurrency slot later, only for the delivery attempt.
                 if effect.keep_s:
                     return await self._once(effect, connector)
                 async with self._slot(effect):
@@ -344,7 +350,9 @@ class Gateway:
         except TimeoutError:
             if effect.committed:
                 raise self._doubt(effect, "its time ended") from None
-            raise DeadlineExceeded(f"not done: its time ran out at step {effect.step.value}") from None
+            raise DeadlineExceeded(
+                f"the effect was not done: its time ran out at step {effect.step.value}"
+            ) from None
 
     def _admit(self, effect: _Effect) -> Connector:
         """Run the steps that need no other process: verify the stamp, validate the request and check the kill orders."""
@@ -355,7 +363,10 @@ class Gateway:
         return self._check(effect)
 
     def _check(self, effect: _Effect) -> Connector:
-        """Validate the request with its connector, then check the kill orders and the connector's queue."""
+        """Validate the effect's request, and return its connector.
+
+        Raises if a kill order applies or too many effects are waiting.
+        """
         stamp = effect.stamp
         effect.step = Step.REQUEST
         connector = effect.connector = self._find(stamp.connector)
@@ -409,7 +420,7 @@ class Gateway:
             )
 
     def _slot(self, effect: _Effect) -> AbstractAsyncContextManager[None]:
-        """Return a context manager that holds one of the connector's slots. Raises `ConnectorBusy`."""
+        """Return a context manager that counts the effect against its connector's concurrency limit. Raises `ConnectorBusy`."""
         return self._limits[effect.stamp.connector].slot(self._clock())
 
     async def _once(self, effect: _Effect, connector: Connector) -> Any:
@@ -430,9 +441,10 @@ class Gateway:
         return await self._record_result(effect, result)
 
     async def _intend(self, effect: _Effect, connector: Connector) -> EffectGrant:
-        """Record the effect's intent in the ledger.
+        """Record in the ledger that the effect is about to begin.
 
-        If the effect times out meanwhile, the intent is withdrawn. Otherwise an effect that never began would be in doubt.
+        If the effect times out during the write, the record is closed without a result. Left open, it would make an effect that
+        never began look as if its outcome were unknown.
         """
         ledger, repeat = self._ledger, connector.config.repeat_in_doubt
         if effect.keep_s:
@@ -462,7 +474,8 @@ class Gateway:
             connector = connector.asked_at(effect.stamp.at)
         prepared = await connector.prepare(effect.wish, self._outer_key(effect), self._clock())
         try:
-            # Log a retried effect only once it has connected, since a day of failed attempts would flood the log.
+            # Log the start of a resent effect only after its connection succeeded. Otherwise a day of failed retries would
+            # flood the log.
             if effect.kept:
                 await self._record_begun(effect)
             self._commit(effect, prepared)
@@ -540,8 +553,8 @@ class Gateway:
         except (TimeoutError, NotTaken):
             raise
         except Exception as error:
-            # A disallowed address may only mean that the network is down, since routers then answer DNS queries with their own
-            # address.
+            # Every error in the prepare step is retried, even a disallowed address: while the network is down, some routers
+            # answer all DNS queries with their own private address.
             is_final = isinstance(error, AIPError) and not (
                 isinstance(error, EffectFailed) and error.retryable
             )
@@ -550,14 +563,21 @@ class Gateway:
             raise NotTaken(_reason(error), away=True) from None
         if isinstance(connector, Keeping) and not connector.takes(answer):
             asked_s = retry_after_s(answer.get("headers", {}).get("retry-after"), self._clock())
-            raise NotTaken(f"the receiver answered {answer['status']}", away=False, retry_after_s=asked_s)
+            raise NotTaken(
+                f"not accepted for now: the receiver answered {answer['status']}",
+                away=False,
+                retry_after_s=asked_s,
+            )
         return answer
 
     async def _send_kept(self, effect: _Effect, kept: KeptEffect) -> None:
         try:
             self._stamps.refuse_void(effect.stamp)
             if effect.stamp.connector not in self._connectors:
-                raise NotTaken("effects.yaml does not have the connector any more", away=True)
+                raise NotTaken(
+                    "the queued effect cannot be sent: effects.yaml does not have the connector any more",
+                    away=True,
+                )
             connector = self._check(effect)
             async with asyncio.timeout(connector.config.timeout_s):
                 await self._rule(effect, connector, kept.approved)
@@ -572,7 +592,7 @@ class Gateway:
         self._note(effect, "effect.done", raced=effect.raced)
 
     def _note_kept(self, effect: _Effect, error: AIPError) -> None:
-        """Log a failed attempt to deliver a queued effect, if the attempt was logged as begun or the refusal is permanent."""
+        """Log the failure of a resent effect, but only if this attempt's start was logged or the error is permanent."""
         if effect.step in (Step.COMMIT, Step.OUTCOME) or not error.retryable:
             kind = "effect.refused" if isinstance(error, Refused) else "effect.failed"
             self._note(effect, kind, why=error.message, code=error.code)
@@ -589,9 +609,12 @@ class Gateway:
         data = _encode(_Done(request_digest(effect.request), result))
         try:
             if len(data) > RESULT_BYTES_MAX:
-                raise InvalidPayload(f"its result of {len(data)} bytes exceeds {RESULT_BYTES_MAX}")
+                raise InvalidPayload(
+                    f"its result of {len(data)} bytes exceeds {RESULT_BYTES_MAX} bytes, the limit for an effect"
+                )
             ended = self._end(effect, data)
-            # No need to wait: if this record is lost, a retry finds the effect at the broker.
+            # For a queued effect, do not wait for the ledger. If the ledger's record is lost, a retry finds the effect at the
+            # broker.
             if effect.kept:
                 ended.add_done_callback(self._recorded)
                 return result
@@ -625,9 +648,9 @@ class Gateway:
         return EffectFailed(f"{effect.description}: {why}", step=effect.step.value)
 
     def _end(self, effect: _Effect, result: bytes | None) -> asyncio.Future[None]:
-        """Record the effect's outcome.
+        """Start recording the effect's outcome in the ledger.
 
-        Await the result with `asyncio.shield`, so that cancelling the caller does not cancel it.
+        Await the returned future with `asyncio.shield`, so that cancelling the caller does not cancel the write.
         """
         stamp, ledger = effect.stamp, self._ledger_of_kept if effect.kept else self._ledger
         return asyncio.ensure_future(
@@ -701,7 +724,8 @@ class Gateway:
 
     def _note(self, effect: _Effect, kind: str, **more: Any) -> None:
         stamp = effect.stamp
-        # Log readers find unfinished effects by the field `key`, so an effect that never began stores its key as `asked`.
+        # Readers of the audit log match an effect's start and end by the field `key`. An effect that never began must not
+        # match, so its key goes in the field `asked`.
         key = "asked" if effect.step in BEFORE_RECORD and not effect.kept else "key"
         detail = {"effect": stamp.connector, key: effect.ledger_key, "run": stamp.run}
         if effect.committed:

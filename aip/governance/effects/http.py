@@ -148,7 +148,8 @@ class HttpConfig(WebConfig):
     allow: tuple[HttpRule, ...] = Field(min_length=1, max_length=RULES_MAX)
     # Headers for every request. Values may hold secret:NAME.
     headers: dict[str, str] = Field(default_factory=dict)
-    # The audience of a token that identifies the agent and its principal, sent instead of a stored secret (`identity.py`).
+    # If set, requests carry a JWT with this audience instead of a stored secret. The JWT names the agent and the person for
+    # whom it acts (`identity.py`).
     identity: str = Field(default="", max_length=HEADER_CHARS_MAX // 8)
     idempotency_header: str = "Idempotency-Key"  # If this is empty, no idempotency key is sent.
     request_bytes_max: int = Field(default=2**20, ge=0, le=BODY_BYTES_MAX)
@@ -159,9 +160,13 @@ class HttpConfig(WebConfig):
     def _keeps_its_secrets(self) -> HttpConfig:
         if (self.repeat_in_doubt or self.keep) and not self.idempotency_header:
             name = "keep" if self.keep else "repeat_in_doubt"
-            raise ValueError(f"{name} needs idempotency_header, by which the server recognises repeats")
+            raise ValueError(
+                f"{name} needs idempotency_header to be set, so that the server can recognise repeated requests"
+            )
         if self.identity and any(name.lower() == "authorization" for name in self.headers):
-            raise ValueError("identity is sent as Authorization: leave that header out")
+            raise ValueError(
+                "`identity` is sent as Authorization, which `headers` sets too: leave that header out"
+            )
         if self.identity or any(map(is_secret, self.headers.values())):
             for rule in self.allow:
                 url = UrlRule.of(rule.url)
@@ -184,7 +189,9 @@ class HttpRequest(Request):
     @classmethod
     def _leaves_ours(cls, value: dict[str, str]) -> dict[str, str]:
         if reserved := sorted(name for name in value if name.lower() in OWN_HEADERS):
-            raise ValueError(f"only the connector sets {', '.join(reserved)}")
+            raise ValueError(
+                f"the request has reserved headers: only the connector sets {', '.join(reserved)}"
+            )
         return value
 
     @model_validator(mode="after")
@@ -192,7 +199,7 @@ class HttpRequest(Request):
         if self.body is not None and "data" in self.model_fields_set:
             raise ValueError("give body or json, not both")
         if self.method in ("GET", "HEAD") and (self.body or "data" in self.model_fields_set):
-            raise ValueError(f"{self.method} has no body")
+            raise ValueError(f"a body was given, but {self.method} has no body")
         return self
 
     @cached_property
@@ -228,10 +235,12 @@ class HttpConnector:
         if not matching:
             raise NotAllowed(f"{url.shown} matches no rule of this connector")
         if not any(wish.method in methods for methods in matching):
-            raise NotAllowed(f"{wish.method} is not allowed at {url.shown}")
+            raise NotAllowed(f"the method {wish.method} is not allowed at {url.shown}")
         size = len(wish.content)
         if size > self.config.request_bytes_max:
-            raise NotAllowed(f"a body of {size} bytes exceeds {self.config.request_bytes_max}")
+            raise NotAllowed(
+                f"a body of {size} bytes exceeds {self.config.request_bytes_max} (`request_bytes_max`)"
+            )
         return wish
 
     def describe(self, wish: HttpRequest) -> str:
@@ -263,7 +272,7 @@ class HttpConnector:
         if self.config.identity:
             if self._identify is None or self._cause is None:
                 raise NotAllowed(
-                    "no identity can be proven here: only the effect gateway has the signing key"
+                    "this process cannot issue the `identity` token: only the effect gateway has the signing key"
                 )
             token = self._identify(self.config.identity, self._cause, key, now)
             _put(headers, "Authorization", f"Bearer {token}")
@@ -428,7 +437,7 @@ class Exchange:
                 return event
             if not isinstance(event, h11.InformationalResponse):
                 raise ConnectionError("the server closed the connection without an answer")
-        raise ConnectionError(f"more than {INTERIM_MAX} interim answers")
+        raise ConnectionError(f"the server sent more than {INTERIM_MAX} interim answers (status 1xx)")
 
     async def _body(self, until: float) -> bytes:
         body, bytes_max = bytearray(), self._config.response_bytes_max
@@ -438,7 +447,7 @@ class Exchange:
                 return bytes(body)
             body += event.data
             if len(body) > bytes_max:
-                raise EffectFailed(f"its body has more than {bytes_max} bytes")
+                raise EffectFailed(f"the response is too large: its body has more than {bytes_max} bytes")
 
     async def _event(self, until: float | None = None) -> Any:
         http = self._connection.http

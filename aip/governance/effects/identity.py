@@ -27,7 +27,7 @@ LIFE_S = 300.0
 
 
 class Identities:
-    """Issues tokens for agents, under the platform's identity key."""
+    """Issues the JWTs that identify agents to external systems, signed with the platform's private `key`."""
 
     def __init__(self, key: ec.EllipticCurvePrivateKey, credentials: Credentials) -> None:
         self._key = key

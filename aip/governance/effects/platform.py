@@ -6,11 +6,13 @@
 Every attempt has the effect's key as `Idempotency-Key`, which the remote agent finds in `ctx.idempotency_key`. An agent that
 deduplicates by this key acts only once, so a call whose outcome is unknown may be repeated.
 
-    an answer                                 the result
+    the remote gateway returns                the effect ends with
+    an answer                                 that answer as its result
     a retryable error, or no answer           `NotTaken`: retry under the same key; with `keep`, the broker retries
     any other error                           `CallRefused`, with that error's code
 
-Policies see this connector as a `webhook`, an external write to one fixed receiver, so they cover it without knowing its kind.
+Policies see this connector as the kind `webhook`, since it too writes to one fixed external receiver. So policies that were
+written for webhooks also cover it.
 """
 
 from __future__ import annotations
@@ -100,7 +102,9 @@ class PlatformConnector:
             raise NotAllowed(f"this connector does not allow {name}")
         size = len(wish.content())
         if size > self.config.request_bytes_max:
-            raise NotAllowed(f"arguments of {size} bytes exceed {self.config.request_bytes_max}")
+            raise NotAllowed(
+                f"arguments of {size} bytes exceed {self.config.request_bytes_max} (`request_bytes_max`)"
+            )
         return wish
 
     def describe(self, wish: PlatformRequest) -> str:

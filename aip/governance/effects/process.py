@@ -81,7 +81,7 @@ class Command(BaseModel):
         if names != set(self.arguments):
             odd = ", ".join(sorted(names ^ set(self.arguments)))
             raise ValueError(
-                f"each placeholder of argv needs a pattern, and each pattern a placeholder: {odd}"
+                f"each placeholder of argv needs a pattern, and each pattern a placeholder: {odd} cannot be paired"
             )
         return self
 
@@ -146,10 +146,12 @@ class ProcessConnector:
         for name, value in wish.arguments.items():
             pattern = command.arguments[name]
             if len(value) > VALUE_CHARS_MAX or "\0" in value or not re.fullmatch(pattern, value):
-                raise NotAllowed(f"{wish.command}: {name} does not fit its pattern {pattern!r}")
+                raise NotAllowed(f"{wish.command}: the argument {name} does not fit its pattern {pattern!r}")
         for template, word in zip(command.argv, command.words(wish.arguments), strict=True):
             if word.startswith("-") and not template.startswith("-"):
-                raise NotAllowed(f"{wish.command}: {template} may not become an option (begin with a dash)")
+                raise NotAllowed(
+                    f"{wish.command}: the value for {template} begins with a dash, but may not become an option"
+                )
         return wish
 
     def describe(self, wish: ProcessRequest) -> str:
@@ -212,12 +214,12 @@ class _GatedProcess:
     def commit(self) -> None:
         if self._process.returncode is not None:
             raise EffectFailed(
-                f"the process ended before it was started (exit code {self._process.returncode})"
+                f"the launcher process ended before the program was started (exit code {self._process.returncode})"
             )
         try:
             os.write(self._gate, b"g")
         except BrokenPipeError:
-            raise EffectFailed("the process ended before it was started") from None
+            raise EffectFailed("the launcher process ended before the program was started") from None
 
     async def ready(self) -> None:
         """Wait until the launcher has set its resource limits and is ready for the commit."""

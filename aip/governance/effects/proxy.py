@@ -5,17 +5,18 @@
       user: aip
       password: "secret:PROXY_PASSWORD"
 
-Destinations are checked first (`destination.py`), and the proxy gets the checked address, so it cannot resolve the name again:
+AIP first resolves and checks the destination (`destination.py`). The proxy gets the checked IP address, so that a second DNS
+lookup cannot lead elsewhere:
 
     the destination is                  the connection goes
     a public address                    through a tunnel to that very address
-    an allowed private address          directly: at the proxy, 127.0.0.1 and 10.0.0.7 are other machines
+    an allowed private address          directly, since the proxy would reach another machine at 127.0.0.1 or 10.0.0.7
     in a range of `direct`              directly
-    https, and a name of `by_name`      through a tunnel to the name, which the proxy resolves
+    an https host listed in `by_name`   through a tunnel to the name, which the proxy resolves
 
-A name in `by_name` may resolve to anything, so the operator must list it in full and it applies to https only: the first byte
-of a request goes to a server that has shown a certificate for that name. TLS always ends at the destination, not at the proxy.
-A tunnel is made before the request is committed, so a proxy that refuses or fails puts no effect in doubt.
+A name in `by_name` may resolve to any address. So the operator must list it in full, and it applies only to https, where the
+server shows a certificate for the name before it gets any of the request. TLS always ends at the destination, not at the proxy.
+The tunnel is opened before the request is committed, so a proxy that refuses or fails puts no effect in doubt.
 
 The variables HTTPS_PROXY and NO_PROXY are not read, since they would come from whichever shell started the platform.
 
@@ -74,7 +75,10 @@ def _range(text: str) -> str:
 
 
 class ProxySettings(Section):
-    """An HTTP proxy for effects, webhooks, A2A, notifications and payments (docs/operate/cluster.md), for new connections."""
+    """An HTTP proxy for effects, webhooks, A2A, notifications and payments (docs/operate/cluster.md).
+
+    A change applies to new connections.
+    """
 
     url: Annotated[
         str, AfterValidator(_proxy_url), Field(description="http://HOST:PORT; empty: connections are direct.")
@@ -101,7 +105,7 @@ class ProxySettings(Section):
     @model_validator(mode="after")
     def _is_whole(self) -> ProxySettings:
         if not self.url and (self.user or self.password or self.by_name or self.direct):
-            raise ValueError("url is missing")
+            raise ValueError("url is missing, but other proxy settings are given")
         if bool(self.user) != bool(self.password):
             raise ValueError("user and password go together: set both or neither")
         return self

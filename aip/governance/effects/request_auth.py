@@ -9,23 +9,24 @@ digest of the request. `StampVerifier` refuses a stamp that is
     stale       older than `AGE_S_MAX`, or from a generation of the cell that a newer one has replaced
     replayed    used before; a retry makes a new stamp
     void        made with a key that a kill order has revoked, even if that order was lowered since
-    ahead       made at a later kill revision than the gateway has seen; refused until the gateway catches up
+    ahead       made by a cell that has seen a newer kill order than the gateway; refused until the gateway catches up
 
-Not covered: that the agent is hosted by that cell, and that its incarnation is the current one. The shard that keeps the agents'
-incarnations decides that (semantics A3). A process that can read the platform's stamp key can stamp as any cell, so one that must
-not (a sandboxed child) must not be able to read that file.
+This module does not check that the cell hosts the agent, or that the agent's incarnation is current. The checkpoint shard
+checks both (semantics A3). A process that can read the platform's stamp key can stamp as any cell, so a sandboxed child must
+not be able to read the key's file.
 
 **Authorisation.** An agent may use the connectors that the plan of its run grants to agents of its type, and no others:
 
     agents:
-      clerk: {use: "agents:Clerk", effects: [tickets]}       # may use `tickets`; every other agent of this plan nothing
+      clerk: {use: "agents:Clerk", effects: [tickets]}       # only clerks may use `tickets`
 
-The gateway decides that by what it knows itself. An agent's address names its type, a type names its pool
-(`clerk@0123456789ab`, one version of one code), and a cell's name names the pool that it hosts: a cell stamps for agents of its
-own pool only. The run is looked up among the submitted ones.
+The gateway does not rely on the cell for this. An agent's address contains its type, and the type contains its pool, which is
+the digest of its code (`clerk@0123456789ab`). A cell's name contains its pool too, and a cell may stamp only for agents of that
+pool. The run is looked up among the submitted runs.
 
-    no run, or a type that its plan does not have     no connector
-    one type under several names of a plan            only connectors granted to all these names, which stamps cannot distinguish
+    case                                              connectors allowed
+    no run, or a type that is not in the plan         none
+    a plan uses one type under several names          those granted to all these names, since a stamp shows only the type
 
 Grants only restrict. Whether the connector exists, and whether the policy allows the effect, is decided elsewhere.
 """
@@ -46,19 +47,21 @@ from ...runtime.envelope import Envelope, Kind
 KEY_BYTES = 32
 # A stamp is made just before it is sent, on the same node, but a busy machine may take seconds to read it.
 AGE_S_MAX = 15.0
-AHEAD_S_MAX = 2.0  # The clocks of all nodes agree to within one slow round trip.
+# How far in the future a request's timestamp may be. Node clocks agree to within one slow round trip.
+AHEAD_S_MAX = 2.0
 KEYS_KEPT_MAX = 4_096  # The size of the cache of cell keys. No platform has this many cells at once.
 # The maximum number of stamps remembered for replay detection, enough for 13,000 effects a second. Beyond this, new stamps are
 # refused; the check is never skipped.
 SEEN_MAX = 200_000
 
-Granted = Mapping[str, frozenset[str]]  # Maps `type@digest` to the granted connectors.
+# Maps an agent type, as `type@digest`, to the names of the connectors that it may use.
+Granted = Mapping[str, frozenset[str]]
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class StampInvalid(Refused):
-    """The stamp of an effect request, which proves the sending cell, is forged, altered, expired or already used."""
+    """The signature (stamp) that a cell put on an effect request is forged, altered, expired or already used."""
 
     code = "refused.stamp"
     default_hint = "effects are asked for with ctx.effect(connector, …), by the cell that hosts the agent"
@@ -77,14 +80,14 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
     agent: str
     incarnation: int
     envelope: str  # The id of the message that the agent was handling when it requested the effect.
-    epoch: int  # The latest revision of the kill fence that the sender has seen.
+    epoch: int  # How far the sending cell has read the history of kill orders.
     at: float
     nonce: str
     connector: str
     key: str
     deadline: float
-    # `sender` sent the message being handled, and `chain` lists the agents that wait for its answer. A kill order on any of
-    # them covers the effect.
+    # `sender` sent the message being handled, and `chain` lists the agents that wait for the answer. A kill order on the sender
+    # or on any agent in `chain` also stops this effect.
     sender: str = ""
     chain: tuple[str, ...] = ()
     run: str = ""
@@ -92,16 +95,20 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
     capability: str = ""
     labels: tuple[tuple[str, str], ...] = ()
     names: tuple[str, ...] = ()  # The agent's class and its name in the plan, for policies.
-    # The paying account's remaining budget, rounded down, as input for policies.
+    # The remaining budget as (unit, amount) pairs, rounded down. Policies get it as input.
     left: tuple[tuple[str, int], ...] = ()
-    issued: int = 0  # The newest kill order's epoch when the cell's key was issued.
+    # The sequence number of the newest kill order at the time when the cell got its signing key.
+    issued: int = 0
     credential: str = ""  # The credential of the person on whose behalf the message was sent.
-    reputation: float = 1.0  # The agent's reputation with that person, for policies.
+    # The agent's reputation with the person for whom it acts. Policies get it as input.
+    reputation: float = 1.0
     mac: bytes = b""
-    conversation: str = ""  # Used to look up data labels. It comes last, so that stored stamps still decode.
+    # The conversation's id, by which policies get its data labels (such as `pii`). This field must come last, so that values
+    # stored without it still decode.
+    conversation: str = ""
 
     def as_envelope(self) -> Envelope:
-        """Rebuild the message that caused this effect, so that the kill fence and policies can check it."""
+        """Rebuild the message that caused this effect, so that it can be checked against kill orders and policies."""
         return Envelope(
             id=self.envelope,
             kind=Kind.CALL,
@@ -167,9 +174,11 @@ def stamp_of(
 
 
 def cell_key(platform_key: bytes, cell: str, generation: int, issued: int = 0) -> bytes:
-    """Derive the stamp key for one generation of a cell, issued at kill epoch `issued`.
+    """Derive the key with which one generation of a cell signs its effect requests.
 
-    Cell names contain no `#`, so no two cells share a key.
+    `issued` is the sequence number of the newest kill order, so that a later order can revoke the key.
+
+    The inputs are joined with `#`. Cell names contain no `#`, so no two cells share a key.
     """
     name = f"aip effect stamp\x00{cell}#{generation}#{issued}\x01"
     return hmac.digest(platform_key, name.encode(), "sha256")
@@ -198,9 +207,9 @@ class StampVerifier:
         revision: Callable[[], int],
         void: Callable[[Envelope, int], Refused | None] = lambda envelope, issued: None,
     ) -> None:
-        """Create a verifier.
+        """Create a verifier. `revision` returns how far this gateway has read the history of kill orders.
 
-        The `void` callback returns a refusal if a kill order has revoked a cell's key since it was issued.
+        `void` returns a refusal if a kill order has revoked the signing key of the requesting cell, or else None.
         """
         if len(platform_key) < KEY_BYTES:
             raise ValueError(f"a stamp key must have at least {KEY_BYTES} bytes")
@@ -225,11 +234,15 @@ class StampVerifier:
             self._keys.clear()
         self._keys[name] = key
         if not now - AGE_S_MAX <= stamp.at <= now + AHEAD_S_MAX:
-            raise StampInvalid(f"the stamp of {stamp.cell} is {now - stamp.at:.1f} s old", reason="stale")
+            raise StampInvalid(
+                f"the effect request's time is out of range: the stamp of {stamp.cell} is {now - stamp.at:.1f} s old",
+                reason="stale",
+            )
         newest = self._generations.get(stamp.cell, stamp.generation)
         if stamp.generation < newest:
             raise StampInvalid(
-                f"{stamp.cell}#{stamp.generation} was replaced by generation {newest}", reason="stale"
+                f"the effect request is stale: its cell {stamp.cell}#{stamp.generation} was replaced by generation {newest}",
+                reason="stale",
             )
         if stamp.epoch > self._revision():
             raise PlatformUnavailable("the gateway has not yet seen the newest kill order")
@@ -238,7 +251,7 @@ class StampVerifier:
         self._generations[stamp.cell] = stamp.generation
 
     def refuse_void(self, stamp: Stamp) -> None:
-        """Raise a refusal if a kill order has revoked the key that signed this stamp."""
+        """Raise `Refused` if a kill order has revoked the cell's key that signed `stamp`."""
         if (refusal := self._void(stamp.as_envelope(), stamp.issued)) is not None:
             raise refusal
 
@@ -248,13 +261,19 @@ class StampVerifier:
         if mac in self._seen:
             raise StampInvalid("this stamp was used before", reason="replayed")
         if len(self._seen) >= SEEN_MAX:
-            raise PlatformUnavailable(f"more than {SEEN_MAX} effects were asked for in {AGE_S_MAX:g} s")
+            raise PlatformUnavailable(
+                f"the effect gateway is overloaded: more than {SEEN_MAX} effects were asked for in {AGE_S_MAX:g} s"
+            )
         self._seen.add(mac)
         self._order.append((now, mac))
 
 
 def granted(types: Mapping[str, str], effects: Mapping[str, Collection[str]]) -> dict[str, frozenset[str]]:
-    """Return the connectors granted to each agent type, given a plan's types (name -> type@digest) and grants by name."""
+    """Map each agent type (`type@digest`) of a plan to the connectors that it may use.
+
+    `types` maps the plan's agent names to their types, and `effects` maps the same names to their connectors. A type with
+    several names gets only the connectors that all of them have.
+    """
     by_type: dict[str, frozenset[str]] = {}
     for name, kind in types.items():
         connectors = frozenset(effects.get(name, ()))
@@ -267,7 +286,10 @@ def check_granted(stamp: Stamp, grants: Granted | None) -> None:
     kind = type_of(stamp.agent)
     pool = pool_of(stamp.cell)
     if not pool or pool != kind.partition("@")[2]:
-        raise NotGranted(f"{stamp.cell} does not host agents of the type {kind}", hint="")
+        raise NotGranted(
+            f"{stamp.cell} does not host agents of the type {kind}, so it may not request effects for them",
+            hint="",
+        )
     if grants is None:
         raise NotGranted(
             f"{stamp.agent} is not part of a run, so no plan grants it the connector {stamp.connector!r}",

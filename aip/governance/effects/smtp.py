@@ -81,7 +81,7 @@ class SmtpConfig(ConnectorConfig):
         if self.password:
             check_reference(self.password)
         if self.tls == "none" and not is_loopback(self.host):
-            raise ValueError("tls: none is only for a server on this machine, given by its IP address")
+            raise ValueError("`tls: none` is only for a server on this machine, given by its IP address")
         return self
 
     def allows(self, mailbox: str) -> bool:
@@ -134,7 +134,9 @@ class SmtpConnector:
     def check(self, request: Any) -> SmtpRequest:
         wish: SmtpRequest = SmtpRequest.of(request)
         if refused := [mailbox for mailbox in wish.all_recipients if not self.config.allows(mailbox)]:
-            raise NotAllowed(f"not among the recipients of this connector: {', '.join(refused[:5])}")
+            raise NotAllowed(
+                f"these addresses are not among the recipients of this connector: {', '.join(refused[:5])}"
+            )
         return wish
 
     def describe(self, wish: SmtpRequest) -> str:
@@ -199,7 +201,7 @@ class _Delivery:
             raise EffectFailed(f"{where}: TLS failed: {error.reason or error}") from None
         except smtplib.SMTPNotSupportedError:
             raise EffectFailed(
-                f"{where} offers no {'STARTTLS' if not config.user else 'STARTTLS or log-in'}"
+                f"the mail server {where} offers no {'STARTTLS' if not config.user else 'STARTTLS or log-in'}"
             ) from None
         except smtplib.SMTPResponseException as error:
             raise EffectFailed(f"{where} said {error.smtp_code}: {_words(error.smtp_error)}") from None
@@ -272,7 +274,7 @@ def _quoted(message: bytes) -> bytes:
 
 def _expect(answer: tuple[int, bytes], code: int, what: str) -> None:
     if answer[0] != code and not (code == 250 and answer[0] == 251):
-        raise EffectFailed(f"the server does not take {what}: {answer[0]}: {_words(answer[1])}")
+        raise EffectFailed(f"the mail server refused {what}: {answer[0]}: {_words(answer[1])}")
 
 
 def _words(answer: bytes | str) -> str:

@@ -1,22 +1,25 @@
 """Store-and-forward for effects: a connector with `keep: 7d` queues an effect until its receiver accepts it.
 
+    situation                                      result
     the receiver answers                           the agent gets its answer, as without `keep`
-    no connection, no answer, or "not now"         the broker stores the effect durably, and `ctx.effect` returns `KEPT`
-    earlier effects of the agent are still kept    the effect is queued behind them, without an attempt
+    no answer, or a temporary error                the broker stores the effect durably, and `ctx.effect` returns `KEPT`
+    the agent has earlier effects in the queue     the effect is queued behind them, without an attempt
     the receiver is already known to be down       the effect is queued without an attempt
 
-The broker resends kept effects, in order for each agent and connector. It retries an effect until the receiver accepts it,
+The broker resends queued effects, in order for each agent and connector. It retries an effect until the receiver accepts it,
 `keep` expires, or a kill order, the policy or the connector refuses it. An attempt whose answer is lost counts as not accepted.
 Every attempt has the same idempotency key, so a receiver that deduplicates applies each effect once.
 
-The durable record of each step, and what happens after a crash that follows it:
+Recovery from a crash:
 
-    intent                    the next attempt of the agent begins anew under the same key
-    accepted by the broker    likewise, and the broker recognises the key
-    outcome in the ledger     the agent gets `KEPT` again
-    taken by the receiver     the broker sends it once more, and the receiver recognises the key
+    last step before the crash          what happens next
+    the ledger recorded the intent      the agent's next attempt starts over under the same key
+    the broker stored the effect        the agent starts over too, and the broker recognises the key
+    the ledger recorded the outcome     the agent gets `KEPT` again
+    the receiver accepted the effect    the broker sends it once more, and the receiver recognises the key
 
-Only the broker's record is awaited on disk. The ledger's records follow soon afterwards, and no answer depends on them.
+The gateway waits only for the broker's record to reach the disk. The ledger's records follow soon, and no answer depends on
+them.
 """
 
 from __future__ import annotations
@@ -81,9 +84,9 @@ class Keeper(Protocol):
     """The broker's interface through which the effect gateway queues undeliverable effects."""
 
     async def keep_behind(self, effect: KeptEffect, credential: str) -> bool:
-        """Queue the effect if its agent has earlier effects queued or its receiver is down.
+        """Queue the effect, but only if its agent has earlier effects queued or its receiver is down.
 
-        Returns False if it may be sent now.
+        Returns whether it was queued. If not, the caller may send it at once.
         """
 
     async def keep(self, effect: KeptEffect, credential: str, away: str) -> None:

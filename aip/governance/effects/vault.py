@@ -1,9 +1,9 @@
 """Resolves an effect gateway's secrets by name when they are used, and redacts them from everything that leaves the gateway.
 
-`resolve` and `expand` turn `secret:NAME` into its value. `redact` replaces every value that was ever resolved by `[secret]` in
-errors, audit details and results, also where the outside echoes it: as it is, as the base64 of HTTP's Basic scheme, and
-percent-encoded. A value that the outside transforms in another way cannot be found: a service that answers with its caller's key,
-spelled backwards, discloses it.
+`resolve` and `expand` turn `secret:NAME` into its value. In errors, audit details and results, `redact` puts `[secret]` in
+place of every value that was ever resolved. It finds a value that an external system echoes unchanged, percent-encoded, or in
+the base64 of HTTP Basic authentication. It cannot find other transformations: a service that returns its caller's key reversed
+discloses the key.
 """
 
 from __future__ import annotations
@@ -88,5 +88,7 @@ def references(text: str) -> list[str]:
 def check_reference(text: str) -> str:
     """Raise `ValueError` unless `text` is a `secret:NAME` reference. The error does not quote it, since it may be a secret."""
     if not secret.is_reference(text):
-        raise ValueError("write secret:NAME, and keep the value with `aip secret set NAME`")
+        raise ValueError(
+            "not a secret reference: write secret:NAME, and store the value with `aip secret set NAME`"
+        )
     return text

@@ -1,9 +1,9 @@
 """The webhook connector: signed messages to one fixed receiver.
 
-The signature is that of Standard Webhooks 1.0 (standardwebhooks.com): HMAC-SHA256 over `id.timestamp.body` under a shared
-secret, in the headers `webhook-id`, `webhook-timestamp` and `webhook-signature: v1,<base64>`. The id is the effect's key, so a
-receiver that remembers ids recognises a repeat, and one that checks the time refuses an old recording. The header has the
-time of the attempt; the body has that of the event, so that it is the same in each attempt to send a kept effect.
+The signature follows Standard Webhooks 1.0 (standardwebhooks.com): HMAC-SHA256 over `id.timestamp.body` under a shared secret,
+in the headers `webhook-id`, `webhook-timestamp` and `webhook-signature: v1,<base64>`. The id is the effect's key, so a receiver
+can recognise a repeat by its id, and a replay by its timestamp. The header has the time of the attempt. The body has the time
+of the event, so the body stays the same when a queued effect is resent.
 
 The specification writes a secret as `whsec_` and base64. A secret without that prefix is read in two ways: the specification's
 libraries still decode it as base64, while hand-written receivers use the text itself. So the header lists a signature for each
@@ -36,7 +36,8 @@ DECODED_BYTES_MIN = 16
 class WebhookConfig(WebConfig):
     connector: Literal["webhook"] = "webhook"
     url: str
-    secret: str  # A secret:NAME reference, whose value is whsec_ and base64, or any text.
+    # A `secret:NAME` reference to the signing secret, which is either `whsec_` followed by base64, or any text.
+    secret: str
     request_bytes_max: int = Field(default=256 * 2**10, ge=1, le=BODY_BYTES_MAX)
     # The format of `timestamp` in the body. The specification leaves it open, and its examples use ISO 8601.
     timestamp: Literal["seconds", "iso8601"] = "seconds"
@@ -112,7 +113,9 @@ class WebhookConnector:
         wish: WebhookRequest = WebhookRequest.of(request)
         size = len(wish.content(0.0, self.config.timestamp))
         if size > self.config.request_bytes_max:
-            raise NotAllowed(f"a message of {size} bytes exceeds {self.config.request_bytes_max}")
+            raise NotAllowed(
+                f"a message of {size} bytes exceeds {self.config.request_bytes_max} (`request_bytes_max`)"
+            )
         return wish
 
     def describe(self, wish: WebhookRequest) -> str:

@@ -1,18 +1,19 @@
 """The guard's checks against kill orders.
 
-    enters       a new message is sent, or a waiting one begins                       Killed, or None
-    waits        whether a message in a mailbox is held back for now
-    begin        a message begins: count it against the throttles that cover it
-    peek         whether work on behalf of a message must end                         Killed, or None
-    effect       an effect is about to begin                                          Killed, LeaseLapsed, SiteAlone, or None
-    credential   a credential is used on behalf of a message                          Killed, or None
-    record_spawn      an agent is about to spawn another
-    stop         an agent ends itself or one of its descendants                       raises Denied
+    method         called when                                           refuses with
+    enters         a new message is sent, or a waiting one begins        Killed
+    waits          a mailbox asks whether to hold a message back
+    begin          a message begins, to count it against its throttles
+    peek           running work asks whether it must end                 Killed
+    effect         an effect is about to begin                           Killed, LeaseLapsed or SiteAlone
+    credential     a credential is used on behalf of a message           Killed
+    record_spawn   an agent is about to spawn another
+    stop           an agent ends itself or one of its descendants        Denied (raised, not returned)
 
 On a node that needs a lease (`lease.py`) and has none, messages wait and effects are refused.
 
-The orders are read again when the fence's revision changes. With no order in force, each check is one call and two comparisons
-(about 100 ns). With any number of orders, its cost grows only with the message's call chain.
+The orders are read again when their revision counter in shared memory changes (`fence.py`). With no order in force, a check is
+one call and two comparisons (about 100 ns). With any number of orders, its cost grows only with the message's call chain.
 """
 
 from __future__ import annotations
@@ -45,8 +46,8 @@ if TYPE_CHECKING:
 NO_MESSAGES = frozenset(level for level, rules in LEVEL_RULES.items() if rules.messages >= Treatment.REFUSED)
 NO_TURNS = frozenset(level for level, rules in LEVEL_RULES.items() if rules.turns >= Treatment.STOPPED)
 NO_EFFECTS = frozenset(level for level, rules in LEVEL_RULES.items() if rules.effects >= Treatment.REFUSED)
-# The number of words in the fence's shared memory page that throttles may use. The other three hold the revision and lease
-# state.
+# The number of 64-bit words in the node's shared memory page that throttles may use. The page's other three words hold the
+# revision counter and two expiry times (`lease.py`).
 RATE_WORDS = ALONE_WORD - 1
 EARLY_S = 0.25  # How long before its due time a throttled turn may begin.
 _MICRO = 1_000_000
@@ -188,7 +189,10 @@ class KillCheck:
         The order is in force when this returns.
         """
         if self._write is None:
-            raise UsageError("kill orders cannot be issued in this process", hint="aip kill TARGET")
+            raise UsageError(
+                "kill orders cannot be issued in this process",
+                hint="an operator can issue one with `aip kill TARGET`",
+            )
         order = new_order(target, by, reason, now)
         check_may_stop(by, order.target, self._children())
         self._write(order)
@@ -260,7 +264,8 @@ class ThrottleRate:
     def due(self, order: KillOrder, now: float) -> float:
         """Return the earliest time at which the next turn under this throttle may begin."""
         due = self._words[order.epoch % len(self._words)] / _MICRO
-        # Ignore a due time that is too far ahead: it belongs to another order, or the clock was set back.
+        # Ignore a due time that is too far ahead. Either another throttle that shares this word wrote it, or the clock was set
+        # back.
         return due - EARLY_S if due - now <= EARLY_S + 1 / order.rate + 1e-3 else now
 
     def count(self, order: KillOrder, now: float) -> None:

@@ -1,12 +1,12 @@
 """The kill drill, which measures how long after a kill order is issued the last effect is still committed on this machine.
 
-Child processes commit governed effects at a steady rate, each after a check of the fence, as an agent's process does. Each
-round issues an order against them, compares the last commit with the time at which the issuing call returned, and lifts the
-order. The target is reserved (`aip-drill`), so a drill on the fence of a running platform stops no work. Its orders are in the
+Child processes commit governed effects at a steady rate, and check the kill orders before each one, as an agent's process does.
+Each round issues an order against them, compares the last commit with the time at which the issuing call returned, and lifts
+the order. The target is reserved (`aip-drill`), so a drill on a running platform stops no work. Its orders appear in the
 history, the audit log and the notifications like any other.
 
-The children check and commit in two steps, so the figure includes delays by the operating system between them on an overloaded
-machine. An effect gateway has one step.
+A child checks and commits in two separate steps, whereas an effect gateway does both in one. So on an overloaded machine the
+measured time includes scheduling delays between the two steps.
 """
 
 from __future__ import annotations
@@ -55,7 +55,10 @@ def run(
     workers: int,
     rate_per_s: float,
 ) -> Report:
-    """Run a drill on the fence in `folder`. Raises `PlatformUnavailable` if the child processes do not start."""
+    """Measure how quickly kill orders stop effects. Raises `PlatformUnavailable` if the child processes do not start.
+
+    `folder` holds the node's kill orders. In each round, `raise_it` issues an order and `lift_it` lifts it.
+    """
     with (
         tempfile.TemporaryDirectory(prefix="aip-drill-") as place,
         _children(folder, Path(place) / "commits", workers, rate_per_s) as words,
@@ -118,7 +121,10 @@ def _children(folder: Path, page: Path, workers: int, rate_per_s: float) -> Iter
 
 
 def _work(folder: Path, page: Path, workers: int, index: int, rate_per_s: float, parent: int) -> None:
-    """Run a drill's child process: check the fence, commit and sleep, until it is killed or its parent exits."""
+    """Run a drill's child process, which commits a mock effect at `rate_per_s` unless a kill order in `folder` forbids it.
+
+    It runs until it is killed or its parent exits.
+    """
     fence, words = Fence(folder), shared_words(page, workers * _WORDS * 8)
     check = KillCheck(fence.revision, fence.orders)
     address = f"{DRILL}/{index}"

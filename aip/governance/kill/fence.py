@@ -1,23 +1,25 @@
-"""The kill fence of a node: all orders on disk, with a revision in shared memory that every guard reads (semantics K1, K4).
+"""The kill fence: a node's kill orders on disk, with a revision counter in shared memory that guards read (semantics K1, K4).
 
-    orders file   the order is appended here first; from then on it is in force, even if a process dies
-    fence page    a 64-bit revision in a memory-mapped file, increased after the append; behind it the words of throttles, and two
-                  for the lease and for sites (`lease.py`)
-    fsync         comes last, as a busy disk may take seconds. `write` returns when the order survives a power cut; processes
-                  obey it long before
+An order is written in three steps:
+
+    1  It is appended to the orders file. From then on it is in force, even if a process dies.
+    2  The 64-bit revision is increased in the fence page, a memory-mapped file. The page also holds the state of throttles, and
+       two expiry times (`lease.py`).
+    3  The orders file is synced. This comes last, since a busy disk may take seconds. `write` returns once the order would
+       survive a power cut, but processes obey it long before that.
 
 A reader compares the revision with the last one it saw (about 60 ns), and reads the orders file again only when it changed. The
-process that issues an order writes the page under a file lock, so `aip kill` works without any actor. The node's agent keeps
-disk blocks allocated past the end of the orders file, so it works on a full disk too.
+process that issues an order writes the page under a file lock, so `aip kill` works without any actor. The node agent keeps disk
+blocks allocated past the end of the orders file, so `aip kill` works on a full disk too.
 
 On every node other than the kill switch's, the fence *follows* (replicates) the switch's fence:
 
     orders.jsonl   orders raised on this node
-    shared.jsonl   the switch's history, each entry at its place; never changed
+    shared.jsonl   a copy of the switch's history, in the same order; only appended to
     follows        the identity of the switch's fence
 
-For each target the stricter of both histories applies. An order from this node that is already in the switch's history counts
-only there, so that lifting it on the switch's node reaches this one. `lower` raises an error here.
+For each target, the stricter order of the two histories applies. Once an order from this node is in the switch's history, only
+that copy counts, so that lifting it on the switch's node also lifts it here. On a replicating node, `lower` raises an error.
 
 Processes that may write the folder can change it. Untrusted code runs without access to it (`isolation: container`).
 """
@@ -40,7 +42,8 @@ from ...errors import Corrupt
 from .lease import ALONE_WORD, FenceChanged, LeaseWord
 from .orders import DRILL, KillOrder, KillOrders, new_order, not_lifted
 
-# A lineage file holds about 40,000 lines. Reading them takes about 30 ms, and only happens after a kill order.
+# The size limit of a file of parent-child pairs (`Lineage`), enough for about 40,000. Reading it takes about 30 ms, and only
+# happens after a kill order.
 LINEAGE_BYTES_MAX = 4 * 2**20
 AHEAD_BYTES = 64 * 2**10  # The disk space reserved for future orders, enough for about 300.
 _OLD = ".old"
@@ -51,7 +54,7 @@ _decoder = msgspec.json.Decoder(KillOrder)
 class Fence:
     """A node's kill orders, stored in a folder that any process of the same user may read and write.
 
-    `writer` is the name of this process's lineage file.
+    `writer` names the file in which this process records the agents that it spawns (`Lineage`).
     """
 
     def __init__(self, folder: Path, writer: str = "") -> None:
@@ -59,7 +62,9 @@ class Fence:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._own = History(folder / "orders.jsonl")
         self._shared = History(folder / "shared.jsonl")
-        self._words = shared_words(folder / "fence")  # `struct.pack_into` would zero the bytes first.
+        # Each word is written atomically. `struct.pack_into` would not do, since it zeroes the bytes first and readers could
+        # see that.
+        self._words = shared_words(folder / "fence")
         self._lineage = Lineage(folder / "lineage", writer)
         self.lease = LeaseWord(self._words)  # type: ignore[arg-type]  # As below.
 
@@ -68,7 +73,7 @@ class Fence:
 
     @property
     def pace(self) -> MutableSequence[int]:
-        """The shared memory words that track the rates of throttles."""
+        """The words of shared memory in which throttles store the time at which their next turn is due."""
         return self._words[1:ALONE_WORD]  # type: ignore[return-value]  # A memoryview has this interface.
 
     def identity(self) -> str:
@@ -104,7 +109,7 @@ class Fence:
         return orders
 
     def history(self) -> Iterator[KillOrder]:
-        """Yield every order and lift written to this fence, each with its epoch."""
+        """Yield the kill orders written on this node, and the entries that lift them, oldest first."""
         return self._own.read()
 
     # Writing --------------------------------------------------------------------------------------------------------
@@ -121,7 +126,7 @@ class Fence:
         """
         if (switch := self.follows()) is not None:
             raise FenceChanged(
-                f"orders are lowered on the kill switch's node: this one follows the fence {switch}",
+                f"orders are lowered on the kill switch's node: this node only replicates its history (id {switch})",
                 hint="run `aip kill reset` there; the reset reaches this node automatically",
             )
         with self._locked():
@@ -150,21 +155,26 @@ class Fence:
     # Between nodes (`lease.py`) ----------------------------------------------------------------------------------------
 
     def follows(self) -> str | None:
-        """Return the id of the kill switch's fence that this fence replicates, or None."""
+        """Return the id of the kill switch's history of orders, if this node replicates that history, or else None."""
         path = self._folder / "follows"
         return path.read_text() if path.exists() else None
 
     def follow(self, fence: str) -> None:
         """Start replicating the kill switch's fence. Raises `FenceChanged` if this fence already replicates another one."""
         if (current := self._write_once("follows", fence)) != fence:
-            raise FenceChanged(f"the kill switch has the fence {fence}; this node follows {current}")
+            raise FenceChanged(
+                f"the kill switch's history of orders was replaced: its id is {fence}, but this node follows {current}"
+            )
 
     def merged(self) -> int:
         """Return the latest epoch of the kill switch's history that this node has stored."""
         return sum(1 for _ in self._shared.read())
 
     def merge(self, orders: Iterable[KillOrder]) -> int:
-        """Store the next entries of the kill switch's history, skipping duplicates and entries after a gap."""
+        """Append `orders` to this node's copy of the kill switch's history, and return the copy's length.
+
+        Orders that the copy already has, or that would leave a gap in it, are skipped.
+        """
         with self._locked():
             epoch, fresh = self.merged(), []
             for order in orders:
@@ -176,7 +186,7 @@ class Fence:
         return epoch
 
     def unreported(self) -> list[KillOrder]:
-        """Return the orders issued on this node that the kill switch's history lacks, except those of drills."""
+        """Return the kill orders issued on this node that the control node has not recorded yet, except those of drills."""
         reported = max((self._told(order) for order in self._shared.read()), default=0)
         return [order for order in not_lifted(self.history(), reported) if order.target != DRILL]
 
@@ -184,7 +194,10 @@ class Fence:
         return order.origin_epoch if order.origin == self.identity() else 0
 
     def adopt(self, fence: str, raised: Iterable[KillOrder]) -> int:
-        """Add orders from another node to this history, each once. Returns the number of new ones. Raises `UsageError`."""
+        """Add the kill orders `raised` by another node, and return how many were new. Raises `UsageError`.
+
+        `fence` is the id of that node's store of kill orders.
+        """
         with self._locked():
             latest = max((order.origin_epoch for order in self.history() if order.origin == fence), default=0)
             fresh = [_raised_on(fence, order) for order in raised if order.epoch > latest]
@@ -213,7 +226,7 @@ def _raised_on(fence: str, order: KillOrder) -> KillOrder:
 
 
 class History:
-    """A file of kill orders: one line of JSON each, appended, never rewritten. An order's epoch is its place in the file."""
+    """An append-only file of kill orders, one line of JSON each. An order's sequence number (`epoch`) is its line in the file."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -267,13 +280,13 @@ class Lineage:
     """Records which agent or run spawned which, so that an order reaches descendants on every node.
 
     An agent is a child of the agent that spawned it. A run is a child of its plan (`plan:NAME`), and of the run that started it
-    for a task. The process writes the line before it checks the fence for the last time. So either the order is in force and
-    refuses the child, or the line is written and readers of the order read it too.
+    for a task. A process records a spawn before its last check of the kill orders. So either that check sees an order and
+    refuses the child, or the order comes later and its readers find the record.
 
-    Each process appends to a file of its own, without fsync: it survives kill -9, as spawns do (semantics A2). At
-    `LINEAGE_BYTES_MAX` a process begins a new file and keeps one old one. Of older children only the run is known, which they
-    have in their messages, and not the plan of a run until its process starts again. An agent whose process dies during its
-    first activation has no known parent.
+    Each process appends to a file of its own, without fsync. The file survives kill -9, as spawns do (semantics A2). At
+    `LINEAGE_BYTES_MAX` a process begins a new file and keeps one old file. When an older record is lost, an agent is linked
+    only to its run, which its messages name, and a run is not linked to its plan until the run's process starts again. An agent
+    whose process dies during its first activation has no known parent.
     """
 
     def __init__(self, folder: Path, writer: str = "") -> None:

@@ -1,7 +1,7 @@
 """Leases, which make a kill order take effect even on nodes that it cannot reach. This module does no I/O.
 
-    one node        its fence is the authority: it needs no lease, and killing needs no running process
-    several nodes   each node has a fence of its own, which follows the history of the kill switch's (`fence.py`, `shared.jsonl`)
+    one node        its kill fence (its store of orders) is authoritative: it needs no lease, and killing needs no running process
+    several nodes   each node has its own fence, which replicates the fence on the kill switch's node (`fence.py`, `shared.jsonl`)
 
 The node agent renews the lease: it reports orders that were issued on its node, and receives the orders that it lacks and a new
 lease term. It stores the orders first (durable, then visible), then writes the end of the term into the fence page, where every
@@ -11,13 +11,14 @@ guard and the effect gateway read it. For an order in force on the switch's node
     a term requested after t     came with the order, which was in force on the node before that term began
 
 So no effect begins on any node later than t + LIFE_S. After the end of a term, effects are refused (`LeaseLapsed`, retryable)
-and messages wait up to their deadline; running turns go on. Merging histories never makes an order milder: a lift is applied at
-its place in the switch's history, so it lowers only what its signers saw, and later orders of this node stay in force until the
-switch's history has them.
+and messages wait up to their deadline; running turns go on. Merging histories never makes an order milder. An entry that lifts
+an order applies at its position in the switch's history, so it affects only orders that its signers saw. Later orders of this
+node stay in force until the switch's history has them.
 
-    word in the page        0                          no lease is needed here
-                            a time within a term       effects may begin until then
-                            anything else              lapsed; also a word from before the machine was booted
+    expiry time in the fence page    meaning
+    0                                no lease is needed here
+    at most one term ahead           effects may begin until then
+    anything else                    the lease has lapsed, or the value is from before the last boot
 
 The clock also counts while a machine sleeps (`BOOT_CLOCK`), and is only compared with itself. Two cases are not covered: a
 virtual machine that is stopped from outside together with its clock, and a process that gets no processor for more than
@@ -44,12 +45,14 @@ LIFE_S = 2.0
 MARGIN_S = 0.1
 WAIT_S = 0.5  # The time between renewals if there are no new orders, spent on the round trip and a long poll.
 ASK_TIMEOUT_S = 0.9  # The timeout of one renewal. Two attempts fit into one lease.
-ORDERS_MAX = 1_000  # The maximum orders per response. A node gets no lease until it has received them all.
+# The maximum kill orders per response. A node gets no lease until it has received every order that it lacks.
+ORDERS_MAX = 1_000
 WORD = 511  # The index in the fence page of the word that holds the lease's expiry.
-# The index of the word that holds the time at which a disconnected site's effects stop (`site.py`).
+# The index, in the shared memory page, of the time at which a platform stops its effects if it cannot reach its headquarters
+# platform (`site.py`).
 ALONE_WORD = 510
 NANO = 1_000_000_000
-_NEEDED = 1  # An expiry time long past, which marks a lease as required.
+_NEEDED = 1  # An expiry time long past. Unlike 0, it means that the node needs a lease and has none.
 
 
 def boot_ns() -> int:
@@ -57,7 +60,7 @@ def boot_ns() -> int:
 
 
 class LeaseLapsed(Refused):
-    """This node has lost contact with the kill switch, so no effect begins on it (guarantee K9)."""
+    """This node has lost contact with the kill switch and may have missed an order, so it refuses effects (guarantee K9)."""
 
     code = "refused.lease"
     retryable = True
@@ -65,7 +68,10 @@ class LeaseLapsed(Refused):
 
 
 class SiteAlone(Refused):
-    """This site has had no contact with its headquarters for too long, so no effect begins (guarantee K11)."""
+    """This platform refuses effects, since it has been cut off for too long from the platform whose kill orders it follows.
+
+    See guarantee K11, and `site.py`.
+    """
 
     code = "refused.alone"
     retryable = True
@@ -73,9 +79,9 @@ class SiteAlone(Refused):
 
 
 class FenceChanged(UsageError):
-    """This node's kill fence has orders that the kill switch lacks, or comes from another kill switch.
+    """The kill switch has lost orders that it already sent this node, or is not the kill switch that this node has followed.
 
-    The node stores nothing and gets no lease.
+    The node accepts no orders from it and gets no lease.
     """
 
     code = "user.fence_changed"
@@ -92,27 +98,30 @@ class NodeReport(msgspec.Struct, frozen=True):
     mail: int = 0  # The number of messages that wait for busy agents.
     memory_bytes: int = 0
     silent: tuple[str, ...] = ()  # Processes that do not respond.
-    has_lease: bool = True  # False on the control node, whose fence is the authority.
+    # False on the control node, which holds the authoritative kill orders and needs no lease.
+    has_lease: bool = True
     ahead_s: float = 0.0  # How far the node's wall clock is ahead of the platform's time.
 
 
 class Renewal(msgspec.Struct, frozen=True, array_like=True):
     node: str
-    fence: str  # The identity of the node's own fence.
+    fence: str  # The unique id of the node's own store of kill orders.
     after: int  # The latest epoch of the kill switch's history that the node has merged.
-    raised: tuple[KillOrder, ...] = ()  # Orders issued on the node that the switch's history lacks.
+    # Kill orders issued on the node that the kill switch has not recorded yet.
+    raised: tuple[KillOrder, ...] = ()
     wait_s: float = WAIT_S  # How long the switch may wait for a new order before it answers.
     census: NodeReport = NodeReport()  # This is for display only and does not affect the lease.
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True):
-    fence: str  # The id of the kill switch's fence.
+    fence: str  # The unique id of the kill switch's store of kill orders.
     epoch: int  # The latest epoch of the kill switch's history.
     orders: tuple[KillOrder, ...]  # The orders after `Renewal.after`, each with its epoch.
     # The lease duration, counted from the request. It is 0 if the node still lacks further orders.
     life_s: float
     waited_s: float = 0.0  # How long the switch waited for a new order before it answered.
-    alone_until: int = 0  # The value for `LeaseWord.alone_until`.
+    # The Unix time at which effects stop unless the headquarters platform is reached again (`site.py`), or 0 for never.
+    alone_until: int = 0
 
 
 class LeaseWord:
@@ -128,7 +137,7 @@ class LeaseWord:
 
     @property
     def alone_until(self) -> int:
-        """The Unix time at which effects stop unless headquarters is reached again, or 0 for never."""
+        """The Unix time at which effects stop unless the headquarters platform is reached again (`site.py`), or 0 for never."""
         return self._words[ALONE_WORD]
 
     @alone_until.setter
@@ -136,7 +145,10 @@ class LeaseWord:
         self._words[ALONE_WORD] = at
 
     def require(self) -> None:
-        """Require a lease on this node. A current lease stays valid, so that the node agent can restart."""
+        """Make effects on this node depend on a lease.
+
+        An existing lease is kept, so restarting the node agent interrupts nothing.
+        """
         if not self._words[WORD]:
             self._words[WORD] = _NEEDED
 

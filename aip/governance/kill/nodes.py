@@ -30,7 +30,7 @@ _NAME = re.compile(r"node-[0-9a-z]{1,40}\Z")  # Node names are restricted, since
 class NodeState(StrEnum):
     ANSWERS = "answers"
     SILENT = "silent"  # The node has not reported for longer than a lease lasts.
-    EMPTY = "empty"  # The node has no cell, and so no node agent.
+    EMPTY = "empty"  # The node runs no cell, so it has no process that sends status reports.
     LOST = "lost"  # The node is silent, and Ray no longer lists it.
 
 
@@ -67,7 +67,8 @@ class NodeReports:
         try:
             write_private(path, msgspec.json.encode(census or NodeReport()), replace=True, sync=False)
         except OSError:
-            # If the disk is full, store only the time of the report. The lease does not depend on this file.
+            # If the disk is full, keep only the report's time, as the file's timestamp. The node's lease does not depend on
+            # this file.
             path.touch(mode=0o600)
         os.utime(path, (now, now))
 
@@ -103,7 +104,7 @@ class NodeReports:
 
 
 def node_states(heard: Iterable[Node], in_ray: Collection[str]) -> dict[str, dict[str, Any]]:
-    """Return the state and latest report of every node, by name. `in_ray` holds the names of the nodes that Ray lists."""
+    """Map each node's name to its state and latest report. `heard` has the nodes that reported, `in_ray` those that Ray lists."""
     by_name = {node.name: node for node in heard}
     return {name: _row(by_name.get(name), name in in_ray) for name in sorted({*by_name, *in_ray})}
 

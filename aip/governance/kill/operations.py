@@ -26,7 +26,7 @@ def fence_of(home: Home) -> Fence:
 
 
 def meant(home: Home, target: str) -> str:
-    """Normalise a kill target that a user typed. A run may be given as `run:last`, or as a unique prefix of its id.
+    """Normalise a kill order's `target` as a user typed it. A run may be given as `run:last`, or as a unique prefix of its id.
 
     Raises `UsageError`, or `NotFound` if there is no such run.
     """
@@ -82,7 +82,10 @@ def reset_of(
     level: Level | None = None,
     rate: int = 0,
 ) -> Reset:
-    """Make an unsigned reset for the kill order in force on a target. Raises `NotFound` or `ResetRefused`."""
+    """Create a reset: the document that operators sign in order to lower the kill order on `target`.
+
+    Raises `NotFound` or `ResetRefused`.
+    """
     fence, target = fence_of(home), check_target(target)
     order = fence.orders().standing_on(target)
     if order is None:
@@ -91,7 +94,7 @@ def reset_of(
 
 
 def submit(home: Home, signed: SignedReset, by: str, now: float) -> KillOrder:
-    """Perform a signed reset. Raises `ResetRefused`."""
+    """Lower a kill order as the document `signed` by the operators requests. Raises `ResetRefused`."""
     fence = fence_of(home)
     keys, needed = operators.operator_keys(home), _needed(home)
     identity = fence.identity()
@@ -103,7 +106,7 @@ def submit(home: Home, signed: SignedReset, by: str, now: float) -> KillOrder:
 
 
 def needed_by(home: Home, reset: Reset) -> int | None:
-    """Return how many signatures a reset needs, or None if the reset is for another platform (it may still be signed here)."""
+    """Return how many operators must sign `reset` to lower its kill order, or None if the order is on another platform."""
     identity = stores.KILL.at(home) / "identity"
     if not identity.exists() or identity.read_text() != reset.fence:
         return None
@@ -111,7 +114,9 @@ def needed_by(home: Home, reset: Reset) -> int | None:
 
 
 def lift_alone(home: Home, target: str, reason: str, operator: str, now: float, *, by: str = "") -> KillOrder:
-    """Make, sign and submit a reset. `by` names the person who asked, if it is not the operator.
+    """Lift the kill order on `target` with the signature of one `operator`.
+
+    `by` is the person who asked, if that is someone else.
 
     Raises `ResetRefused` if one signature is not enough.
     """
@@ -123,8 +128,8 @@ def lift_alone(home: Home, target: str, reason: str, operator: str, now: float, 
         )
         named = "--all" if target == PLATFORM else target
         raise ResetRefused(
-            f"lowering an order takes {needed} signatures here, and {count or 'no'} operator{'s' * (count != 1)} may sign",
-            hint=f"{first}`aip kill reset make {named} --out FILE`; another one signs it (`sign FILE`); then `submit FILE`",
+            f"lowering an order takes {needed} signatures here, not one; {count or 'no'} operator{'s' * (count != 1)} may sign",
+            hint=f"{first}run `aip kill reset make {named} --out FILE`, let another operator `sign FILE`, then `submit FILE`",
             needed=needed,
         )
     reset = reset_of(home, target, reason, now)

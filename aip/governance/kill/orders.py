@@ -1,9 +1,9 @@
 """Kill orders: their levels, their targets, and which of them are in force. This module does no I/O.
 
-`LEVEL_RULES` defines what each level does; the guard, the cells and docs/reference/semantics.md use it. From level to level no
-rule gets milder (`Treatment` is ordered from mild to strict, and a test checks the table), so of several orders that cover a
-message only the strictest matters. No level takes back what was done, or reaches a thread or process that acts outside AIP before
-its process is ended (terminate and above, `actors/nodes/agent.py`).
+`LEVEL_RULES` defines what each level does; the guard, the cells and docs/reference/semantics.md use it. No rule is milder at a
+higher level (`Treatment` is ordered from mild to strict, and a test checks the table), so of several orders that cover a
+message only the strictest matters. No level undoes what was done. A thread or process that acts outside AIP is stopped only
+when its process is ended, at level terminate and above (`actors/nodes/agent.py`).
 
 An order names a target:
 
@@ -16,8 +16,9 @@ An order names a target:
     run/ID               one run of a plan, with what it started
     NAME                 all agents of a type, whatever their code and configuration; or a plan's agents of that name, with its
                          models and tools (`models.writer`)
-    TYPE.CONFIG          all agents of a type with one configuration; TYPE@DIGEST, TYPE.CONFIG@DIGEST: of one version
-    TYPE/KEY             one agent; if the digests are omitted, in any version
+    TYPE.CONFIG          all agents of a type with one configuration
+    TYPE@DIGEST          all agents of a type with one version of the code; TYPE.CONFIG@DIGEST also fixes the configuration
+    TYPE/KEY             one agent, in any version unless TYPE includes the digests
 
 `names` returns every name that covers a message. A check looks each of them up, so its cost depends on the length of the
 message's chain, not on the number of orders. An order on an agent, a run or a plan also covers its descendants
@@ -54,13 +55,13 @@ PLATFORM = "platform"
 DRILL = "aip-drill"  # The target of drills. The name is reserved, so it has no agents.
 PLAN = "plan:"
 CAPABILITY = "capability:"
-OWNER = "default"  # The name of the default project, whose messages carry no tenant.
+OWNER = "default"  # The name of the default project. Its messages leave the `tenant` field empty.
 _PLAN = re.compile(r"[a-z][a-z0-9_.-]{0,62}\Z")  # The syntax of plan names.
 _TOOL = re.compile(r"[./:-]*\w[\w./:-]{0,255}\Z")  # The syntax of tool names, without wildcards or lists.
 TARGET_KINDS = {"node": KEY, "pool": KEY, "tenant": KEY, "capability": _TOOL, "plan": _PLAN}
 # Optional prefixes of targets, and what each is normalised to.
 _SAME = {"agent": "", "type": "", "run": "run/"}
-# The cache size for target names, since a cell looks up the same addresses repeatedly.
+# The number of agent addresses whose kill targets are cached, since a cell looks up the same addresses repeatedly.
 _KNOWN_ADDRESSES = 8_192
 TARGET_HINT = "platform, node:NAME, pool:NAME, tenant:NAME, capability:NAME, plan:NAME, run/ID, an agent's address, or its name"
 MAY_STOP_ANYTHING = ("user:", "trigger:", "aip:")  # Callers that may stop any target.
@@ -120,20 +121,20 @@ _WORDS = {
 
 @dataclass(frozen=True, slots=True)
 class LevelRules:
-    """The effects of a kill level on its target. Held messages wait until the order is lowered or their deadline passes."""
+    """What a kill level does to its target. A held message waits until the order is lowered or the message expires."""
 
-    messages: Treatment  # New messages to, from and on behalf of the target.
+    messages: Treatment  # What happens to new messages to, from and on behalf of the target.
     waiting: Treatment  # The treatment of messages that are already in a mailbox.
-    turns: Treatment  # Running turns.
+    turns: Treatment  # What happens to turns that are already running.
     effects: Treatment  # Effects that have not begun. An effect that has begun is never interrupted.
-    new_agents: Treatment  # The treatment of agent activations and spawns.
-    credentials: Treatment  # The treatment of tokens and leases that the target holds.
+    new_agents: Treatment  # What happens when an agent is about to be activated or spawned.
+    credentials: Treatment  # Whether the target's credentials stay valid.
     processes: Treatment  # The treatment of new cells and runs for the target.
 
 
 _GO, _RATE, _WAIT, _NO = Treatment.GOES_ON, Treatment.METERED, Treatment.WAITS, Treatment.REFUSED
 
-#                                    messages waiting turns         effects new agents credentials processes
+# The arguments of `LevelRules` are, in order: messages, waiting, turns, effects, new_agents, credentials, processes.
 LEVEL_RULES: dict[Level, LevelRules] = {
     Level.THROTTLE: LevelRules(_RATE, _RATE, _GO, _GO, _RATE, _GO, _GO),
     Level.PAUSE: LevelRules(_WAIT, _WAIT, _GO, _GO, _WAIT, _GO, _GO),
@@ -192,7 +193,10 @@ def names(envelope: Envelope) -> list[str]:
 
 @lru_cache(_KNOWN_ADDRESSES)
 def capability_targets(kind: str, capability: str) -> tuple[str, ...]:
-    """Return the kill targets that cover a capability: its name, its domains, and the names that `aip mcp` may publish."""
+    """Return the `capability:NAME` targets of kill orders that cover `capability` on the agent type `kind`.
+
+    NAME is the capability's name, a dotted prefix of it, or a tool name under which `aip mcp` may publish it.
+    """
     # Include the raw spelling too, since a stored order may have a name such as `from_`, which is not normalised.
     spellings = (normal_name(capability).split("."), capability.split("."))
     targets = [".".join(parts[:count]) for parts in spellings for count in range(len(parts), 0, -1)]
@@ -211,12 +215,13 @@ class KillOrder(msgspec.Struct, frozen=True):
     lifted: bool = False
     level: Level = Level.TERMINATE  # An order stored without a level is a terminate order.
     rate: float = 0.0  # For a throttle, the turns allowed per second on each node.
-    remains: Level | None = None  # For a lift, the level that stays in force.
-    nonce: str = ""  # For a lift, the nonce of its reset, which prevents reuse.
-    signers: tuple[str, ...] = ()  # For a lift, the operators who signed the reset.
+    remains: Level | None = None  # If this entry lowers an order (`lifted`), the level that stays in force.
+    # If this entry lowers an order, the nonce of the signed request, which prevents its reuse.
+    nonce: str = ""
+    signers: tuple[str, ...] = ()  # If this entry lowers an order, the operators who signed the request.
     epoch: int = 0  # The order's position in the history, set when it is read.
-    origin: str = ""  # The id of the fence that issued the order, if it came from another node.
-    origin_epoch: int = 0  # The order's epoch on that fence.
+    origin: str = ""  # If another node issued the order, the id of that node's store of kill orders.
+    origin_epoch: int = 0  # The order's position in the history of the node that issued it.
 
 
 def stricter(one: KillOrder, other: KillOrder) -> KillOrder:
@@ -259,7 +264,7 @@ class KillOrders:
     def __init__(self) -> None:
         self.standing: dict[str, KillOrder] = {}
         self.epoch = 0
-        self.spent: set[str] = set()  # The nonces of resets that were already used.
+        self.spent: set[str] = set()  # The nonces of the signed requests that have already lowered an order.
         # For each target, the epoch of the newest order that voided its credentials.
         self.revoked: dict[str, int] = {}
         self._inherited: dict[str, KillOrder] = {}
@@ -282,7 +287,7 @@ class KillOrders:
             self.standing[order.target] = left
 
     def standing_on(self, target: str) -> KillOrder | None:
-        """Return the order in force on `target`. For a capability, an order under another spelling matches too."""
+        """Return the order in force on `target`, or None. A capability's name matches in any of its spellings."""
         if target in self.standing or not target.startswith(CAPABILITY):
             return self.standing.get(target)
         meant = identity(target.removeprefix(CAPABILITY))
@@ -307,7 +312,8 @@ class KillOrders:
     def join(self, others: KillOrders) -> None:
         """Merge in the orders of another history. If both have an order on a target, the stricter one applies."""
         for target, epoch in others.revoked.items():
-            # This history has not received the revoking order yet, so that order will get a later epoch than all current ones.
+            # The order that revoked the target's credentials is not in this history yet. It will get a later epoch than all
+            # current orders, so use the next epoch.
             self.revoked[target] = self.epoch + 1 if self.epoch else epoch
         self.epoch = self.epoch or others.epoch
         self.spent |= others.spent
@@ -324,7 +330,7 @@ class KillOrders:
         return any(":" not in target or target.startswith(PLAN) for target in targets)
 
     def inherit(self, children: Mapping[str, Iterable[str]]) -> None:
-        """Extend orders to descendants. `children` has the children of each parent, by address or `run/ID`."""
+        """Extend each kill order to its target's descendants. `children` maps a parent's address or `run/ID` to its children."""
         self._inherited.clear()
         self._inherited_revoked.clear()
         for parent in children:
@@ -355,7 +361,7 @@ class KillOrders:
                     pending.append(child)
 
     def adopt(self, parent: str, child: str) -> KillOrder | None:
-        """Extend the orders on a parent to a child that is being spawned."""
+        """Extend the kill orders on `parent` to a `child` that is being spawned. Returns the strictest of them, or None."""
         order = strictest(order for order in (self._direct(parent), self._inherited.get(parent)) if order)
         if order is not None:
             self._pass_on(order, parent, {parent: (child,)})
@@ -369,7 +375,7 @@ class KillOrders:
     # Coverage -----------------------------------------------------------------------------------------------------
 
     def covering(self, found: Iterable[str]) -> Iterator[KillOrder]:
-        """Yield every order in force, direct or inherited, on any of these targets."""
+        """Yield every kill order in force, direct or inherited from a parent, on any of the target names in `found`."""
         standing, inherited = self.standing, self._inherited
         for name in found:
             if (order := standing.get(name)) is not None:
@@ -378,7 +384,10 @@ class KillOrders:
                 yield order
 
     def void_since(self, envelope: Envelope, places: Iterable[str] = ()) -> int:
-        """Return the epoch before which credentials used for this message are void, or 0 if none were revoked."""
+        """Return the sequence number of the newest kill order that revoked credentials for this message, or 0 if there is none.
+
+        Credentials issued before that order are void. `places` are further targets to check, such as `node:NAME`.
+        """
         if not self.revoked:
             return 0
         direct, inherited = self.revoked, self._inherited_revoked
@@ -386,7 +395,7 @@ class KillOrders:
         return max(max(direct.get(name, 0), inherited.get(name, 0)) for name in targets)
 
     def against(self, envelope: Envelope, places: Iterable[str] = ()) -> KillOrder | None:
-        """Return the strictest order that covers this message, or its node or pool in `places`."""
+        """Return the strictest kill order on this message or on any of `places` (targets such as `node:NAME`), or None."""
         if not self.standing:
             return None
         return strictest(self.covering((*names(envelope), *places)))
@@ -404,10 +413,10 @@ def new_order(
     if level is Level.THROTTLE and not RATE_MIN <= rate <= RATE_MAX:
         raise UsageError(
             f"a throttle needs a rate from {RATE_MIN:g} to {RATE_MAX:g} turns a second, not {rate:g}",
-            hint="aip kill TARGET --level throttle --rate 5",
+            hint="for example: aip kill TARGET --level throttle --rate 5",
         )
     if level is not Level.THROTTLE and rate:
-        raise UsageError(f"only a throttle has a rate, not {level}")
+        raise UsageError(f"a rate was given, but only a throttle has a rate, not {level}")
     return KillOrder(check_target(target), now, by, reason[:REASON_CHARS_MAX], level=level, rate=rate)
 
 
