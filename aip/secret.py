@@ -35,7 +35,8 @@ from .storage.settings.secret_names import is_reference as is_reference
 
 # On other nodes, a cell sets this to fetch a secret by name from the control node. It raises `NotFound`.
 elsewhere: Callable[[str], str] | None = None
-OF_ENV_FILE = "AIP_ENV_FILE_"  # Secrets with this prefix belong to bundles (`aip/compute/environment.py`).
+# The prefix of the secrets that hold plans' `.env` files (`aip/compute/environment.py`).
+OF_ENV_FILE = "AIP_ENV_FILE_"
 SECRET_BYTES_MAX = 64 * 2**10  # Enough for a key, a token, or a certificate with its chain.
 
 
@@ -99,7 +100,7 @@ def _from_file(path: Path, home: Home | None) -> str:
     if len(data) > SECRET_BYTES_MAX:
         raise Denied(f"{path} is larger than {SECRET_BYTES_MAX} bytes, so it is refused as a secret")
     text = data.decode(errors="ignore")
-    # Compare instead of catching `UnicodeDecodeError`, which would contain the secret.
+    # Detect invalid UTF-8 by comparing, since a `UnicodeDecodeError` would contain the secret.
     if text.encode() != data:
         raise Denied(f"{path} does not hold text")
     return text.removesuffix("\n")
@@ -114,7 +115,7 @@ def keep_in_file(name: str, value: str, home: Home | None = None) -> Path:
     if sealing is not None and sealing.key == name:
         raise Denied(
             f"{name} encrypts this data directory, so it cannot be stored as a file inside that directory",
-            hint=f"aip secret set {name} --keyring",
+            hint=f"store it in the keyring: aip secret set {name} --keyring",
         )
     home.make()
     path.parent.mkdir(mode=0o700, exist_ok=True)
@@ -138,13 +139,14 @@ def keep_in_keyring(name: str, value: str, home: Home | None = None) -> None:
         failed = True
     if failed:
         raise NotFound(
-            "this machine has no keyring that can be used", hint=f"keep it in a file: `aip secret set {name}`"
+            "this machine has no keyring that can be used",
+            hint=f"store the secret in a file instead: `aip secret set {name}`",
         )
 
 
 def check_value(name: str, value: str) -> None:
     if not value:
-        raise UsageError(f"{name} would be empty")
+        raise UsageError(f"the secret {name} would be empty")
     if len(value.encode()) > SECRET_BYTES_MAX:
         raise UsageError(f"{name} is larger than {SECRET_BYTES_MAX} bytes")
 

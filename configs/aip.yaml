@@ -99,7 +99,7 @@
 #audit:
 #  keep_messages_mib: 1024                # MiB of admitted messages, the latest; 0 keeps none. [0 to 1048576]
 
-# Days until old data is removed; without a number it is kept for good. A new home's aip.yaml has numbers.
+# Days until old data is removed; unset means never. A new data directory's aip.yaml sets initial values.
 #retention:
 #  runs_days:                             # After a run's end. Its results, logs, agents' states and idempotency key go with it. [more than 0, at most 36600]
 #  conversations_days:                    # After the last turn of a chat conversation. [more than 0, at most 36600]

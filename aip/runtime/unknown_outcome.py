@@ -131,8 +131,8 @@ def _links(error: BaseException, handled: BaseException | None) -> Iterator[tupl
         if not _is_followed(link):
             continue
         if (context := link.__context__) is not None:
-            # Any other `__context__` comes from an earlier try, which may have connected. A cancellation counts as part of this
-            # try, since timeouts are implemented that way.
+            # The context belongs to the same try if the library translated it into this error, or if it is a cancellation,
+            # which is how timeouts are implemented. Any other context comes from an earlier try, which may have connected.
             is_own = _translates_context(link) or type(context).__name__ == "CancelledError"
             waiting.append((context, is_of_connecting and is_own and not _is(link, _REFUSED)))
         waiting += [(inner, is_of_connecting) for inner in _wrapped(link)]
@@ -245,7 +245,7 @@ def _is_unknown_answer(error: BaseException, status: int) -> bool:
         if _AWS_THROTTLED.fullmatch(code):
             return False
         if _item(metadata, "RetryAttempts") or code == "TransactionInProgressException":
-            return True  # This may be the rejection of a retry whose original succeeded.
+            return True  # The error may reject a retry of a request that had already succeeded.
     if _library(error) == "stripe":
         reason = _item(_item(_attribute(error, "json_body"), "error"), "code")
         return status in _HTTP_UNKNOWN or status < 300 or reason == "idempotency_key_in_use"

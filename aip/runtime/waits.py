@@ -46,14 +46,15 @@ class RuleTotal(NamedTuple):
     period: Literal["", "per_day", "per_month"]
     amount: int
     total: int
-    is_binding: bool = False  # Whether this total also limits an approval that names no total.
+    # If true, an approval covers at most this `total`, even if the approver named no limit.
+    is_binding: bool = False
 
 
 class Asked(msgspec.Struct, frozen=True, kw_only=True):
     """A request that a task or message waits on: an approval, a question, an event or an effect in doubt (`guard/waiting.py`).
 
-    `scope` sets whether an approval covers this piece of work or the whole run. With a `schema` this is an agent's question
-    (`guard/question.py`), and `digest` is the question's id.
+    `scope` sets whether an approval covers this piece of work or the whole run. If `schema` is set, the request is an agent's
+    question (`guard/question.py`), and `digest` is the question's id.
     """
 
     run: str
@@ -63,7 +64,8 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
     expires_s: float | None = None
     scope: Literal["once", "run"] = "once"
     schema: dict[str, Any] | None = None
-    # `agent`, `capability` and `pieces` describe the call, if the approval is required in the receiver's turn.
+    # `agent`, `capability` and `pieces` describe the call to approve. They are set if the called agent's turn requests the
+    # approval.
     agent: str = ""
     capability: str = ""
     pieces: tuple[str, ...] = ()  # The arguments as JSON, split so that an error does not truncate them.
@@ -82,7 +84,8 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
     event: str = ""  # The name of the external event that ends this wait instead of a person.
     totals: tuple[RuleTotal, ...] = ()  # The totals of the rules that can require approval for this call.
     ruled_call: str = (
-        ""  # The `call_digest`, if a rule requires the approval, so that a denial outlasts the rule.
+        # The call's digest, if a rule requires the approval. It keeps a denied call denied after the rule changes.
+        ""
     )
 
     @property
@@ -163,7 +166,7 @@ def each(error: AIPError) -> list[AIPError]:
         rows = [[wait[name] for name in ErrorRecord.__struct_fields__] for wait in waits]
         return [from_record(record) for record in msgspec.convert(rows, list[ErrorRecord])]
     except (KeyError, TypeError, msgspec.ValidationError):
-        return [error]  # Agent code set this detail itself.
+        return [error]  # The detail `waits` is malformed, so agent code must have set it.
 
 
 def records(error: ErrorRecord) -> list[ErrorRecord]:

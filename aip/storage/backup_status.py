@@ -73,8 +73,8 @@ def backup_status(home: Home, settings: BackupSettings, now_s: float) -> BackupS
 def note_backup(home: Home, taken_at_s: float) -> None:
     """Record the time of a backup. Write errors are ignored, since the backup is valid without the record.
 
-    Nothing is written if the data directory is from an earlier version, or belongs to another user, who could not read the
-    file.
+    Nothing is written if the data directory is from an earlier version. The same holds if it belongs to another user, since
+    that user could not read a file written by this process.
     """
     with suppress(OSError):
         if stores.BACKUPS.name in recorded(home) and home.root.stat().st_uid == os.geteuid():

@@ -362,7 +362,7 @@ def export_spans(spans: Iterable[Span], resource: Mapping[str, Value], environme
         while batch := list(islice(left, BATCH_SPANS_MAX)):
             if exporter.export([_readable(span, whole) for span in batch]) is not SpanExportResult.SUCCESS:
                 raise ExportFailed(
-                    f"{place} did not take the spans; {sent} of them were sent before", sent=sent
+                    f"{place} did not take the spans; only the first {sent} were exported", sent=sent
                 )
             sent += len(batch)
     finally:

@@ -57,12 +57,13 @@ class _StepSpans:
         self._trace = trace
         # The trace id and attributes that apply to each turn's span and all its descendants.
         self._turns: dict[int, tuple[int, dict[str, str]]] = {}
-        self._effect_keys: set[str] = set()  # The effect keys of turns' steps, in the audit log's format.
+        # `CAPABILITY:KEY` of each step outside tasks, as the audit log names effects.
+        self._effect_keys: set[str] = set()
         self._parents: dict[int, int | None] = {}
         self._call_ids: dict[int, str] = {}  # Tool call ids by step number, for the current transcript.
         self._content = content
         self._messages: dict[str, Node] = {}
-        # Attempt nodes, by the run's name for each attempt.
+        # Attempt nodes, keyed by RUN/TASK/UNIT/GENERATION.ATTEMPT.
         self._attempts: defaultdict[str, list[Node]] = defaultdict(list)
         for node in trace.root.walk():
             facts = node.facts
@@ -92,7 +93,7 @@ class _StepSpans:
                 self._step(transcript, step, parents[step["attempt"]])
 
     def _name_waits(self, step: Json, attempts: Mapping[int, Node]) -> None:
-        """Add a tool call's id to the messages of its earlier attempts, which ended in a request for approval."""
+        """Add the id of the step's tool call to the spans of the step's earlier tries, which ended in a request for approval."""
         call_id = self._call_ids.get(step["number"])
         for approval in step["approvals"] if call_id else ():
             asked = {**step, "started_at_s": 0.0, "ended_at_s": approval["asked_at_s"]}
@@ -107,7 +108,8 @@ class _StepSpans:
     def placed(self) -> Iterator[Span]:
         """Yield all spans, each assigned to the trace of the turn that caused it."""
         spans = {span.span_id: span for span in (*spans_of(self._trace), *self.spans)}
-        # Drop the audit log's span of a turn's effect: it is not linked to the turn, and its step has a span already.
+        # An effect of a chat turn has two spans: one from its step, and one from the audit log. Drop the second, which is not
+        # linked to the turn.
         for node in self._trace.root.children:
             if node.kind == "effect" and node.facts["key"] in self._effect_keys:
                 spans.pop(self._id(node.id), None)
@@ -119,11 +121,12 @@ class _StepSpans:
                 above = parents.get(above) or 0
             trace, of_turn = self._turns.get(above, (span.trace_id, {}))
             if above or is_service:
-                del attributes["gen_ai.conversation.id"]  # A service's run is not a conversation.
+                # Remove the run id, which is the conversation id only for tasks.
+                del attributes["gen_ai.conversation.id"]
             yield replace(span, trace_id=trace, attributes=attributes | of_turn)
 
     def _turn(self, transcript: Json, context: TraceContext) -> dict[int, Node]:
-        """Add the spans of non-task work and of its attempts. Return the attempts' nodes by number."""
+        """Add the spans of work that is not a task, such as a chat turn. Return its attempts' nodes by attempt number."""
         nodes, retry, started_s = {}, 0, None
         for attempt in transcript["attempts"]:
             own_id, parent_id = context.span_ids(transcript["id"], retry)
@@ -249,17 +252,22 @@ class _StepSpans:
         return attributes
 
     def _span(
-        self, id: int, parent_id: int, name: str, kind: SpanKind, attributes: dict[str, Value], one: Json
+        self, id: int, parent_id: int, name: str, kind: SpanKind, attributes: dict[str, Value], record: Json
     ) -> None:
-        """Add the span of a step or an attempt. An error message may quote the conversation, so it counts as content."""
+        """Add the span of a step or an attempt.
+
+        Its error message may quote the conversation, so it is included only if content is exported.
+        """
         run, error = self._trace.run, None
-        attributes |= {"gen_ai.conversation.id": run, "aip.outcome": one["state"]}
-        if (one["error"] or one["state"] == "interrupted") and not _waits(one):
-            attributes["error.type"] = error = one["error"]["code"] if one["error"] else f"aip.{one['state']}"
-            if self._content and one["error"]:
-                error = cut(one["error"]["message"])
-        start_ns = nanoseconds(one["started_at_s"])
-        end_ns = max(start_ns, nanoseconds(one["ended_at_s"] or 0.0))
+        attributes |= {"gen_ai.conversation.id": run, "aip.outcome": record["state"]}
+        if (record["error"] or record["state"] == "interrupted") and not _waits(record):
+            attributes["error.type"] = error = (
+                record["error"]["code"] if record["error"] else f"aip.{record['state']}"
+            )
+            if self._content and record["error"]:
+                error = cut(record["error"]["message"])
+        start_ns = nanoseconds(record["started_at_s"])
+        end_ns = max(start_ns, nanoseconds(record["ended_at_s"] or 0.0))
         ids = trace_id(run), id, parent_id or None
         self.spans.append(Span(*ids, name, kind, start_ns, end_ns, attributes, (), error))
 
@@ -274,7 +282,7 @@ def _waits(ended: Json) -> bool:
 def _call_ids(steps: Iterable[Json]) -> dict[int, str]:
     """Map step numbers to the ids of the model's tool calls that those steps execute.
 
-    A step matches the first open call of its tool with the same arguments, or else the only open call of that tool.
+    A step matches the first unmatched call of its tool with the same arguments, or else the only unmatched call of that tool.
     """
     # The tool calls of the model's latest answer, by parent step, newest last.
     open_calls: dict[int | None, list[Json]] = {}

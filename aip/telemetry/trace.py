@@ -6,23 +6,25 @@
 
 It has two sources, both plain JSON:
 
+    source                content
     the run's journal     runs, tasks, attempts, gates, spending; complete, since the journal holds the run's whole state
-    the audit log         effects and refusals, one entry each; admissions only as a count and a Merkle root per flush
+    the audit log         an entry for each effect and refusal; admitted messages only as a count and a hash per batch
 
-So answered messages appear in the tree only if the log has `messages` entries (below), which `Trace.messages_recorded` reports.
-Nothing is guessed: an audit entry names its agent and time, and is placed below the single attempt that the agent was then
-working on. If several attempts match, it is placed below their task, or else below the run with `attributed: false`.
+Messages that succeeded therefore appear in the tree only if the audit log has `messages` entries (below), which
+`Trace.messages_recorded` reports. Nothing is guessed: an audit entry names its agent and time, and is placed below the single
+attempt that the agent was then working on. If several attempts match, it is placed below their task, or else below the run with
+`attributed: false`.
 
-    audit entry         becomes                 placed below
-    effect.begun        effect, open            the attempt of its idempotency key RUN/TASK/UNIT; else by agent and time
-    effect.done         … ended: done           the same node
-    effect.failed       … ended: failed         the same node
-    effect.kept         … ended: kept; a note if the effect never began
-    effect.refused      refusal                 by agent and time
-    message.refused     refusal                 by sender and time; failing that by recipient
-    messages            a message for each row  its cause; failing that its attempt
-    note.team.spent     `spent` of a message    the message that a child in a team has answered
-    anything else       note                    by agent and time
+    audit entry         becomes                          placed below
+    effect.begun        an open effect                   the attempt that its idempotency key names; else by agent and time
+    effect.done         the outcome of that effect       -
+    effect.failed       the outcome of that effect       -
+    effect.kept         the outcome "kept" (queued)      - (a note if the effect never began)
+    effect.refused      a refusal                        the attempt found by agent and time
+    message.refused     a refusal                        the attempt found by sender and time; else by recipient
+    messages            a message for each row           the message that caused it; else its attempt
+    note.team.spent     the cost of a message            - (set on the message that a team's member has answered)
+    anything else       a note                           the attempt found by agent and time
 
 A `messages` entry holds rows of calls that have ended, `MessageRow` each, for one run: `{"run": RUN, "rows": [[…], …]}`.
 """
@@ -92,7 +94,7 @@ class MessageRow(NamedTuple):
 
     id: str
     causation: str
-    attempt: str  # The attempt's label, which all messages caused by that attempt carry.
+    attempt: str  # The task attempt that caused the message, as RUN/TASK/UNIT/GENERATION.ATTEMPT.
     sender: str
     recipient: str
     capability: str
@@ -108,7 +110,7 @@ class Trace:
     root: Node
     messages_recorded: bool = False
     left_out: int = 0  # The number of nodes beyond NODES_MAX.
-    models: Json = field(default_factory=dict)  # The `models` of the run's view.
+    models: Json = field(default_factory=dict)  # The provider and real name of each model in the plan.
 
 
 def trace_of(run: str, view: Json, events: Iterable[Json], entries: Iterable[Json] = ()) -> Trace:
@@ -149,7 +151,8 @@ class Tracer:
         self._trace = Trace(run, plan, root, models=view.get("models") or {})
         self._nodes = 1
         self._generations: dict[str, list[Node]] = {}
-        self._attempts: dict[int, Node] = {}  # By lease.
+        # Attempt nodes, by the number of the lease under which each runs.
+        self._attempts: dict[int, Node] = {}
         # Attempts by agent name and replica.
         self._of_agent: dict[tuple[str | None, int], list[Node]] = {}
         self._of_unit: dict[tuple[str, int], list[Node]] = {}  # Attempts by task and unit.
@@ -179,7 +182,7 @@ class Tracer:
         root = self._trace.root
         root.ended_at_s, root.outcome, root.error = None, OPEN, None
         self._note(root, "run_retried", event)
-        # A retried task has no `task_ready` event, so its new generation begins here.
+        # If only a task's failed items are retried, no `task_ready` event follows, so create the task's new node here.
         if event.get("only_failed"):
             units = self._generations[event["task"]][-1].facts.get("units")
             self._begin_task(event).facts["units"] = units
@@ -297,7 +300,7 @@ class Tracer:
             self._note_entry(entry)
 
     def _by_key(self, key: str, at_s: float) -> Node | None:
-        """Return the attempt that an effect's key refers to. The key has the form `EFFECT:RUN/TASK/UNIT[/gN]`."""
+        """Return the attempt that was running at `at_s` for an effect's key, which has the form `EFFECT:RUN/TASK/UNIT[/gN]`."""
         run, _, rest = key.partition(":")[2].partition("/")
         task, _, unit = rest.partition("/")
         number = unit.partition("/")[0]
@@ -329,7 +332,7 @@ class Tracer:
         agent, replica = plan_agent(address, self._run)
         if replica is None:
             return None
-        # Until a vote is counted, its view names no voters, so those attempts are stored under None.
+        # The agents of a voting task are unknown until its votes are counted, so its attempts are stored under None.
         attempts: list[Node] = [
             *self._of_agent.get((agent, replica), ()),
             *self._of_agent.get((None, replica), ()),
@@ -372,7 +375,7 @@ class Tracer:
         self._place_costs(nodes)
 
     def _place_costs(self, messages: Mapping[str, Node]) -> None:
-        """Set the cost of each message to a team's child agent, as the difference between the child's running totals."""
+        """Set the cost of each message that a team's member answered: the increase in that member's reported total spending."""
         totals: dict[str, Json] = {}
         for entry in self._costs:
             child, total = str(entry["subject"]), entry["detail"].get("said") or {}
@@ -389,7 +392,7 @@ class Tracer:
             node.facts["spent"] = {unit: max(0, total[unit] - before.get(unit, 0)) for unit in total}
 
     def _attempt_of(self, row: MessageRow) -> Node | None:
-        """Return the attempt labelled RUN/TASK/UNIT/GENERATION.ATTEMPT. If a crash restarted it, choose by the row's time."""
+        """Return the attempt that `row.attempt` names. If a crash restarted that attempt, choose the node by the row's time."""
         parts = row.attempt.split("/")
         if len(parts) != 4 or parts[0] != self._run or not parts[2].isdigit():
             return None

@@ -124,7 +124,9 @@ def application(
         policy: The path of rules or of a bundle to enforce.
     """
     if not all(isinstance(model, ScriptedModel) for model in models):
-        raise UsageError("application() takes only scripted models", hint="name the agents in its `plan`")
+        raise UsageError(
+            "application() takes only scripted models", hint="list other agents in the `plan` argument"
+        )
     with ExitStack() as ending:
         home = Home(Path(ending.enter_context(tempfile.TemporaryDirectory(prefix="aip-test-"))))
         if policy is not None:

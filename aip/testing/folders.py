@@ -1,4 +1,4 @@
-"""Creates the helper agents for `knowledge`, `skills` and `workspace` in a test that has no plan."""
+"""Creates the agents that serve other agents' `knowledge`, `skills` and `workspace` settings, in a test without a plan."""
 
 from __future__ import annotations
 

@@ -143,7 +143,7 @@ async def platform(
         raise UsageError(f"ungoverned={ungoverned!r}: write allow or refuse")
     if api_version is not None and (plan is not None or api_version not in API_VERSIONS):
         raise UsageError(
-            f"api_version={api_version!r}: write {' or '.join(API_VERSIONS)}, and only without a plan"
+            f"api_version={api_version!r}: write {' or '.join(API_VERSIONS)}, and only without a plan, which sets its own version"
         )
 
     @cache

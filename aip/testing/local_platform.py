@@ -89,7 +89,7 @@ class LocalPlatform:
         policy: str | os.PathLike[str] | None = None,
         skip_time: bool = False,
     ) -> None:
-        # As in a cell, threads that a turn starts inherit the turn, so that the hooks guard them.
+        # As in a cell, threads that a turn starts inherit the turn, so that their model and tool calls pass the guard.
         inherit(CURRENT)
         self.closing = ExitStack()
         self.cells: dict[str, Cell] = {}

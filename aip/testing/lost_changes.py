@@ -1,4 +1,7 @@
-"""Warns of changes that a replay under `aip/v2` would lose. `check_replay` detects them with the watchers of `aip/v1`."""
+"""Warns of changes to data that a replay under `aip/v2` would lose.
+
+`check_replay` finds them with the change detection that `aip/v1` uses for recording.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ from .world import LostChange
 
 
 class LostChanges:
-    """Watches one run's tools, nodes and callbacks for changes. Changes to the `world` count as persistent, and are safe."""
+    """Detects the data that a framework's tools, nodes and callbacks change in one run of a replay check.
+
+    Changes to `world`, the objects that stand for external systems, count as persistent and are not reported.
+    """
 
     def __init__(self, world: Sequence[Any]) -> None:
         self._world = world

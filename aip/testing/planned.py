@@ -68,7 +68,7 @@ def _rules_of(
         and policy is not None
         and Path(policy).resolve() in (folder, *(folder / name for name in BESIDE))
     ):
-        return b""  # The test's policy is already the rules file beside the plan.
+        return b""  # The test already enforces the plan's rules file, as its `policy`.
     manifests = None
     if plan.rules is not None:
         classes = {

@@ -52,7 +52,8 @@ class MemoryAudit:
     def __init__(self) -> None:
         self.entries: list[tuple[str, str, dict[str, Any]]] = []
         self.admissions = 0
-        self.calls: list[tuple[str, str, str]] = []  # The id, cause and error code of each finished call.
+        # (message id, causing message's id, error code) of each finished call.
+        self.calls: list[tuple[str, str, str]] = []
 
     def admitted(self, envelope: Envelope) -> None:
         self.admissions += 1
@@ -124,7 +125,7 @@ class LocalBudgets:
 
 
 class _Attachments:
-    """Serves a test's files as the initial objects of its workspaces."""
+    """Serves the files attached in a test as the initial content of workspaces."""
 
     def __init__(self, files: Mapping[str, File]) -> None:
         self._files = files
@@ -149,7 +150,8 @@ class LocalEvents:
         self._numbers = itertools.count()
         # A heap of unclaimed events for each queue.
         self._unclaimed: defaultdict[str, list[tuple[int, bytes]]] = defaultdict(list)
-        self._claimed: dict[str, tuple[int, bytes]] = {}  # By the id of the wait.
+        # The claimed events as (number, data), by the id of the wait.
+        self._claimed: dict[str, tuple[int, bytes]] = {}
 
     def send(self, name: str, payload: bytes) -> None:
         heapq.heappush(self._unclaimed[event_queue(name)], (next(self._numbers), payload))
@@ -363,7 +365,7 @@ class CallableEffect:
 
 
 class EffectLedger:
-    """Records intents and outcomes of effects in the test's checkpoints."""
+    """Records the start and the outcome of each effect in the test's in-memory checkpoint store."""
 
     def __init__(self, checkpoints: MemoryCheckpoints) -> None:
         self._checkpoints = checkpoints
@@ -426,7 +428,7 @@ def effect_gateway(
 
 
 class LocalEffects:
-    """The effects of one cell, which are stamped as on a real platform and passed to the gateway by a function call."""
+    """Signs a cell's effect requests as on a real platform, and passes them to the effect gateway by a function call."""
 
     def __init__(
         self,

@@ -20,7 +20,7 @@ NOT_GIVEN = _Default("allow")
 class Settings(NamedTuple):
     is_explicit: bool = False
     refuses_ungoverned: bool = False
-    untrusted: str = ""  # The value of the label `PLAN_SETTING`.
+    untrusted: str = ""  # The plan's `untrusted:` setting.
     repeated_tools: tuple[str, ...] | None = None
     budget: Mapping[str, int] | None = None
     is_service: bool = False  # In a service, each address is a separate conversation.

@@ -55,7 +55,8 @@ async def play(
     kind = agent if isinstance(agent, AgentType) else configured(agent)
     if any(attempt.get("api_version") == V2 for attempt in saved.get("attempts", ())):
         kind = copy.copy(kind)
-        kind.is_explicit = True  # A framework's context is recorded in the format of its API version.
+        # Play under `aip/v2` too, since the recorded format of a framework's context depends on the version.
+        kind.is_explicit = True
     cls, address = kind.load(), f"{kind.name}/any"
     if unknown := sorted(set(live) - cls.capabilities.keys()):
         raise UsageError(f"live: {cls.__name__} has no capability {unknown[0]!r}")
@@ -93,7 +94,8 @@ def other_end(saved: Mapping[str, Any], outcome: Mapping[str, Any], cls: type[Ag
         now = f"{outcome['error']} ({outcome['message']})" if "error" in outcome else "an answer"
         return [f"it ends in {now} instead of {then or 'an answer'}"]
     spec = cls.capabilities.get(saved["capability"])
-    if then or (spec is not None and spec.kind == "stream"):  # The parts of a stream are not recorded.
+    # There is no result to compare after an error, or for a stream.
+    if then or (spec is not None and spec.kind == "stream"):
         return []
     result = codec.as_json(outcome["result"])
     return (
@@ -130,7 +132,7 @@ class _Described(Agent):
 
 
 def _described(kind: AgentType, steps: list[Mapping[str, Any]]) -> list[AgentType]:
-    """Return a stub for each agent that this agent's `tools` refer to."""
+    """Return a stub for each agent that the `tools` of the agent type `kind` refer to."""
     tools = kind.config.get("tools")
     by_agent: dict[str, set[str]] = {}
     for reference in references(getattr(kind.cls, "tools", ()) if tools is None else tools):

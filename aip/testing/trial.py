@@ -39,7 +39,8 @@ from ..runtime.turns.turn import CURRENT
 from .local_platform import LocalPlatform
 from .ports import Outside
 
-Steps = dict[tuple[Any, ...], bytes]  # The results of `ctx.step`, by work, name and values.
+# The results of `ctx.step`, keyed by the work, the step's name and its inputs.
+Steps = dict[tuple[Any, ...], bytes]
 
 _ENDS = {"waiting": "before its wait", "succeeded": "before its end"}
 _SLEEP = re.compile(r"(^|/)sleep-\d+\Z")
@@ -103,7 +104,7 @@ class Trial(LocalPlatform):
         self._names: dict[tuple[str, int], str] = {}
         self._effects: dict[tuple[str, str], Act] = {}  # Agents' own effects that are in progress.
         self._requests = 0  # The number of connector requests in progress.
-        self._sent: dict[str, str] = {}  # The ids of messages, by their keys.
+        self._sent: dict[str, str] = {}  # The ids of sent messages, by idempotency key.
         (self._cell,) = self.cells.values()
         cell: Any = self._cell
         cell.steps = _Port(self.steps, watch=self.make, open=self._open, append=self._append)

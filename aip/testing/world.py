@@ -23,12 +23,12 @@ class World:
             if not isinstance(part, list | dict | set | Path) or (isinstance(part, Path) and part.is_dir()):
                 raise UsageError(
                     f"world: {part!r:.80} is not a list, dict, set or `Path` of a file",
-                    hint="give `reset=` a function that restores it",
+                    hint="for any other object, pass a function that restores it as `reset=`",
                 )
         self._first = list(self.read().values())
 
     def read(self) -> dict[str, Any]:
-        """Return a copy of each part, keyed by its name in error messages. A missing file is None."""
+        """Return a copy of each part of the world, keyed by its description for error messages. A missing file gives None."""
         return {
             f"the file {part}" if isinstance(part, Path) else f"part {place} of `world`": _copy(part)
             for place, part in enumerate(self.parts, 1)

@@ -3,11 +3,11 @@
 It lets a listing, sweep or erasure read only the relevant transcripts.
 
     due/TIME/            the transcripts that are to be removed at this time; a sweep removes them, and then the folder
-    due/TIME/KEY.index   those of them with a key: all, a project's, a run's, an agent's, a person's; in the order of filing
+    due/TIME/KEY.index   lists them in the order written: all of them, or those of one project, run, agent or person
 
-An index file is append-only. Work that is written to its file again gets new rows, and its log identifies the current rows
-(`filed_us`). A row is durable before its file, so every transcript has a row. Rows hold ids, times and hashes, and are not
-encrypted.
+An index file is append-only. A transcript that is written again gets new rows, and its `Log.filed_us` identifies the current
+rows. A row is on disk before the transcript's file is, so every transcript has a row. Rows hold ids, times and hashes, and are
+not encrypted.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ class TranscriptIndex:
         )
 
     def _backwards(self, path: Path, until_us: int) -> Iterator[Row]:
-        # The file is not kept open: a merge may have more of them than a process has descriptors.
+        # Do not keep the file open: a listing may merge more index files than a process can have open.
         with suppress(FileNotFoundError):
             with path.open("rb", buffering=0) as file:
                 end = _rows_before(file.fileno(), until_us + 1)
@@ -178,7 +178,10 @@ class TranscriptIndex:
         return list(ids)
 
     def keep_only(self, key: Key, ids: Collection[str]) -> None:
-        """Remove a key's rows except those of `ids`. An emptied index file is deleted, since its name is the key's hash."""
+        """Remove the rows under `key`, except those of `ids`.
+
+        An emptied index file is deleted, so that the key's hash does not survive in the file name.
+        """
         for path in (self._path(at, key) for at in self.times()):
             if path.exists():
                 if rows := [_ROW.pack(*row) for row in _rows(path) if row.id in ids]:

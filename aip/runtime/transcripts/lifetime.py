@@ -1,18 +1,18 @@
 """Computes how long a transcript is shown, and how long it stays on disk. Pure.
 
-The plan's `transcripts` reaches a piece of work as the label `aip.transcripts`: `off`, or seconds. Times count from the last
-entry.
+The plan's setting `transcripts` is the retention period. It reaches a piece of work as the label `aip.transcripts`: `off`, or a
+number of seconds. A transcript is shown and stored for that period, counted from its last entry, but for at least these times:
 
-    state           shown for                  on disk for that time, and at least
-    waiting         367 days or the plan's
-    running         a day or the plan's                      its attempt may have died
-    interrupted     the plan's                 a day         it may be sent again
-    failed          the plan's                 a day
-    succeeded       the plan's                 5 minutes     its caller may have died before it had the answer
+    state         shown at least   on disk at least   reason
+    waiting       367 days         367 days           the work may sleep that long
+    running       a day            a day              its attempt may have died
+    interrupted   -                a day              its message may be sent again
+    failed        -                a day
+    succeeded     -                5 minutes          its caller may have died before it got the answer
 
-The work of a task also stays on disk for as long as its run lasts, which may be paused indefinitely. The work of a message
-stays until the message is done, cancelled or forgotten. The end of a run ends its work. Unfinished work of a service leaves a
-tombstone, so that it does not start again in the service's next run.
+A task's transcript also stays on disk for as long as its run lasts, which may be paused indefinitely. A message's transcript
+stays until the message is done, cancelled or forgotten. The end of a run ends the run's unfinished work. Unfinished work of a
+service leaves a tombstone record, so that the work does not start again in the service's next run.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ ANSWERED_S = 5 * MINUTE_S
 
 
 class ServiceEnded(Refused):
-    """The service in which this work began has ended, and its effect records are gone. Rerunning the work could repeat them."""
+    """The service in which this work began has ended, and the records of its effects are gone.
+
+    Rerunning the work could repeat those effects.
+    """
 
     code = "refused.service_ended"
     default_hint = (
@@ -67,7 +70,7 @@ def has_ended(log: Log) -> bool:
 
 
 def is_shown(log: Log, now: float) -> bool:
-    is_off = has_ended(log) and not keep_s(log.work)  # This check does not depend on the reader's clock.
+    is_off = has_ended(log) and not keep_s(log.work)  # Retention is off, whatever the reader's clock says.
     return not log.is_erased and not is_off and now < shown_until_s(log)
 
 
@@ -96,7 +99,7 @@ def is_of_task(work: Work) -> bool:
 
 
 def is_in_run(work: Work) -> bool:
-    """Return whether the work's agent ends with its run. Any other agent may continue the run's work after the run has ended."""
+    """Return whether the work's agent belongs to the work's run, and so stops when that run ends."""
     return bool(work.run) and work.agent.partition("/")[2].startswith(f"{work.run}.")
 
 
@@ -116,7 +119,7 @@ def after_its_run(log: Log, now: float) -> Log | None:
 
 
 def tombstone_id(work: Work) -> str:
-    """Return an id that is the same for this call in every run of its service; "" for work outside a service."""
+    """Return the id that marks a service's call as ended. It is equal in all runs of the service, and "" outside a service."""
     if is_of_task(work) or not is_in_run(work):
         return ""
     agent = work.agent.partition("/")[2].removeprefix(work.run)
@@ -130,7 +133,8 @@ def tombstone(work: Work, now: float) -> Log:
 def is_of_person(work: Work, person: str, tenant: str | None) -> bool:
     """Return whether the work belongs to this person.
 
-    With a `tenant` the name must match exactly. Without one, any spelling matches in all projects, as in the audit log.
+    With a `tenant` (a project), the name must match exactly in that project. Otherwise names are normalised as in the audit
+    log, and match in all projects.
     """
     if tenant is None:
         return bool(work.person) and person_name(work.person) == person_name(person)
@@ -138,6 +142,6 @@ def is_of_person(work: Work, person: str, tenant: str | None) -> bool:
 
 
 def erased(log: Log, now: float) -> Log:
-    """Return the anonymous stub that replaces erased work for as long as that work could be sent again."""
+    """Return a stub without personal data, which replaces an erased log for as long as its message could be sent again."""
     nameless = Work(id=log.work.id, agent="", capability="", labels={LABEL: OFF})
     return Log(nameless, state=log.state, touched_s=now, is_erased=True)

@@ -1,14 +1,15 @@
 """Checks that a recorded object still fits its class, which an update may have changed (semantics W14).
 
-    a new field with a default          gets that default
-    a new field without one             stops the work with `steps.diverged`
-    a field that is renamed or gone     stops it
-    a value of another type             stops it
+    change of the class                 result in a replay
+    a new field with a default          the object gets that default
+    a new field without a default       the work stops with `steps.diverged`
+    a renamed or removed field          the work stops
+    a field with another type           the work stops
 
 The fields of a plain class or an exception are the parameters of its `__init__`. A record lists as *loose* the names that did
-not fit when it was written, such as an attribute that is not a field, so only a change of the class can stop the work. Records
-of earlier releases have no such list, and a library's classes change with the library. These two are checked only for renamed
-or newly required fields.
+not fit when it was written, such as an attribute that is not a field. The check skips those names, so only a change of the
+class can stop the work. Records of earlier releases and objects of a library's classes have no such list, and are checked only
+for renamed or newly required fields.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class Field(NamedTuple):
     annotation: Any = Any
     default: Callable[[], Any] | None = None
     aliases: tuple[str, ...] = ()
-    is_set_later: bool = False  # True if `__init__` does not take this field.
+    is_set_later: bool = False  # True if the field is not a parameter of `__init__`.
 
 
 @cached_for_class
@@ -82,7 +83,7 @@ def fitted(kind: type, recorded: Mapping[str, Any], loose: list[str] | None) -> 
                 values[name] = values.pop(alias)
     is_model = hasattr(kind, "model_construct")
     if loose is None and (_declared_fields(kind) is None or (is_model and not is_authors_class(kind))):
-        # Such a class may treat its parameters and missing fields in any way, so skip the check.
+        # Skip the check: a plain class or a library's pydantic model may handle missing fields in any way.
         return values
     gone = [name for name in values if name not in fields and name not in (loose or ())]
     new = [name for name in fields if name not in values and name not in (loose or ())]
@@ -247,7 +248,10 @@ def _other_names(kind: type[Enum], name: str) -> int:
 
 
 def member_mark(member: Enum) -> list[Any]:
-    """Return an enum member's name and a checksum of the other names, to tell a rename from a changed value."""
+    """Return [the member's name, a checksum of the enum's other names].
+
+    A replay uses these to tell a renamed member from a changed value.
+    """
     return [member.name, _other_names(type(member), member.name)]
 
 

@@ -3,14 +3,15 @@
 It stores entries as bytes, in order, and never decodes them (`transcript.py` does). The `decide_*` methods return the records
 to journal.
 
-    open      a new attempt; those before it are `Superseded`
-    append    the next entry of the latest attempt; one that is there already changes nothing
-    part      a large entry is about to get a file of its own, which must be deleted with the work
-    filed     the work's file has all entries, and the work leaves memory
-    unnamed   a person's name is erased from the spending totals that earlier versions kept here, which seed the ledger
+    record    meaning
+    open      A new attempt begins. Earlier attempts get `Superseded`.
+    append    The latest attempt adds an entry. A repeated entry changes nothing.
+    part      A large entry is about to get a file of its own, which must be deleted with the work.
+    filed     The work's file has all entries, and the work leaves memory.
+    unnamed   A person's name is erased from the spending totals, which earlier versions stored here and the ledger imports.
 
-Work that is reopened or appended to after it was written to its file returns to memory without the file's entries: `first` is
-their count.
+A piece of work returns to memory if it is reopened or appended to after it was written to its file. The entries in the file are
+not loaded; `Log.first` is their count.
 """
 
 from __future__ import annotations
@@ -99,10 +100,10 @@ encode_record: Callable[[Record], bytes] = _encode
 decode_record: Callable[[bytes], Record] = msgspec.msgpack.Decoder(Record).decode
 _snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days])
 
-# Version 2 adds spending totals, and version 3 entries for timers and cancellations. Version 4 adds entries for agent state and
-# for the values of functions. Version 5 adds steps for frameworks' nodes, callbacks and handoffs, with their context changes,
-# and entries for ungoverned requests. Version 6 adds work under `aip/v2`, steps that update an agent's state, and digests of a
-# context's earlier data.
+# The format versions of the journal. Version 2 adds spending totals, and version 3 entries for timers and cancellations.
+# Version 4 adds entries for agent state and for the variables of step functions. Version 5 adds steps for frameworks' nodes,
+# callbacks and handoffs, with their context changes, and entries for ungoverned requests. Version 6 adds work under `aip/v2`,
+# steps that update an agent's state, and digests of the data that a framework's context held before a call.
 FORM = Form((Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), Lift(), Lift(), Lift(), Lift()))
 
 
@@ -112,7 +113,7 @@ def joined(filed: Log | None, known: Log) -> Log:
     if before.is_erased:
         return before
     if len(before.entries) < known.first:
-        raise Corrupt(f"the file of {known.work.id} lacks some of its first {known.first} entries")
+        raise Corrupt(f"the transcript file of {known.work.id} lacks some of its first {known.first} entries")
     entries, parts = [*before.entries[: known.first], *known.entries], sorted({*before.parts, *known.parts})
     return msgspec.structs.replace(known, first=0, entries=entries, parts=parts)
 
@@ -125,7 +126,7 @@ class StepTable:
     def decide_open(self, work: Work, filed: Log | None, now: float) -> OpenRecord:
         """Return the record that opens a new attempt. `filed` is the log from the work's file, if there is one."""
         if filed is not None and filed.is_erased:
-            raise StepsErased(f"the records of {work.id} were erased with its person, or lost")
+            raise StepsErased(f"the records of {work.id} were erased with a person's data, or lost")
         log = self.logs.get(work.id) or filed
         if work.id not in self.logs and len(self.logs) >= WORKS_MAX:
             raise BulkheadFull(f"{WORKS_MAX} pieces of durable work are in progress, which is the limit")
@@ -134,7 +135,7 @@ class StepTable:
         return OpenRecord(work, log.attempt + 1, log.count, log.started_s, now)
 
     def decide_start(self, work: Work, first: bytes, filed: Log | None, now: float) -> list[Record]:
-        """Return the records that open an attempt, and that append `first` if the work has no entries yet."""
+        """Return the journal records that open an attempt. For work without entries, they also append the entry `first`."""
         opened = self.decide_open(work, filed, now)
         return (
             [opened, EntryRecord(work.id, first, "running", now)] if first and not opened.count else [opened]
@@ -150,14 +151,19 @@ class StepTable:
         filed: Log | None,
         now: float,
     ) -> list[Record]:
-        """Return the records that append entry `number`, counted from 0. `filed` is needed if the work is not in memory."""
+        """Return the journal records that append `entry` at index `number`.
+
+        `filed` is the log from the work's file. It is needed only if the work is not in memory.
+        """
         log = self.logs.get(id) or filed
         if log is None or log.attempt != attempt or log.is_erased:
             raise Superseded(f"attempt {attempt} at {id} is no longer the latest one")
         if number < log.count:
             return []
         if number > log.count:
-            raise StepsLost(f"entry {log.count} of {id} was not recorded")
+            raise StepsLost(
+                f"entry {log.count} of {id} was not recorded, so later transcript entries are refused"
+            )
         back = [] if id in self.logs else [OpenRecord(log.work, attempt, log.count, log.started_s, now)]
         return [*back, EntryRecord(id, entry, state, now)]
 
@@ -197,7 +203,7 @@ class StepTable:
 
 
 class MemorySteps:
-    """An in-memory implementation of `Steps` for tests, without a journal or files."""
+    """An in-memory store of transcript entries (`Steps`) for tests, without a journal or files."""
 
     def __init__(self) -> None:
         self.table = StepTable()

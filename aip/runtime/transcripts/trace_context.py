@@ -1,9 +1,9 @@
 """Derives the OpenTelemetry trace and span ids of a piece of work. Pure.
 
-    the work                              is in the trace of
-    is called by other durable work       that work, which hands it on in `Envelope.trace`
-    is a task                             its run
-    is anything else, like a chat turn    itself
+    kind of work                          trace that it belongs to
+    a call from other durable work        the caller's trace, which is passed in `Envelope.trace`
+    a task                                the trace of its run
+    anything else, such as a chat turn    a trace of its own
 
 Ids are hashes, so all attempts in all processes agree on them, and so does a later export (`aip/telemetry/step_spans.py`). One
 span covers the attempts up to the first outcome that is not a wait. Each later retry has its own span below the first.

@@ -1,18 +1,19 @@
 """The transcript of a piece of work: the entries that its attempts wrote, and the steps that they add up to. Pure.
 
-    Attempt          an attempt begins
-    StepBegun        a model, a tool or an effect is called; a step with side effects gets this entry before it runs
-    StepEnded        its answer or its error, written before the work goes on
-    StepCancelled    the agent's code has cancelled it, also after its end
-    StepSeen         the code gets an earlier outcome at this place of the order
-    TimerFired       a sleep or a time-out of the code is over, or the work is cancelled
-    StateNoted       the code has read or changed attributes of its agent (`inference/state_notes.py`)
-    Ungoverned       the code has made a request that bypasses the guard, or tried to; replays ignore it
-    Outcome          the attempt has ended; missing after a crash
+    entry            meaning
+    Attempt          An attempt begins.
+    StepBegun        A model, a tool or an effect is called. A step with side effects gets this entry before it runs.
+    StepEnded        A step has returned or failed. This is written before the work continues.
+    StepCancelled    The agent's code has cancelled a step, possibly after the step ended.
+    StepSeen         The code receives the outcome of a step that ended earlier.
+    TimerFired       A sleep or a timeout in the code has expired, or the work is cancelled.
+    StateNoted       The code has read or changed attributes of its agent (`inference/state_notes.py`).
+    Ungoverned       The code has made a request that bypasses the guard, or tried to. Replays ignore this entry.
+    Outcome          The attempt has ended. This entry is missing after a crash.
 
-Entries are only appended. The code receives outcomes in the order of their *places*. A place is the index of an entry, or a
-fraction for an entry that edited code inserted between earlier ones. A step that a later attempt repeats keeps its number, and
-has several entries.
+Entries are only appended. The code receives outcomes in the order of their *places*. An entry's place is its index. If edited
+code adds a step between two recorded ones, that step's place is a fraction between theirs. A step that a later attempt repeats
+keeps its number, and has several entries.
 
 A model request is stored as a delta to an earlier request, so that storage grows linearly with a loop's length, not
 quadratically.
@@ -55,7 +56,8 @@ State = Literal["running", "waiting", "interrupted", "succeeded", "failed"]
 # Steps of these kinds (*acts*) may have side effects, so they must never run under two different keys.
 ACTS = ("call", "tell", "effect", "update")
 AGAIN = (
-    ".aip-again-"  # This marks the key of a keyless call that equals an earlier one (`durable/keyless.py`).
+    # Marks the derived key of a repeated call without an idempotency key (`durable/keyless.py`).
+    ".aip-again-"
 )
 EMBED = "embed"  # The capability of an embedding request, which is not part of a model conversation.
 CANCELLED = "cancelled"  # The name of the `TimerFired` at which the work was cancelled.
@@ -108,16 +110,17 @@ class StepsLost(AIPError):
     retryable = True
 
 
-# These errors leave the step's outcome unknown. An agent that continued after one might repeat the step under another key.
+# These errors leave the step's outcome unknown. If the agent continued, it might repeat the step under a new idempotency key.
 CUT_OFF = (AgentLost, Fenced, PlatformUnavailable, Superseded, StepsLost, StepsDiverged, TooManySteps)
-# These errors are never shown to a model. Durable code receives only those that it declares it handles (semantics W15).
+# These errors are never shown to a model. Durable code receives one only if it has a handler for that error (semantics W15).
 ENDS_THE_ATTEMPT = (*WAITS, *CUT_OFF, Killed, Cancelled)
 
 _Path = Annotated[tuple[int, ...], msgspec.Meta(max_length=BRANCH_DEPTH_MAX)]
 _Digest = Annotated[bytes, msgspec.Meta(max_length=16)]
 
 
-PARTED = b"\0"  # Marks a call that was sent with the label `aip.diverged`, and so cannot have had an effect.
+# A value of `Values.live` for a call that was forbidden to have effects (label `aip.diverged`).
+PARTED = b"\0"
 
 
 class Values(msgspec.Struct, frozen=True, array_like=True):
@@ -134,17 +137,20 @@ class Values(msgspec.Struct, frozen=True, array_like=True):
     live: _Digest = b""  # Digest of the variables that the code reads after the step, or `PARTED`.
     items: _Digest = b""  # Digest of the variables of the enclosing loops.
     is_in_loop: bool = False
-    is_fresh_used: bool = False  # True if other lines also use the step's timestamp or fresh id.
+    # True if other source lines also use a timestamp or random id that the step uses.
+    is_fresh_used: bool = False
 
 
 class StateRecords(msgspec.Struct, frozen=True, array_like=True):
-    """The part of a work's records that is needed to replay its agent's attributes (`inference/state_view.py`)."""
+    """The records from which a replay restores the attributes of an agent (`inference/state_view.py`)."""
 
     work: str
     notes: list[bytes]
-    places: list[float]  # The positions of the outcomes that are replayed to the capability's own code.
+    # The transcript positions of the replayed step outcomes, without those of nested steps.
+    places: list[float]
     first_new_place: int
-    older_place: float = 0  # Code before this position ran under a release that recorded no state notes.
+    # Before this transcript position, the release in use did not record the agent's attributes.
+    older_place: float = 0
     is_retry: bool = False
     is_edited: bool = False
     has_succeeded: bool = False
@@ -156,7 +162,8 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
     serial: int = 0  # The sequence number of this step or timer within the attempt.
     parent: int = 0  # The serial of the enclosing step, or 0.
     branch: _Path = ()
-    born: _Path = ()  # For each task on the `branch` path, the latest step serial at the task's start.
+    # For each asyncio task in `branch`, the `serial` of the latest step when that task started.
+    born: _Path = ()
     # The codes of the errors that the code around the step handles.
     handles: Annotated[
         tuple[Annotated[str, msgspec.Meta(max_length=128)], ...], msgspec.Meta(max_length=32)
@@ -164,14 +171,15 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
     fingerprint: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     is_numbered: bool = False  # True if the step's idempotency key is derived from its start order.
     is_alone: bool = True  # True if the author's code has no other task and no timer.
-    site: int = 0  # A hash of the author's calling lines, which is the same in each round of a loop.
+    # A hash of the user's source lines that requested the step. It is equal in all iterations of a loop.
+    site: int = 0
     # Failed tasks that were not awaited yet.
     unread: Annotated[tuple[_Path, ...], msgspec.Meta(max_length=16)] = ()
     values: Values | None = None  # None for the steps that AIP itself makes.
     arguments: Annotated[bytes, msgspec.Meta(max_length=SHOWN_BYTES_MAX)] = (
         b"\xc0"  # The encoded arguments of the step's function.
     )
-    # The message and hint of a `StepsDiverged` that stops the work here, unless this step is already recorded.
+    # If set, this step may only be replayed. Without a record, it raises `StepsDiverged` with this message and hint.
     refusal: Annotated[
         tuple[Annotated[str, msgspec.Meta(max_length=1_024)], ...], msgspec.Meta(max_length=2)
     ] = ()
@@ -190,7 +198,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     person: str = ""
     labels: dict[str, str] = {}
     is_private: bool = False  # True if the work belongs to a person's conversation, or was requested by one.
-    roles: tuple[str, ...] = ()  # The person's roles at the time, kept with `attributes` for rehearsals.
+    # The person's roles when the work ran. A rehearsal reuses these and `attributes`.
+    roles: tuple[str, ...] = ()
     attributes: dict[str, Any] = {}
     is_nested: bool = False  # True if another agent of the same run requested the work.
 
@@ -213,9 +222,10 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     at_s: float
     agent: str
     message: str  # The id of the attempt's message, as it appears in the trace.
-    name: str = ""  # The run's name for this attempt.
-    arguments: bytes | None = None  # Set only in the first attempt.
-    is_retry: bool = False  # True if the previous attempt failed without an outside cause, or was rejected.
+    name: str = ""  # The run's id for this attempt at a task: RUN/TASK/UNIT/GENERATION.ATTEMPT.
+    arguments: bytes | None = None  # The capability's encoded arguments. Only the first attempt stores them.
+    # True if the previous attempt failed, other than by an outage, or if the run rejected its answer.
+    is_retry: bool = False
     is_ordered: bool = False  # False in attempts from releases without lanes and `Outcome.again`.
     has_notes: bool = False  # False in attempts recorded before `StateNoted` existed.
     # False in attempts from releases that did not record nodes, handoffs and nested agents as steps.
@@ -226,7 +236,7 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
 
 
 class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
-    """Records the start of a step, which `lane`, `family`, `branch` and `digest` identify.
+    """Records the start of a step. A replay finds it by `lane`, `family`, `branch` and `digest` (`durable/replay.py`).
 
     `request` holds the encoded arguments, or an `Addition` for a model request.
     """
@@ -301,7 +311,8 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True, tag="o"):
     result: bytes | None = None
     error: ErrorRecord | None = None
     parted: str = ""
-    again: tuple[float, ...] = ()  # The positions of the outcomes that the next attempt discards.
+    # The transcript positions of the step outcomes that the next attempt discards.
+    again: tuple[float, ...] = ()
 
 
 Entry = (
@@ -395,14 +406,15 @@ class Step:
     begun: StepBegun
     ended: StepEnded | None = None
     earlier: list[StepEnded] = field(default_factory=list)
-    is_replayed: bool = False  # Whether the next attempt gets `ended`.
+    is_replayed: bool = False  # Whether the next attempt replays the outcome in `ended`.
     is_dropped: bool = False  # True if a retry has discarded this step, to ask the model again.
     begun_place: float = 0
     # The position at which the code got the outcome or cancelled the step; 0 if it did neither.
     place: float = 0
     cancelled_s: float | None = None
     version: str = ""  # The type of the agent that began the step, including the digest of its code.
-    has_notes: bool = False  # The `has_notes` of the attempt that began the step.
+    # Whether the attempt that began the step recorded its agent's attributes (`StateNoted`).
+    has_notes: bool = False
     inner: list[Step] = field(default_factory=list)  # The steps made inside this step's function.
     has_lost_outcome: bool = False  # True if the step was restarted while it was still open (`is_open`).
 
@@ -437,7 +449,7 @@ class Transcript:
         self.steps: dict[int, Step] = {}  # By number, in the order of their first entries.
         self.timers: dict[float, TimerFired] = {}  # Keyed by position.
         self.notes: list[bytes] = []
-        # The first entry of each kind, over all attempts.
+        # The first report of each ungoverned request over all attempts, keyed by (what was requested, whether it was refused).
         self.ungoverned: dict[tuple[str, bool], Ungoverned] = {}
         self.starts: list[int] = []  # The index of each attempt's first entry.
         self._count = 0
@@ -496,7 +508,7 @@ class Transcript:
                 self.steps[int(entry.lane[1:])].inner.append(step)
         elif entry.kind == "model":  # The request may differ from that of the failed try.
             step.begun = entry
-        else:  # The function may also differ from that of the failed try.
+        else:  # A retried step's function may differ from that of the failed try.
             is_given = entry.values is not None and bool(entry.values.given)
             step.begun = entry if is_given else msgspec.structs.replace(entry, request=step.begun.request)
         if step.ended is not None:
@@ -518,7 +530,8 @@ class Transcript:
                     step.cancelled_s is not None and not has_failed and step.begun.lane not in lanes
                 )
                 step.place, step.cancelled_s = 0, None
-                # The step's function may get other values this time, so the records of its inner steps no longer apply.
+                # If an earlier outcome is discarded too, or the step had succeeded, its function may see other values in the
+                # next attempt. The records of its inner steps then no longer apply.
                 follows_another = first < step.begun_place or (was_replayed and not has_failed)
                 if follows_another and not step.is_replayed and not step.may_have_acted:
                     lanes.add(f"#{number}")
@@ -529,7 +542,10 @@ class Transcript:
         }
 
     def _end_older_attempt(self) -> None:
-        """Discard the errors that ended an old-format attempt, whose outcome does not list them, so that their steps rerun."""
+        """Discard the step errors that ended an old-format attempt, so that those steps run again.
+
+        The old format has no `Outcome.again`, so the errors are inferred.
+        """
         outcome = self.outcome
         last = outcome and outcome.error
         ending = [] if outcome and outcome.state == "waiting" else list(self._errors)

@@ -33,7 +33,8 @@ from .transcript import StepsDiverged
 TYPED, TYPE = b"typed", "$type"
 # The keys of a plain result that carries its function's fingerprint (`turn_keys.py`).
 BY, VALUE = b"by", b"value"
-ITEM = b"item"  # A further key, for digests of the loop's item and of the function's variables.
+# For a result from a loop, the key of the digests of the loop's item and the function's variables.
+ITEM = b"item"
 ATTRIBUTE_BYTES_MAX = 64 * 2**10  # The size limit of one recorded attribute of an exception.
 
 IsPlain = Callable[[type], bool]  # Selects further classes whose objects are recorded by their attributes.
@@ -164,7 +165,9 @@ def _content(value: Any) -> tuple[Any, Any]:
         others = {name: item for name, item in getattr(value, "__dict__", {}).items() if name not in names}
         content = {name: getattr(value, name) for name in names if hasattr(value, name)} | _recordable(others)
     else:
-        raise InvalidPayload(f"cannot be recorded: {kind.__module__}.{kind.__qualname__}", hint=_HINT)
+        raise InvalidPayload(
+            f"cannot be recorded: {kind.__module__}.{kind.__qualname__} is not a supported type", hint=_HINT
+        )
     return content, more
 
 
@@ -186,7 +189,9 @@ def _zone(value: datetime | time) -> dict[str, str]:
         return {"key": key}
     # A pytz time has a fixed offset, so it can be recorded.
     if zone.utcoffset(None) is None and not hasattr(zone, "localize"):
-        raise InvalidPayload(f"cannot be recorded: the time zone {zone!r}", hint="use zoneinfo.ZoneInfo")
+        raise InvalidPayload(
+            f"cannot be recorded: the time zone {zone!r} is not supported", hint="use zoneinfo.ZoneInfo"
+        )
     return {"name": value.tzname() or ""}
 
 
@@ -235,7 +240,7 @@ def _made(kind: Any, content: Any, more: Any) -> Any:
         more = more or [list(content), {}]  # The class was not a pydantic model when this was recorded.
         gone = sorted(more[1].keys() - kind.__private_attributes__.keys())
         if gone and kind.__private_attributes__.keys() - more[1].keys() and record_fit.is_authors_class(kind):
-            # The attribute was probably renamed, and would get its default.
+            # One private attribute is gone and another is new. This is probably a rename, which would lose the recorded value.
             raise record_fit.missing_field(kind, gone[0])
         value = kind.model_construct(_fields_set=set(more[0]), **content)
         # Restore the set of assigned fields, since OpenAI's models would mark all fields as set.

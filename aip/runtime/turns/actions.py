@@ -47,7 +47,7 @@ PART = re.compile(r"[a-z][a-z0-9_-]{0,31}\Z")
 SENT = "aip.send"
 OWN_CALL_S_MAX = 3_600.0  # The timeout of an agent's call to itself, in a turn without a deadline.
 URI_CHARS_MAX = 2_000  # Browsers reject longer URIs.
-# The maximum number of budget parts in one turn. More suggests a loop that should reuse a part.
+# The maximum number of sub-budgets that `ctx.split` creates in one turn. More suggests a loop that should reuse one.
 PARTS_MAX = 256
 
 
@@ -135,7 +135,8 @@ class Actions:
         turn = self.turn
         if not is_placed(target):
             target = await turn.find(target, capability)
-        if turn.envelope.labels:  # Await this before the envelope gets its sequence number.
+        # Await the report before creating the envelope, so that messages are sent in the order of their sequence numbers.
+        if turn.envelope.labels:
             await turn.cell.services.note_started(turn.envelope, capability)
         envelope = turn.new_envelope(Kind.TELL, target, capability, arguments, None, "")
         if turn.has_rules():
@@ -158,10 +159,10 @@ class Actions:
         else:
             target = await services.named(turn.run, target)
         payload = codec.encode(message, turn.cell.limits)
-        # These values must be equal in every attempt at this turn, even on another replica. The payload is part of the key too,
-        # since a model may write a different text on a retry.
+        # These values go into the new message's idempotency key, so they must be equal in every attempt, even on another
+        # replica. The new payload is part of that key too, since a model may write a different text on a retry.
         work = (question.asker(turn.agent, turn.run), cause.capability, cause.payload, turn.idempotency_key)
-        # Count per scope, since a retry may skip other scopes.
+        # Number the sends within each scope (such as a step), since a retry may skip other scopes.
         name, number = counted or turn.keys.count(SENT)
         # Omit the code digest, so that the key stays the same after an upgrade.
         to = f"{base_type(target)}/{target.partition('/')[2]}"
@@ -214,7 +215,8 @@ class Actions:
                         falls_back = False
                         yield codec.decode(part)
                 return
-            except Upgraded as moved:  # This is raised only before the stream's first part.
+            # The target has moved to new code. No part was yielded yet, so retrying is safe.
+            except Upgraded as moved:
                 if move == MOVES_MAX:
                     raise
                 target = moved.details["address"]
@@ -266,7 +268,7 @@ class Actions:
 
     def _not_durable(self, what: str) -> UsageError:
         return UsageError(
-            f"{what}: {self.turn.envelope.capability} of {self.turn.agent} records no steps",
+            f"{what}: {self.turn.envelope.capability} of {self.turn.agent} records no steps: it is not durable",
             hint="mark the capability: @aip.capability(durable=True)",
         )
 
@@ -317,7 +319,7 @@ class Actions:
         turn = self.turn
         data = codec.encode(state, turn.cell.limits)
         if len(data) > turn.cell.limits.checkpoint_bytes_max:
-            raise InvalidPayload(f"checkpoint of {len(data)} bytes exceeds the limit")
+            raise InvalidPayload(f"checkpoint of {len(data)} bytes exceeds the limit `checkpoint_bytes_max`")
         activation = turn.activation
         if activation.instance is not None and activation.instance.keeps_conversation:
             turn.cell.services.keep_labels(turn.as_call(turn.agent, ""))
@@ -453,7 +455,7 @@ class Actions:
         self, kind: str, detail: Mapping[str, Any], person: str, personal: Mapping[str, Any]
     ) -> None:
         turn = self.turn
-        # Work that is being suspended may still write an audit entry.
+        # A turn that was stopped only to wait, as for an approval, may still write an audit entry.
         if not isinstance(turn.stopped, WAITS):
             turn.check_running()
         cell, envelope = turn.cell, turn.envelope
@@ -479,26 +481,30 @@ class Actions:
         turn = self.turn
         if not PART.match(name):
             raise UsageError(
-                f"split({name!r}): invalid name; a part needs a short one", hint="such as draft or web-search"
+                f"split({name!r}): invalid name for a part of the budget",
+                hint="use a short name in lower case, such as draft or web-search",
             )
         if not amounts:
-            raise UsageError(f"split({name!r}): no amount is given", hint="such as tokens=20_000")
+            raise UsageError(
+                f"split({name!r}): no amount is given", hint="pass an amount, such as tokens=20_000"
+            )
         account = turn.envelope.budget or self._unpaid_account()
         # Key the budget part by the piece of work, not by the attempt, so that a retry does not get a fresh budget.
         work = hashlib.sha256(f"{turn.agent}\0{turn.idempotency_key}".encode()).hexdigest()[:12]
         part = f"{account}/{name}.{work}"
         if part not in turn.parts and len(turn.parts) >= PARTS_MAX:
-            raise UsageError(f"{turn.agent} has split its budget {PARTS_MAX} times in one turn, the limit")
+            raise UsageError(f"{turn.agent} cannot split its budget more than {PARTS_MAX} times in one turn")
         await turn.cell.services.split(account, part, amounts)
         turn.parts[part] = None
         return Actions(PartTurn(turn, msgspec.structs.replace(turn.envelope, budget=part)))
 
     def _unpaid_account(self) -> str:
-        """Return the unlimited parent account for parts that are split off in a task whose plan sets no budget."""
+        """Return the account from which `split` takes its parts if the task's plan sets no budget. That account is unlimited."""
         turn = self.turn
         task = turn.labels.get("task")
         if not turn.run or not task:
             raise UsageError(
-                "this work has no account: there is no budget to split", hint="run it as a task of a plan"
+                "this work has no budget account: there is no budget to split",
+                hint="run it as a task of a plan",
             )
         return f"{turn.run}/{task}"

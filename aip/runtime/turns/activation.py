@@ -1,14 +1,14 @@
 """`Activation`: an agent that is loaded in a cell's memory, and the states that it passes through.
 
-    state       means                                                may become
-    NEW         mail has come, nothing was started                   STARTING, GONE
-    STARTING    gets its incarnation, `on_start` runs                ACTIVE, GONE (start failed, held elsewhere)
-    ACTIVE      serves its mailbox                                   STOPPING
+    state       meaning                                              next state
+    NEW         a message has arrived, nothing has started yet       STARTING, GONE
+    STARTING    the agent gets its start number, `on_start` runs     ACTIVE, or GONE if the start fails or another cell hosts it
+    ACTIVE      the agent handles its messages                       STOPPING
     STOPPING    running turns finish, `on_stop` runs                 GONE
-    GONE        no longer in this cell                               -
+    GONE        the agent is no longer in this cell                  -
 
-Mail that comes while STARTING or STOPPING waits in the mailbox. What is left when the agent is GONE is handed over, sent on or
-answered with an error (`host.py`).
+Messages that arrive during STARTING or STOPPING wait in the mailbox. Those that remain when the agent is GONE are handed to
+another cell, forwarded or answered with an error (`host.py`).
 """
 
 from __future__ import annotations
@@ -71,7 +71,9 @@ class Activation:
     works_for: str = ""
 
     def when_gone(self, release: Callable[[], None]) -> None:
-        """Call `release` when the activation ends in any way, including fencing or failure, which skip `on_stop`."""
+        """Call `release` when the activation ends, even if `on_stop` is skipped, as after a failure or a takeover by another
+        cell.
+        """
         self.gone = self.gone or asyncio.get_running_loop().create_future()
         self.gone.add_done_callback(lambda _: release(), context=contextvars.Context())
 

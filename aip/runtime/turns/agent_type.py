@@ -16,8 +16,8 @@ from ...errors import UserError
 from ..agent_error import copy_hint, own_line
 from .frameworks import watch_imports
 
-# A config key that marks deployments whose steps return plain values, not their own types. It is in the config so that it
-# reaches sandboxes too.
+# A config key that makes an agent's steps return plain values instead of their original Python types. The flag is stored in the
+# config so that it reaches sandboxes too.
 PLAIN_RESULTS = "aip:plain_results"
 
 
@@ -68,7 +68,7 @@ class AgentType:
             except UserError:
                 raise
             except AttributeError as error:
-                raise UserError(f"{self.entry}: {error}") from error
+                raise UserError(f"cannot load {self.entry}: {error}") from error
             except Exception as error:
                 from ...base.system.extras import hint_for
 
@@ -141,7 +141,7 @@ def _check_not_shadowed(loaded: ModuleType, code_root: str) -> None:
     source = _source(Path(code_root), name) or _source(Path(code_root, "src"), name)
     if not code_root or source is None:
         return
-    # Modules built into the interpreter have no file, and namespace packages have folders only.
+    # Find where the module came from. A built-in module has no file, and a namespace package has only folders.
     places = [getattr(loaded, "__file__", None), *getattr(loaded, "__path__", ())]
     origin = next((Path(place).resolve() for place in places if place), Path(sys.executable))
     if origin.is_relative_to(Path(code_root).resolve()):
@@ -152,6 +152,6 @@ def _check_not_shadowed(loaded: ModuleType, code_root: str) -> None:
         else f"the installed package at {origin.parent}"
     )
     raise UserError(
-        f"{source.name} has the name of a module of {owner}, which is imported instead",
+        f"{source.name} has the name of a module of {owner}, and Python imports that module instead",
         hint=f"rename {source.name}",
     )

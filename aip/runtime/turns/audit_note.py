@@ -58,8 +58,8 @@ def audit_note(
     encoded = msgspec.json.encode(codec.decode(codec.encode(detail, limits)))
     if len(encoded) > limits.note_bytes_max:
         raise InvalidPayload(
-            f"note({kind!r}): {len(encoded)} bytes are more than {limits.note_bytes_max}",
-            hint="note a reference or a digest: the log keeps its entries permanently",
+            f"note({kind!r}): the audit entry is too large: {len(encoded)} bytes are more than {limits.note_bytes_max}",
+            hint="record a reference or a digest instead, since the audit log keeps its entries permanently",
         )
     plain: dict[str, Any] = msgspec.json.decode(encoded)
     return plain, len(encoded)

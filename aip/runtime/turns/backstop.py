@@ -75,7 +75,7 @@ def _check_key(destination: Destination | None) -> None:
     """Refuse a request with a placeholder API key, even outside of turns: it was meant for one of the plan's models."""
     if destination and any(key in value for key in PLACEHOLDERS for _, value in destination.headers):
         raise UsageError(
-            f"the client for {destination.address} has no API key, and no model of the plan has taken the request",
+            f"the client for {destination.address} has no API key, and no model of the plan serves this request",
             hint="list its model under `serves` in the plan, or set the vendor's key before the client is made",
         )
 
@@ -124,7 +124,7 @@ def _guard(
         if (turn := turn_to_check(arguments, options)) is None:
             return await original(*arguments, **options)
         await _check_async(turn, locate(*arguments, **options))
-        if not is_request:  # Do not set the flag here: the new connection's callbacks would inherit it.
+        if not is_request:  # Do not set `IS_CHECKED` for a bare connection: its callbacks would inherit it.
             return await original(*arguments, **options)
         with flagged(IS_CHECKED):
             return await original(*arguments, **options)

@@ -31,7 +31,11 @@ async def in_order(
     *,
     holds_others: bool,
 ) -> bytes:
-    """Make a tool `call`. Its `action` runs only once the guard has allowed it and has checked the group's earlier calls."""
+    """Make a tool call: `call` passes it through the guard, and `action` runs the tool.
+
+    `action` runs only after the guard has allowed this call and has checked the earlier calls of the same `group`. With
+    `holds_others`, this call's wait for approval also holds back the later calls.
+    """
     undecided = turn.keys.undecided
     before = undecided.get(group)
     # Resolves to the `ApprovalNeeded` of this or an earlier call, or to None if none of them has to wait.

@@ -1,9 +1,9 @@
 """Compares, records and restores the fields of a framework's context object under `aip/v2` (`adapters/declared_context.py`).
 
 A record lists each *place* that a call changed: a dict key, an attribute, or a whole list or set. It omits the data that the
-place held before (`given_data.py`). Surrounding code may hold a reference to an object in the context, such as a cart. So a
-replay mutates in place each object that the call mutated in place. A record names those objects as a nested list of pairs,
-`[[KEY, INNER], …]`, where None means that the value was replaced.
+place held before (`given_data.py`). Surrounding code may hold a reference to an object in the context, such as a cart, and must
+see its changes. So if the call mutated an object, a replay mutates that object too instead of replacing it. A record names the
+mutated objects as a nested list of pairs, `[[KEY, INNER], …]`. None in place of a list means that the value was replaced.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ def picture(context: Any, name: Any, value: Any) -> Picture:
             raise InvalidPayload(f"contains itself, or is nested more than {DEPTH_MAX} deep")
         if declared(type(part), SERVICE):
             raise InvalidPayload(
-                f"holds a {type(part).__name__}, and only the context's own fields can be services"
+                f"holds a {type(part).__name__}, which has `aip.Service` fields; only the context's own fields can be services"
             )
         if (parts := parts_of(part)) is None:
             return Picture(part, content=set(part) if isinstance(part, set) else tree_of([part]))
@@ -140,7 +140,11 @@ def is_unchanged(old: Picture, new: Picture) -> bool:
 
 
 def in_place(old: Picture | None, new: Picture) -> InPlace:
-    """Return the objects that were changed in place. List items are excluded, since a replay's list may have different items."""
+    """Return the keys of the objects that were mutated between two snapshots, as `[[KEY, INNER], …]`; None for a replaced
+    value.
+
+    List items are excluded, since a replay's list may have different items.
+    """
     if (
         old is None
         or old.value is not new.value
@@ -181,7 +185,7 @@ def is_single(value: Any) -> bool:
 
 
 def earlier_trees(old: Picture) -> Iterator[Any]:
-    """Yield the data in a snapshot as typed trees. For an object that has changed since, yield the trees of its parts."""
+    """Yield the data of the snapshot `old`, encoded by `tree_of`. An object that has changed since is yielded part by part."""
     if _is_current(old):
         with suppress(InvalidPayload):  # A value that cannot be recorded cannot appear in a record.
             yield from tree_of([old.value])
@@ -221,7 +225,7 @@ def changed_objects(old: Picture | None, new: Picture | None) -> Iterator[Any]:
 
 
 def objects_at(value: Any, kept: InPlace) -> Iterator[Any]:
-    """Yield the objects that `merged` would mutate."""
+    """Yield the objects within `value` that a replay would mutate. `kept` names them, and comes from `in_place`."""
     if kept is not None and not is_constant(value):
         yield value
         parts = parts_of(value) or {}
@@ -230,7 +234,10 @@ def objects_at(value: Any, kept: InPlace) -> Iterator[Any]:
 
 
 def merged(current: Any, value: Any, kept: InPlace) -> Any:
-    """Mutate `current` to equal the recorded `value` and return it, or return `value` if it must be replaced."""
+    """Mutate `current` to equal the recorded `value`, and return it. Return `value` instead if `current` must be replaced.
+
+    `kept` names the objects to mutate, and comes from `in_place`.
+    """
     if kept is None or type(current) is not type(value):
         return current if _is_equal(current, value) else value
     if isinstance(current, set):

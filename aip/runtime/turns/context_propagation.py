@@ -78,7 +78,8 @@ def _starting(start: Callable[[Thread], None], variable: ContextVar[Any]) -> Cal
 
         def inheriting() -> None:
             del thread.run  # Break the reference cycle through this function.
-            _set({**place, variable: value})  # Never reset: `excepthook` is called after `run`.
+            # Never reset these: `threading.excepthook` needs them after `run`.
+            _set({**place, variable: value})
             run()
 
         if value is not None and thread.ident is None:
@@ -94,7 +95,8 @@ def _submitting(submit: Callable[..., Any], place: int, variable: ContextVar[Any
         args = list(arguments)
         if len(args) > place:
             args[place] = _PooledWork(variable, variable.get(), args[place], place_in_framework())
-        token = variable.set(None)  # A worker started for this job serves other turns later.
+        # Keep a worker that starts here from inheriting this turn: it also serves others.
+        token = variable.set(None)
         try:
             return submit(*args, **named)
         finally:
@@ -166,10 +168,10 @@ def code_at_work() -> str | None:
 
 
 def contain(loop: asyncio.AbstractEventLoop, code_root: Callable[[], str | None] = code_at_work) -> None:
-    """Keep tasks that are started within a turn from ending this loop.
+    """Keep a task that a turn starts from stopping this event loop, for example with `sys.exit`.
 
-    asyncio raises the `SystemExit` and `KeyboardInterrupt` of a task out of `run_forever` too (`__step` in asyncio/tasks.py).
-    Here such a task fails like any other: its awaiter, or the `TaskGroup` or `gather` around it, gets the typed error.
+    asyncio lets a task's `SystemExit` or `KeyboardInterrupt` escape from `run_forever` (`__step` in asyncio/tasks.py). Here
+    such a task fails like any other: its awaiter, or the `TaskGroup` or `gather` around it, gets an `AIPError`.
     """
     before = loop.get_task_factory()
 

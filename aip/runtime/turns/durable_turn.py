@@ -56,7 +56,8 @@ async def attempt(
     """Run one attempt at the durable capability of this turn."""
     cell, cancels = turn.cell, CANCEL in turn.labels
     assert cell.steps is not None
-    if cancels:  # Calls made by the work's `finally` blocks must not inherit the cancel label.
+    # Remove the label `CANCEL`, so that the calls in the work's `finally` blocks do not inherit it.
+    if cancels:
         labels = tuple(label for label in turn.envelope.labels if label[0] != CANCEL)
         turn.envelope = msgspec.structs.replace(turn.envelope, labels=labels)
     envelope, agent = turn.envelope, turn.activation.instance
@@ -176,7 +177,7 @@ class DurableTurn:
 
     @property
     def state_records(self) -> StateRecords | None:
-        """The recorded state of the agent. A sandbox uses this together with `note_state`."""
+        """The records for replaying the agent's attributes. A sandbox reads them here, and adds to them with `note_state`."""
         return self._recorder.state if isinstance(self._recorder, Recorder) else None
 
     def note_state(self, note: bytes) -> None:
@@ -267,7 +268,8 @@ class DurableTurn:
         if not self._recorder.takes_messages:
             return await turn.ask_caller(put)
         payload = codec.encode(question.checked(put))
-        with turn.keys.within(Scope()):  # Identical questions are numbered across the whole turn.
+        # Use the top-level scope, to number identical questions across the whole turn.
+        with turn.keys.within(Scope()):
             key = turn.keys.numbered(hashlib.sha256(payload).hexdigest()[:16])
             question.check_count(turn.agent, turn.keys.count("aip.questions")[1] - 1)
         asked = self._asked("step", turn.keys.numbered("aip.question"), payload, key=key)
@@ -339,7 +341,10 @@ class DurableTurn:
         return await self._step(asked, make)
 
     def _effect_key(self, given: str, key: str | None) -> str:
-        """Return the key for an effect's record. The turn's own key is stored as "", as it is in an approval's digest."""
+        """Return the idempotency key to record for an effect: normally `given`, the key that the effect gets.
+
+        If that is the turn's own key, and user code did not pass it as `key`, return "". Approval digests do the same.
+        """
         is_numbered = not key or key != self.turn.idempotency_key
         return "" if is_numbered and given == self.turn.idempotency_key else given
 
@@ -391,7 +396,10 @@ class DurableTurn:
         await self._code.ask(wake.origin, lambda *_: self._recorder.timer(wake, left_s, sleeping))
 
     async def event(self, step: str, name: str, timeout_s: float) -> list[Any]:
-        """Wait for an event in two steps: record the deadline, then claim the event in each attempt until that resolves."""
+        """Wait for the event `name`, using two steps: one records the deadline, and the other claims the event.
+
+        Each attempt repeats the claim until the event arrives or the deadline passes.
+        """
         clock, (scope, _, number) = self.turn.cell.clock, step.rpartition("aip.event")
 
         async def due(*_: Any) -> float:
@@ -402,7 +410,7 @@ class DurableTurn:
         self._known_by(deadline, name)
         until_s = await self._step(deadline, due)
         claim = self._asked("step", step, payload, key=step)
-        claim.is_exact = False  # A playback returns the claim's result; it skips only sleeps.
+        claim.is_exact = False  # Otherwise a test's playback would take this step for a sleep, and skip it.
         claim.event = name
         self._known_by(claim, name)
         return list(await self._step(claim, lambda _, key, __: self._actions.claim_event(name, key, until_s)))
@@ -465,7 +473,7 @@ class DurableTurn:
         return Asked("effect", turn.keys.scope(), f"effect {name}", payload, "", name, key, False, origin)
 
     def _known_by(self, asked: Asked, *values: Any, **more: Any) -> None:
-        """Set the fingerprint by which a replay recognises a step that has no function, from these values."""
+        """Give the step `asked` a fingerprint of `values`. A replay recognises a step without a function by this fingerprint."""
         fingerprint = self.keys.rules.fingerprint({"": values})
         if self.keys.is_explicit and asked.event:  # Stop a replay that waits for a different event.
             more["values"] = msgspec.structs.replace(asked.origin.values or Values(), given=fingerprint)
@@ -507,7 +515,10 @@ class DurableTurn:
 
 
 def _counted(key: str) -> tuple[str, int]:
-    """Split a step key into its name and number. A key that `StepKeys` renamed gets a negative number, which cannot collide."""
+    """Split a step key `NAME-NUMBER` into its name and number.
+
+    A key that was already taken has a suffix `~N`. Its number is -N, which cannot collide with an ordinary number.
+    """
     name, _, number = key.rpartition("-")
     return name, -int(number.partition("~")[2]) if "~" in number else int(number)
 

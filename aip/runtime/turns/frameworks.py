@@ -1,8 +1,8 @@
-"""Installs the hooks of `aip.adapters` in agent frameworks and vendors' SDKs, as an author's code imports them.
+"""Installs the hooks of `aip.adapters` in agent frameworks and vendors' SDKs, when user code imports those packages.
 
-Hooks are installed only for the modules that a process imports. Only the hooks of `missing_keys` act outside of a turn. If a
-hook cannot be installed, or its module has moved, the import fails, because the framework would bypass the guard. The checks of
-`backstop.py` are installed in the same way.
+Hooks are installed only for the modules that a process imports. They act only within a turn, except for those of
+`adapters/missing_keys.py`. If a hook cannot be installed, or the hooked module has moved, the import fails, because the
+framework would bypass the guard. The network checks of `backstop.py` are installed in the same way.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def place_in_framework() -> dict[ContextVar[Any], Any]:
     """Return the context variables that tie a new thread's calls to the current framework node or tool."""
     turn = current_turn() if "aip.adapters.turn_limits" in sys.modules else None
     if turn is None or turn.keys.adapter is None or turn.keys.adapter.is_older:
-        # DNS lookups run in a thread.
+        # Still pass on `IS_CHECKED`, since a request that was already checked may do its DNS lookup in a thread.
         return {backstop.IS_CHECKED: True} if backstop.IS_CHECKED.get() else {}
     return {variable: value for variable, value in copy_context().items() if variable.name.startswith("aip_")}
 

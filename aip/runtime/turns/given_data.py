@@ -1,4 +1,4 @@
-"""Omits from a call's record the data that its context already held, since that data may belong to other people.
+"""Keeps data that a framework's context held before a call out of the call's record, since it may belong to other people.
 
     before the call    ["Bob's ticket"]
     after it           ["Bob's ticket", "Ada's ticket"]
@@ -20,7 +20,8 @@ from typing import Any
 from ..transcripts.typed_values import TYPE
 from .object_forms import is_recordable, tree_of
 
-# These markers replace a class name in a tree, so that a release that does not know them stops instead of misreading the data.
+# These markers take the place of a class name in an encoded value. An older release therefore fails on an unknown class,
+# instead of misreading the data.
 PART, ITEMS, MAP, TEXT = "aip:given", "aip:given_items", "aip:given_map", "aip:given_text"
 DIGEST_CHARS = 16
 LINE_CHARS_MIN = 3  # A shorter line would match other texts by chance.
@@ -40,8 +41,10 @@ class GivenData:
     def __init__(self, trees: Iterable[Any] = ()) -> None:
         self._parts: dict[str, Any] = {}
         self._texts: list[Any] = []
-        self._blocks: dict[Any, tuple[Any, int]] = {}  # Maps each block to its source text and offset.
-        self._lines: dict[Any, tuple[Any, int]] = {}  # The same for each line shorter than a passage.
+        # Maps each short slice of the earlier texts to (its text, its offset).
+        self._blocks: dict[Any, tuple[Any, int]] = {}
+        # Maps each line shorter than a passage to (its text, its offset).
+        self._lines: dict[Any, tuple[Any, int]] = {}
         self._lengths: defaultdict[Any, set[int]] = defaultdict(set)  # The lengths of those lines, by prefix.
         for tree in trees:
             self._add(tree)
@@ -93,7 +96,10 @@ class GivenData:
         return recorded
 
     def _pieces(self, text: Any) -> Iterator[Any]:
-        """Yield new text alternating with references to existing passages: [offset, offset from the end, length, digest]."""
+        """Split `text` into new strings, alternating with references to passages of the earlier texts.
+
+        A reference is [offset in the earlier text, the same offset counted from its end, length, digest].
+        """
         done = at = 0
         while at < len(text):
             if (match := self._passage_at(text, at, done)) is None:
@@ -106,7 +112,10 @@ class GivenData:
         yield text[done:]
 
     def _passage_at(self, text: Any, at: int, done: int) -> tuple[Any, int, int, int] | None:
-        """Find an existing passage at `at`. Return its source text, its offset there, and its start and end in `text`."""
+        """Find a passage of an earlier text that occurs in `text` at index `at`, and does not start before `done`.
+
+        Return (the earlier text, the passage's offset there, its start in `text`, its end in `text`).
+        """
         if block := self._blocks.get(text[at : at + _BLOCK_CHARS]):
             source, shift, start, end = block[0], block[1] - at, at, at
             while start > max(done, -shift) and text[start - 1] == source[start - 1 + shift]:
@@ -156,7 +165,10 @@ class GivenData:
 
 
 class RemovedKeys:
-    """Looks up the keys that a record removed. The record holds only their digests, since a key may name another person."""
+    """Finds, by digest, the dict keys that a recorded call removed.
+
+    The record holds only their digests, since a key may name another person.
+    """
 
     def __init__(self) -> None:
         self._by_owner: dict[int, dict[str, Any]] = {}

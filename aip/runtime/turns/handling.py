@@ -55,7 +55,9 @@ async def perform(turn: CellTurn, instead: Callable[[], Awaitable[bytes]] | None
         note_refusal(cell.audit, envelope, refusal)
         raise refusal
     if envelope.deadline and now >= envelope.deadline:
-        raise DeadlineExceeded(f"waited in the mailbox of {envelope.recipient} until its deadline")
+        raise DeadlineExceeded(
+            f"the message waited in the mailbox of {envelope.recipient} until its deadline passed"
+        )
     if instead and _cancels(turn):
         raise cancelled(turn.agent)
     if (labels := StateLabels.of(turn)) is None:
@@ -90,7 +92,8 @@ async def _answer(turn: CellTurn) -> bytes:
     terms = instance.terms_of(envelope.capability) if spec is None else spec.terms
     if envelope.labels and _cancels(turn) and not hasattr(type(instance), "_passes_on"):
         return await _cancel(turn, instance, spec, terms)
-    if terms.effect and AGAIN in envelope.idempotency_key:  # Check this before asking anyone for approval.
+    # Refuse a repeated effect before requesting approval.
+    if terms.effect and AGAIN in envelope.idempotency_key:
         turn.check_may_act(envelope.capability, envelope.idempotency_key)
     if instance.keeps_conversation:
         cell.services.restore_labels(turn.as_call(turn.agent, ""))
@@ -114,7 +117,7 @@ async def _cancel(turn: CellTurn, instance: Agent, spec: Capability | None, term
     try:
         return await Review(turn, spec, terms).run(lambda: _begin(turn, instance, spec, terms, sent))
     except ApprovalNeeded:
-        if turn.recorder is None:  # The work was never approved, so it never started.
+        if turn.recorder is None:  # The work still awaits its first approval, so it has nothing to clean up.
             raise cancelled(turn.agent) from None
         raise
 
@@ -219,7 +222,7 @@ async def _send_parts(turn: CellTurn, promised: Callable[[Any], Any], parts: Any
                     # Yield to the event loop, since flow control does not pause live text.
                     await asyncio.sleep(0)
     finally:
-        # Readers already have this text, so it can wait to be sent with the reply.
+        # Readers got this text through the live channel, so these last parts can be deferred until the reply is sent.
         for data in passages.end() if passages else ():
             cell.router.send(envelope.origin, Part(envelope.id, number, data), is_deferred=True)
             number += 1

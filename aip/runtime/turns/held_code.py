@@ -80,7 +80,10 @@ def _may_hold_code(value: Any) -> bool:
 
 @by_class
 def role_of(kind: type) -> str:
-    """Classify a class as "own" (user-defined, with objects that a framework calls), "framework" or "data"."""
+    """Classify a class as "own", "framework" or "data".
+
+    "own" is a user's class that is callable or derives from a framework's class.
+    """
     modules = [cls.__module__ for cls in kind.__mro__]
     if issubclass(kind, type) or any(
         module.startswith(("langchain_core.messages", "pydantic_ai.messages")) for module in modules

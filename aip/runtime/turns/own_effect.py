@@ -1,11 +1,13 @@
 """Runs the effects that an agent performs itself: `ctx.effect` with a function, and capabilities with `effect=True`.
 
-the action                                          its record      its work gets
-returns                                             done            the result
-raises `EffectFailed`                               none            that exception; the same key may start again
-loses its answer (`unknown_outcome.py`), is cut
-off, or has a result that cannot be recorded        begun           `EffectInDoubt` (`doubt.py`), or its cancellation
-raises any other exception                          raised          that exception; the next try is in doubt (rule 2)
+if the function                       it is recorded as   and the agent's code gets
+returns                               done                the result
+raises `EffectFailed`                 (no record)         that exception; the effect may be retried with the same key
+has no usable outcome                 begun               `EffectInDoubt` (`doubt.py`), or the cancellation that interrupted it
+raises any other exception            raised              that exception; a retry raises `EffectInDoubt` (rule 2 of `aip/v2`)
+
+There is no usable outcome if the response is lost (`unknown_outcome.py`), the function is interrupted, or its result cannot be
+recorded.
 
 An attempt that raised still counts in the totals of rules, and the next attempt needs its own approval (`tries.py`). Under
 `aip/v1` such an attempt has no record, and an action that sent no request, or that waits, counts as failed.
@@ -72,16 +74,18 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 async def ledger_key(turn: CellTurn, name: str, key: str | None) -> str | None:
-    """Return the key under which the ledger records an effect. It differs from `key` only for keyless, non-durable effects.
+    """Return the key under which the effect ledger records an effect.
 
-    Such an effect is recorded under its sequence number, so that a retry with other arguments stops. The ledger also maps the
-    arguments to that number, so that a retry finds the effect even if the order has changed.
+    It differs from `key` only if AIP derived that key, in non-durable work.
+
+    Such an effect is recorded under its sequence number, so that a retry with other arguments is detected and stops. The ledger
+    also maps the arguments to that number, so that a retry finds the effect even if the effects run in another order.
     """
     if not key or KEYLESS not in key or (placed := PLACED.fullmatch(key)) is None:
         return key
     is_namesake = (
         name == turn.envelope.capability and _capability(turn)[1].effect
-    )  # The capability's own effect has the number 1.
+    )  # If the capability is an effect of the same name, that effect takes the number 1.
     counter = f"{name}:{key.rpartition('#')[0]}"
     number = await count(turn, counter, 0) or await count(turn, counter, int(placed[2]) + is_namesake)
     return placed[1] if number == 1 else f"{placed[1]}#{number}"
@@ -98,7 +102,7 @@ async def perform(
 ) -> Any:
     """Run the function of a `ctx.effect`. `arguments` is the digest of the function's arguments."""
     once = functools.partial(_perform, turn, name, action, key, idempotent, timeout_s, arguments)
-    if turn.review is None or idempotent:  # An idempotent function does its work once, however often it runs.
+    if turn.review is None or idempotent:  # Retrying an idempotent effect needs no new review.
         return await once(None)
     message = _as_message(turn, name, key)
     return await turn.review.run_effect(message, f"{name}:{key or turn.idempotency_key}", once)
@@ -149,7 +153,8 @@ async def _perform(
         cell.audit.note(kind, turn.agent, about | more)
         if result is None and MAY_HAVE_ACTED not in more:
             turn.keys.effects_begun -= 1
-            # If this fails, the effect stays listed as done, which is the safer error.
+            # Tell the chat turn that the effect was not performed. If this fails, it stays listed as done, which is the safer
+            # error.
             with suppress(AIPError):
                 await cell.services.note_effect(turn.envelope, turn.agent, key, "")
 
@@ -300,7 +305,7 @@ def _recorded(name: str, result: Any, arguments: bytes) -> Any:
         return result
     if arguments and arguments != result[_GIVEN]:
         raise StepsDiverged(
-            f"effect {name!r} was done under this key with other arguments, so its result is not this one's",
+            f"effect {name!r} was done under this key with other arguments, so its recorded result does not apply here",
             hint="give each distinct effect its own key=, and read arguments that change, such as the time, in `ctx.step`",
         )
     return result[_RESULT]
@@ -315,7 +320,10 @@ class _Unknown(Exception):
 
 @contextmanager
 def _judged() -> Iterator[None]:
-    """Classify an exception where it is raised, because it may lose its `__context__` when it leaves a thread."""
+    """Wrap an exception in `_Unknown` if it leaves the effect's outcome unknown.
+
+    This is decided where the exception is raised, because it may lose its `__context__` when it leaves a thread.
+    """
     handled = sys.exception()
     try:
         yield
@@ -332,7 +340,7 @@ def _reason(error: BaseException) -> str:
 
 
 def _finish(turn: CellTurn, record: Coroutine[Any, Any, Any]) -> None:
-    """Write a record in the background. If the cell exits first, the checkpoint shard finds the unfinished effect."""
+    """Record an effect's outcome in the background. If the cell exits first, the effect remains on record as unfinished."""
     if turn.cell.tasks.ended:
         record.close()
     else:

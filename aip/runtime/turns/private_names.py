@@ -68,7 +68,7 @@ OPTIONAL_NAMES = ("anthropic:Anthropic._copy_and_prepare", "langchain_openai:Cha
 
 
 def require(group: str) -> None:
-    """Raise `ImportError` or `AttributeError` if a private name in the group of this module is missing."""
+    """Raise `ImportError` or `AttributeError` if a name that `PRIVATE_NAMES` lists for the module `group` does not exist."""
     for name in PRIVATE_NAMES.get(group, ()):
         module, _, path = name.partition(":")
         owner_name, _, attribute = path.partition(".")

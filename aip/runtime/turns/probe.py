@@ -1,16 +1,16 @@
 """Checks whether an outage is over before a retry, so that unrecorded code does not rerun on every attempt (semantics Q17).
 
 A non-durable capability, a framework's tool and a step all restart in each attempt, with all their side effects. When an error
-with an external cause passes through such code, it is marked, and names the failed call. Later attempts carry that information
-in a label (`messaging/retries.py`), and probe the cause before any user code runs:
+with an external cause passes through such code, the failed call is added to the error's details. Later attempts carry that
+information in a label (`messaging/retries.py`), and probe the cause before any user code runs:
 
     the error came from            the probe
     a spent budget                 reserves the amount that was lacking, and releases it
     a call to a model              sends a two-word request to that model, or to its fallbacks
     any other call                 requests that agent's description, which makes a tool server connect
 
-A probe is a call by the message's agent, so it passes the guard and is billed like any other. The code starts unless the probe
-fails with an external cause or a kill order.
+A probe is a call by the agent that handles the message, so it passes the guard and is billed like any other call. User code
+then starts, unless the probe fails because of an outage or a kill order.
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ class _Cause(msgspec.Struct):
 
 
 async def check_cause(turn: CellTurn) -> None:
-    """Remove the probe label from the turn's message and run the probe. Raise its error if the outage persists."""
+    """Test whether the outage that failed the last attempt is over, and raise the test call's error if it is not.
+
+    The first label of the turn's message describes the outage, and is removed.
+    """
     (_, label), *labels = turn.envelope.labels
     turn.envelope = msgspec.structs.replace(turn.envelope, labels=tuple(labels))
     try:

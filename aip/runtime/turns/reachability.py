@@ -1,9 +1,9 @@
 """Finds what user code can reach by name: closures, globals, imports, and the values inside them.
 
-`held_code.py` finds values that records identify by their order, so it follows only what is fixed. This search also follows
-what may differ between attempts. It stops at a tool, whose call passes the guard anyway, and skips the arguments of
-`bind_tools`, which only describes tools to a model. It does not enter libraries: any library that is not listed as harmless is
-assumed to have side effects.
+`held_code.py` does a narrower search: records identify its results by their order, so it follows only references that are equal
+in every attempt. This search also follows references that may differ. It stops at a tool, whose call passes the guard anyway,
+and skips the arguments of `bind_tools`, which only describes tools to a model. It does not enter libraries: any library that is
+not listed as harmless is assumed to have side effects.
 """
 
 from __future__ import annotations
@@ -217,7 +217,10 @@ def _names(code: CodeType) -> _Names:
 
 @functools.lru_cache(CODES_MAX)
 def _spreads_arguments(code: CodeType) -> bool:
-    """Return whether the code calls a function with `**call["args"]`. Capitalised names count as classes, and are ignored."""
+    """Return whether the code calls a function with `**call["args"]`, as when it executes a model's tool call itself.
+
+    A callee with a capitalised name is taken for a class, and ignored.
+    """
     function = function_of(code)
     return any(
         keyword.arg is None and ast.unparse(keyword.value).endswith(("['args']", ".get('args', {})"))

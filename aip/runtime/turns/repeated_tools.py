@@ -1,15 +1,18 @@
 """Decides whether to rerun a framework's tool that may have acted in an earlier attempt but has no recorded outcome (W24).
 
-    the plan's `repeat_framework_tools`    the tool
-    matches it                             runs again, with the audit entry `tool.repeated`
-    does not match it                      is an effect in doubt, until a person says whether it has happened
+    listed in `repeat_framework_tools`    result
+    yes                                   the tool runs again, with the audit entry `tool.repeated`
+    no                                    the call is an effect in doubt, until a person confirms whether it has happened
 
 If the plan omits the list, it is empty under `aip/v2` and matches every tool under `aip/v1`. Under `aip/v2`, a tool that raised
 also counts as having no outcome.
 
-A call that user code executes itself cannot be skipped, so the work stops if that call has happened. Repeating such a call
-would bypass the rules, so it is never repeated if a rule keeps a total for its tool, whatever the plan says. Non-durable work
-has no records, so it stops before such a tool if an earlier attempt began one.
+User code may execute a model's tool call itself, outside the framework. AIP cannot skip such a call, so the work stops if the
+call has already happened. A repeat of it would not be counted by the rules, so it is never repeated if a rule keeps a running
+total for its tool, whatever the plan says.
+
+Non-durable work has no records. It stops before a tool that is not listed as repeatable, if an earlier attempt began any such
+tool.
 """
 
 from __future__ import annotations
@@ -69,7 +72,10 @@ async def result_on_record(turn: CellTurn, asked: Asked, repeat: Repeat) -> str 
 
 
 async def check_first_attempt(turn: CellTurn, tool: str) -> None:
-    """Raise `StepsDiverged` if non-durable work is about to run a non-repeatable tool, and an earlier attempt began one."""
+    """Raise `StepsDiverged` if non-durable work might run a non-repeatable `tool` twice.
+
+    That is the case if an earlier attempt began any non-repeatable tool.
+    """
     if (
         turn.recording is not None
         or not turn.envelope.idempotency_key

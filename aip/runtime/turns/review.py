@@ -110,7 +110,7 @@ class Review:
         by_policy = [*self._by_policy, *([of_effect] if self._grants.approvers(of_effect) else [])]
         if not (by_policy or self._is_guarded):
             return await perform(None)
-        # A retry of the whole call is admitted afresh, so the effects within it start a new count.
+        # A retry of the whole call is reviewed afresh, so the count of its effects' failed tries starts again.
         outer = self._tries.repeat if self._tries else ""
         tries = Tries(self._turn, self._sent, f"{key} {outer}", by_policy)
         await tries.read()
@@ -127,9 +127,8 @@ class Review:
         again = Review(PartTurn(self._turn, self._sent), self._spec, self._terms)
         again._tries = tries
         if not tries.repeat or not (acts_once(self._turn, self._terms) or key in self._raised_keys):
-            again._recall = (
-                self._recall
-            )  # The attempt's own reservation is still unused, so it covers this effect.
+            # The amount that this attempt reserved in the rules' totals is still unused, so it covers this effect.
+            again._recall = self._recall
             await again._admit(recalls=False)
             again._recall = None
         else:
@@ -143,7 +142,7 @@ class Review:
         return result
 
     async def note_raised(self) -> None:
-        """Record that the call's action raised, if a retry would need a new approval or count in a rule's total."""
+        """Count a failed try of this call, if the call depends on an approval or on a rule's running total."""
         if self._tries is not None and self._is_guarded:
             await self._tries.add()
 
@@ -178,14 +177,15 @@ class Review:
             if self._recall is None or await self._recall.reserve():
                 return
         raise BulkheadFull(
-            f"other calls kept changing the sums of the rules on {self._sent.capability}", hint="try again"
+            f"other calls kept changing the running totals that the rules check for {self._sent.capability}",
+            hint="try again",
         )
 
     async def _keep_files(self) -> None:
         """Make sure that the broker stores the files of a call that waits for approval, since approvers get them as links."""
         work = msgspec.structs.replace(self._turn.envelope, payload=b"")
         for file in self._files():
-            with suppress(AIPError):  # The approver is then told that the file is missing.
+            with suppress(AIPError):  # If this fails, the approver is told that the file is missing.
                 store = self._turn.cell.services.files
                 if is_link(file):
                     await store.read_file(work, file.link, False)
@@ -217,13 +217,16 @@ class Review:
             except (InvalidPayload, Refused) as error:
                 turn.envelope, self._refusal, self._used = self._sent, error.message[:400], []
             await self._check(recalls)
-            # Ask again even if no approval is required any more, because this approver rejected the original arguments.
+            # The correction was refused. Request approval of the original arguments even if no rule requires it any more,
+            # because the approver who corrected them did not accept them.
             self._demand(Approval(*correction.approvers, exclude_requester=bool(correction.excluded)))
         else:
             await self._check(recalls)
         self._keep_denials()
         if function and function.correction:
-            raise InvalidPayload(f"{self._sent.capability} would run with the correction of another call")
+            raise InvalidPayload(
+                f"{self._sent.capability} would run with arguments that an approver corrected for another call"
+            )
         return None
 
     def _keep_denials(self) -> None:
@@ -238,18 +241,20 @@ class Review:
     def _apply(self, correction: Correction) -> None:
         function, given = self._function, codec.decode(self._sent.payload)
         if self._grants.approvers(correction.reopened) or not self._can_correct:
-            raise InvalidPayload("the original call was approved")
+            raise InvalidPayload("the arguments cannot be corrected, because the original call was approved")
         if function and (function.problem or function.correction != correction.digest):
             raise InvalidPayload(function.problem or "this tool cannot take a correction")
         before = self._validated(given)
         shown = codec.as_json(before)
         for name in correction.changes.keys() & given.keys() & shown.keys():
             if self._validated({**given, name: shown[name]})[name] != before[name]:
-                raise InvalidPayload(f"{name} has bytes or secrets, which JSON does not show as they are")
+                raise InvalidPayload(
+                    f"`{name}` cannot be corrected: it has bytes or secrets, which JSON does not show exactly"
+                )
         for file in bytes_as_links(given)[1] if self._spec is None else ():
             if file.sha256 in json.dumps(
                 correction.changes
-            ):  # The tool would get a link in place of the bytes.
+            ):  # After a correction, the tool would get a link instead of the file's bytes.
                 raise InvalidPayload(f"an argument that has the file {file.name} cannot be changed")
         after = correction.applied(given)
         self._validated(after)
@@ -338,11 +343,14 @@ class Review:
         if names := [name for name in first if json.dumps(first[name]) != json.dumps(second[name])]:
             raise InvalidPayload(
                 f"{envelope.capability} needs an approval of exact values, and {', '.join(names)} has a default "
-                "that changes each time: send it in full"
+                "that changes each time: pass the value explicitly"
             )
 
     def _own_condition(self, needed: Approval, arguments: Any) -> str:
-        """Return the condition of the capability's own approval, if it holds and has the same approvers as `needed`; else ""."""
+        """Return the `when` condition of the approval that the capability itself declares.
+
+        Return "" if the condition is false for these arguments, or if that approval has other approvers than `needed`.
+        """
         if (own := self._terms.approval) is None or not own.when or own.approvers != needed.approvers:
             return ""
         from ..guard.arguments import plain_values

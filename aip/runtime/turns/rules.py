@@ -23,18 +23,22 @@ if TYPE_CHECKING:
 
 
 def under_own_rules(turn: CellTurn) -> Envelope:
-    """Return the turn's message labelled with its plan's rules, however it was addressed. Raises `Denied` if it cannot be."""
+    """Return the turn's message with a label that makes the rules of the agent's own plan apply to it.
+
+    Raises `Denied` if the message names no plan's rules and the agent belongs to no run.
+    """
     envelope, run = turn.envelope, turn.activation.run
     label = plan_rules(envelope)
     if label and (not run or label.startswith(f"{run} ")):
         return envelope
     if not run:
         raise Denied(
-            f"{plain_type(turn.agent)} is an agent of a plan with rules, which would not judge this call",
+            f"{plain_type(turn.agent)} is an agent of a plan with rules, and a call to this address would bypass them",
             hint="call it by the name that its service gives it, PLAN.AGENT: see `aip agents list`",
         )
     labels = [label for label in envelope.labels if label[0] != PLAN_RULES]
-    # A label without a digest means the run's current rules. Insert it before the grants, which must be the last label.
+    # The label names only the run, which selects the run's current rules. Insert it before the label with the granted
+    # approvals, which must come last.
     labels.insert(len(labels) - bool(Grants.of(envelope)), (PLAN_RULES, f"{run} "))
     return msgspec.structs.replace(envelope, labels=tuple(labels))
 
@@ -48,7 +52,8 @@ def judge_call(
     recall: Recall | None = None,
 ) -> None:
     """Raise an error if a rule refuses the message that this turn handles."""
-    if turn.labels.get("sender", "").startswith("client/user:webhook=2F"):  # See `actors/broker/triggers.py`.
+    # A webhook sent this (`actors/broker/triggers.py`).
+    if turn.labels.get("sender", "").startswith("client/user:webhook=2F"):
         label_untrusted(turn)
     callee = _callee(turn, spec, terms, function)._replace(demand=demand, recall=recall)
     if _judged(turn, turn.envelope, callee):
@@ -74,7 +79,8 @@ def acts_once(turn: CellTurn, terms: Terms) -> bool:
 def _callee(turn: CellTurn, spec: Capability | None, terms: Terms, function: Function | None) -> Callee:
     arguments = partial(_arguments, turn.envelope, spec)
     only_admits = bool(function and function.only_admits)
-    # Durable work repeats a tool's admission only if no earlier attempt got past it (`repeated_tools.py`).
+    # Durable work checks a framework's tool call again only if no earlier attempt got past the check (`repeated_tools.py`). So
+    # the repeat is not counted twice in a rule's total.
     is_continued = acts_once(turn, terms) or (only_admits and turn.recording is not None)
     return Callee(
         arguments,
@@ -127,7 +133,7 @@ def _judged(turn: CellTurn, envelope: Envelope, callee: Callee) -> bool:
 
 
 def label_untrusted(turn: CellTurn) -> None:
-    """Record that the turn has read untrusted text, if its work tracks that."""
+    """Give the turn's work the data label `untrusted`, if the policy tracks that label for this work."""
     if (judge := turn.cell.guard.judge) is not None and judge.tracks(turn.envelope):
         _label(turn)
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 _ONE_MESSAGE = {"messages": 1}
 STARTED_CHARS_MAX = 100  # The length limit for the name of background work that a chat turn starts.
-# The number of reported names that a cell caches, so that a loop of tells contacts the broker only once.
+# The number of background-work reports that a cell remembers, so that a loop of equal tells reports to the broker only once.
 NOTED_MAX = 1_000
 
 
@@ -58,7 +58,7 @@ class TurnServices:
     def credentials(self) -> Credentials:
         if self._credentials is None:
             raise UsageError(
-                "this cell has no credentials: it cannot tell on whose behalf a message was sent"
+                "this cell has no credential service, so it cannot tell on whose behalf a message was sent"
             )
         return self._credentials
 
@@ -91,14 +91,14 @@ class TurnServices:
         for label in more:
             if not LABEL.match(label):
                 raise UsageError(
-                    f"not a label of data: {label[:80]!r}", hint="such as secret, pii or internal"
+                    f"invalid data label: {label[:80]!r}", hint="use a name such as secret, pii or internal"
                 )
         if self._labels is None:
-            raise UsageError("this cell has no policy: it does not know what data its runs have seen")
+            raise UsageError("data labels are unavailable: this cell has no policy that tracks them")
         return self._labels.data_labels(envelope, more)
 
     def seen_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
-        """Like `data_labels`, for already validated labels such as those of a recorded step. Returns () without a policy."""
+        """Add the already validated data labels `more` to the message's work, and return all its labels; () without a policy."""
         if self._labels is None:
             return ()
         seen = self._labels.data_labels(envelope, ())
@@ -118,7 +118,9 @@ class TurnServices:
 
     async def resolve(self, capability: str, person: str) -> str:
         if self._resolver is None:
-            raise UsageError("this cell has no registry: name the agent to call")
+            raise UsageError(
+                "this cell has no registry to find an agent by capability: name the agent to call"
+            )
         return await self._resolver.resolve(capability, person)
 
     async def named(self, run: str, name: str) -> str:
@@ -136,32 +138,35 @@ class TurnServices:
     @property
     def files(self) -> Resolver:
         if self._resolver is None:
-            raise NotFound("this cell has no broker, and so no files")
+            raise NotFound("files are unavailable: this cell has no broker to store them")
         return self._resolver
 
     async def resource_updated(self, uri: str) -> None:
         if self._resolver is None:
-            raise UsageError("this cell has no registry: nobody can subscribe to its resources")
+            raise UsageError("cannot publish a resource update: this cell has no registry of subscribers")
         await self._resolver.resource_updated(uri)
 
     async def send(self, message: NewMessage) -> str:
         """Submit a durable message to the broker. It costs the sender's account as much as a call."""
         if self._resolver is None:
-            raise UsageError("this cell has no broker: use ctx.tell")
+            raise UsageError("cannot send a durable message, since this cell has no broker: use ctx.tell")
         if message.budget:
             await self._budgets_of(message.budget).spend(message.budget, _ONE_MESSAGE)
         return await self._resolver.send(message)
 
     async def note_effect(self, work: Envelope, agent: str, key: str, name: str) -> None:
-        """Report a starting effect to the chat turn behind this work, if any. An empty `name` reports it as not performed."""
+        """Report to the chat turn that caused `work`, if any, that the effect `name` is starting.
+
+        An empty `name` reports that the effect with this `key` was not performed after all.
+        """
         if self._resolver is not None and {"conversation", "message"} <= dict(work.labels).keys():
             id = hashlib.sha256(f"{agent} {key}".encode(errors="surrogatepass")).hexdigest()[:16]
             await self._resolver.note_effect(msgspec.structs.replace(work, payload=b""), id, name)
 
     async def note_started(self, work: Envelope, name: str) -> None:
-        """Report background work to the chat turn behind this work, if any.
+        """Report to the chat turn that caused `work`, if any, that the background job `name` is starting.
 
-        It may outlive that turn, so it counts as an effect.
+        The job may outlive that chat turn, so it is reported as an effect.
         """
         labels = dict(work.labels)
         if "conversation" not in labels:
@@ -186,7 +191,7 @@ class TurnServices:
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
         if not run or not attempt or self._resolver is None:
             raise UsageError(
-                "this turn works for no task of a run: there is nothing to add tasks to",
+                "cannot add tasks: this turn is not part of a task of a run",
                 hint="run it as a task of a plan",
             )
         await self._resolver.add_tasks(run, attempt, tasks)
@@ -227,10 +232,10 @@ class TurnServices:
         return next(filter(None, owners), "") or self.acting_for(envelope)
 
     async def know_budget(self, account: str) -> None:
-        """Lease from the account, so that this cell knows the remaining budget when a policy decides on an effect."""
+        """Make this cell learn the account's remaining budget, which a policy may need in order to decide on an effect."""
         if account and self.budgets is not None:
             try:
-                # This is only a lease, and is returned unspent when the turn ends.
+                # Leasing a small amount reveals the remainder. The lease is returned unspent when the turn ends.
                 await self.budgets.fill(account, _ONE_MESSAGE)
             except (BudgetExceeded, NotFound):
                 return  # Either the budget is known to be exhausted, or the run has ended and has no ledger.
@@ -240,7 +245,7 @@ class TurnServices:
         self.check_live("ctx.effect")
         if self._effects is None:
             raise UsageError(
-                "there is no effect gateway here",
+                "cannot use a connector: there is no effect gateway here",
                 hint="pass a function to ctx.effect, to perform the effect in the agent",
             )
         return self._effects
@@ -250,7 +255,9 @@ class TurnServices:
 
     def _budgets_of(self, account: str) -> Budgets:
         if self.budgets is None:
-            raise BudgetExceeded(f"the account {account} cannot be reached from here")
+            raise BudgetExceeded(
+                f"the budget account {account} cannot be reached: this cell has no budget service"
+            )
         return self.budgets
 
     async def settle_account(self, account: str) -> None:

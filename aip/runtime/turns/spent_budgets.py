@@ -1,8 +1,8 @@
 """Checks whether a budget is exhausted, before a request whose cost is unknown (`ungoverned.py`).
 
-A budget seldom reaches zero, because it refuses a model call as soon as the remainder is below that call's reservation. So it
-counts as exhausted if nothing is left, or if it still lacks the amount for which it recently failed a turn of the same agent
-and person.
+A budget seldom reaches zero, because it refuses a model call as soon as the remainder is below that call's reservation. So a
+budget counts as exhausted in two cases. Either nothing is left, or it recently refused an amount to the same agent and person,
+and still cannot cover that amount.
 """
 
 from __future__ import annotations
@@ -50,7 +50,10 @@ class SpentBudgets:
         return from_record(cached[0]) if cached and time.monotonic() - cached[1] < REMEMBERED_S else None
 
     async def check(self, envelope: Envelope, timeout_s: float) -> None:
-        """Refresh the cached refusal by trying to reserve the refused amount, and releasing it again."""
+        """Test whether the budget is exhausted, and update the cached refusal.
+
+        The test reserves the last refused amount, or a minimal one, and releases it again.
+        """
         refusal = self.refusal(envelope)
         amounts = LEAST | ({refusal.details["unit"]: refusal.details["wanted"]} if refusal else {})
         try:

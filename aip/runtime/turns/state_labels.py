@@ -41,7 +41,7 @@ OBJECTS_MAX = 20_000
 
 _ATOMS = (str, bytes, int, float, type(None))
 _MODULE_DATA = (str, bytes, dict, list, set, tuple, deque, type(cache(id)))
-# These types are skipped, because the whole process is reachable through them.
+# A fingerprint of state skips these types, because the whole process is reachable through them.
 _NO_DATA = (type, ModuleType, FunctionType, MethodType, BuiltinFunctionType, FrameType)
 _NO_STATE = (*_NO_DATA, logging.Logger, asyncio.AbstractEventLoop)
 
@@ -54,13 +54,18 @@ class StateLabels:
     def __init__(self, instance: Agent) -> None:
         kind: type = type(instance)
         self._own, self._of_class = fingerprint(_own_data(instance)), _at_first_turn(kind)
-        self._settled: object = None  # Identifies the last turn, if the state already had all its labels.
-        self._facts = 0  # The value of `label_facts` when all running turns were last checked.
-        self._suspects: Sequence[RunningTurn] = ()  # Running turns with labels that the state lacks.
+        # A key for the last turn, if it added no label. An equal turn skips the check.
+        self._settled: object = None
+        self._facts = 0  # The counter of new labels (`label_facts`) when all running turns were last checked.
+        # The running turns with data labels that the agent's state lacks.
+        self._suspects: Sequence[RunningTurn] = ()
 
     @classmethod
     def of(cls, turn: CellTurn) -> Labels | None:
-        """Return the tracker for the agent's state labels, or None if its turns cannot pass labels to another session."""
+        """Return the tracker for the data labels of the agent's state, or None if the agent needs none.
+
+        An agent that serves only one conversation or run needs none, since its data cannot reach another.
+        """
         activation, envelope = turn.activation, turn.envelope
         kind: type = type(instance := activation.instance)
         if activation.labels is None and instance is not None and _is_watched(kind):
@@ -93,7 +98,8 @@ class StateLabels:
                 label for other in lacking if not (begins and other is turn) for label in lacking[other]
             }
             if not saves and getattr(instance, "_is_sandboxed", False):
-                # A sandbox's memory cannot be inspected, so assume that it kept the turn's data. Only `untrusted` is exempt.
+                # A sandbox's memory cannot be inspected, so assume that it kept the turn's data. The agent's state gets all the
+                # turn's labels except `untrusted`.
                 labels.discard(UNTRUSTED)
             else:
                 own, of_class = fingerprint(_own_data(instance)), fingerprint(_class_data(type(instance)))
@@ -109,7 +115,10 @@ class StateLabels:
 
 @lru_cache(AGENTS_MAX)
 def _sessions(agent: str, module: str) -> tuple[Envelope, Envelope]:
-    """Return placeholder messages for two sessions: the agent's state, and the module data that it shares within its run."""
+    """Return two placeholder messages under which data labels are stored.
+
+    The first stands for the agent's state, and the second for the data of its module, which the agents of a run share.
+    """
     own = state_session(agent)
     state = Envelope("", Kind.TELL, agent, agent, "", b"", run=f"{own} state")
     return state, state if is_standing(agent) else replace(
@@ -149,7 +158,7 @@ def _is_of_aip(kind: type) -> bool:
 def _is_watched(kind: type) -> bool:
     """Return whether a class's state needs label tracking. AIP's built-in agents track their labels themselves.
 
-    The result is not cached: each service has a class of its own, which refers to its run.
+    The result is not cached: each service has a class of its own, so a cache would keep the service's run in memory.
     """
     if getattr(kind, "tracks_labels", False) is True:
         return False

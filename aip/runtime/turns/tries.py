@@ -24,8 +24,8 @@ PREFIX = "aip.raised:"
 class Tries:
     """Counts how often one action within one call has raised an exception.
 
-    An approval that the policy demands covers all equal calls of its work, whatever their idempotency keys are. So its tries
-    are counted apart, under its digest.
+    An approval that the policy demands covers all equal calls of a piece of work, whatever their idempotency keys are. So the
+    tries under such an approval are also counted separately, by the approval's digest.
     """
 
     def __init__(self, turn: CellTurn, call: Envelope, action: str, policy_digests: Iterable[str]) -> None:
@@ -47,7 +47,7 @@ class Tries:
         return self._name(self._key)
 
     def policy_repeats(self) -> dict[str, str]:
-        """Return the next try's identifier for each policy approval that a failed try has used up, keyed by its digest."""
+        """Map the digest of each policy approval that a failed try has used up to an identifier for the next try."""
         return {digest: self._name(key) for digest, key in self._policy_keys.items() if self._counts[key]}
 
     def _name(self, key: str) -> str:

@@ -66,7 +66,8 @@ if TYPE_CHECKING:
 CURRENT: ContextVar[CellTurn | None] = ContextVar("aip_turn", default=None)
 TURNS.append(CURRENT)
 
-# The label of a new call that is made while a recorded side effect has not been replayed yet (W2).
+# The label that forbids effects in a call. Replaying code sets it on a new call while a recorded side effect is still to be
+# replayed (W2).
 DIVERGED = "aip.diverged"
 _NONE: frozenset[str] = frozenset()
 
@@ -193,7 +194,10 @@ class CellTurn:
 
     @property
     def is_explicit(self) -> bool:
-        """Whether this turn follows the rules of `aip/v2`. Its records decide first, then its agent's class, then its plan."""
+        """Whether this turn follows the rules of `aip/v2`.
+
+        The version comes from the work's recorded steps, or else from the agent's class, or else from the plan.
+        """
         if self._keys is not None:
             return self._keys.is_explicit
         stated = getattr(self.activation.instance, STATED_VERSION, "")
@@ -280,7 +284,7 @@ class CellTurn:
         }
         self.cell.audit.note(ungoverned.REFUSED if is_refused else ungoverned.PASSED, self.agent, detail)
         if isinstance(recorder, Recorder):
-            # Either the attempt has ended, or its next step gets the same error.
+            # An error is safe to ignore: either the attempt has ended, or its next step fails with the same error.
             with contextlib.suppress(AIPError):
                 recorder.note_ungoverned(Ungoverned(self.cell.clock(), what, why, is_refused))
         elif is_rehearsal:
@@ -299,7 +303,11 @@ class CellTurn:
                 self.task.cancel()
 
     def error_for(self, raised: BaseException, *, is_unrecorded: bool = False) -> AIPError:
-        """Convert an exception to the error for the caller. For an outage, mark whether a retry reruns user code (`probe.py`)."""
+        """Convert an exception to the error for the caller.
+
+        If an outage caused it and a retry would rerun user code, mark the error so that the retry first tests the outage
+        (`probe.py`).
+        """
         if self.stopped is not None:
             return self.stopped
         error = agent_error(raised, self.activation.kind.code_root)
@@ -345,7 +353,10 @@ class CellTurn:
             await judge.load(self.envelope)
 
     def alone(self) -> AbstractAsyncContextManager[object]:
-        """Return a lock that excludes the agent's other effect capabilities. For a message, the mailbox already does that."""
+        """Return the lock that runs the agent's effect capabilities one at a time.
+
+        Here it does nothing, since the mailbox serialises messages. An agent's call to itself overrides this.
+        """
         return contextlib.nullcontext()
 
     @property
@@ -377,7 +388,7 @@ class CellTurn:
         def demand(needed: Approval, rule: str = "") -> None:
             holds = self.cell.services.holds
             if not needed.when or holds is None or holds(needed.when, plain_values(arguments)):
-                raise ApprovalNeeded(f"it needs the approval of {', '.join(needed.approvers)}")
+                raise ApprovalNeeded(f"the call needs the approval of {', '.join(needed.approvers)}")
 
         call, judge = self.as_call(self.agent, capability), self.cell.guard.judge
         try:
@@ -438,14 +449,20 @@ class CellTurn:
         return self.envelope.for_model
 
     def session(self) -> str:
-        """Return this work's session, for messages that carry no caller chain. It is "" if the run identifies the session."""
+        """Return the id under which this work's data labels are tracked, for messages that carry no caller chain.
+
+        It is "" if the labels are tracked by run.
+        """
         cause = self.envelope
         if cause.conversation or self.run:
             return cause.conversation
         return agent_session(cause.chain[0] if cause.chain else self.agent)
 
     def readers(self) -> tuple[Envelope, ...]:
-        """Return messages whose senders see this turn's data: the caller, and the agent itself if it starts a session."""
+        """Return the messages whose senders see this turn's data, and so get its data labels.
+
+        These are the turn's message and, if it comes from outside any run or chain of calls, a message from the agent itself.
+        """
         cause = self.envelope
         if cause.run or cause.chain or is_well_known(self.agent):
             return (cause,)
@@ -457,7 +474,8 @@ class CellTurn:
     async def ask_caller(self, asked: Question, before: int | None = None) -> Any:
         """Return the caller's answer to a question, or raise `InputNeeded`.
 
-        Durable work passes `before`, its own count of earlier identical questions, and collects the unanswered ones itself.
+        Durable work passes `before`, the number of earlier identical questions. It then collects its unanswered questions
+        itself.
         """
         self.check_running()
         cause = self.envelope
@@ -509,7 +527,7 @@ class CellTurn:
             raise StepsDiverged(parted)
         if AGAIN in key:
             raise StepsDiverged(
-                f"a call without a key equals an earlier one of its work, and would make the effect {name} again",
+                f"a call without an idempotency key equals an earlier one of its work, and would repeat the effect {name}",
                 hint="give the call idempotency_key=ctx.key(…): the same key for retries, a new key for each intended repeat",
             )
 
@@ -535,11 +553,12 @@ class CellTurn:
         cause, person = self.reported, self.cell.services.acting_for(self.reported)
         key = next(filter(None, map(conversation_of, (cause.conversation, *cause.chain, self.agent))), "")
         if not key:
-            # Include the item, because a plan may give all items of a task the same idempotency key.
+            # Include the `for_each` item, because a plan may give all items of a task the same idempotency key.
             item = self.labels.get("attempt", "").rpartition(".")[0]
             work = self.run, item, name_in_plan(self.agent), cause.idempotency_key or cause.id
             key = conversation_key(person, "\0".join(work) + hashlib.sha256(cause.payload).hexdigest())
-        # If the key would be too long, use only its hash. The broker still keeps each person's files apart.
+        # If the key would be too long, use only its hash, without the person's name. The broker still keeps each person's files
+        # apart.
         is_short = len(f"{self.run}.{WORKSPACE}:{key}") + 2 * key.count(".") <= 128
         return served_key(self.run, WORKSPACE, key if is_short else key[-HASH_CHARS:])
 
@@ -640,7 +659,7 @@ class PartTurn(CellTurn):
         super().check_running()
         if self.envelope.deadline != (
             deadline := self.whole.envelope.deadline
-        ):  # A wait for a vendor has extended the deadline.
+        ):  # The whole turn's deadline was extended while it waited for a model vendor.
             self.envelope = msgspec.structs.replace(self.envelope, deadline=deadline)
 
     def remaining_s(self) -> float:

@@ -1,12 +1,13 @@
 """Reports or refuses requests by agent code that bypass the guard, such as to a vendor's model that the plan does not serve.
 
-    in                                  the request     transcript   audit log
-    a plan without `ungoverned`         goes out        has it       `ungoverned.passed`
-    a plan with `ungoverned: refuse`    is refused      has it       `ungoverned.refused`
-    a rehearsal                         is refused; the report has the turn as skipped, with the cause
+    situation               the request   where it is reported
+    `ungoverned: allow`     is sent       the transcript, and the audit entry `ungoverned.passed`
+    `ungoverned: refuse`    is refused    the transcript, and the audit entry `ungoverned.refused`
+    a rehearsal             is refused    the rehearsal's report, which lists the turn as skipped, with the cause
 
-A turn reports each `what` once. The report is not a step: a replay ignores it, and the request does not wait for it to be on
-disk. The setting belongs to the agent's pool, so it applies whoever sent the message, and in `on_start` too.
+A turn reports each model, tool or address once. The report is not a step: a replay ignores it, and the request does not wait
+for it to be on disk. The setting `ungoverned` belongs to the agent's pool, so it applies whoever sent the message, and in
+`on_start` too.
 
 The hooks of `aip.adapters` report a model or a tool by its name, and `backstop.py` reports any other request by its address.
 An allowed request is not charged, but it is refused under a kill order and once the budget is spent.
@@ -80,7 +81,7 @@ def report(turn: Any, what: str, why: str, *, is_in_client: bool = False) -> Non
     """
     what, why = (sendable(text)[:TEXT_CHARS_MAX] for text in (what, why))
     if (cell := getattr(turn, "cell", None)) is not None:  # A sandbox has no cell, and no network.
-        # Check kill orders here: a thread survives them, and an embedding application is never terminated.
+        # Check kill orders here, because they cannot cancel a thread, and never terminate an application that embeds AIP.
         stopped = cell.guard.fence.peek(turn.envelope, cell.clock()) or turn.stopped
         if isinstance(stopped, Killed):
             _stop(turn, stopped, is_in_client)

@@ -1,9 +1,10 @@
-"""Decides whether a request or connection goes to a model vendor. It counts as such in each of these cases:
+"""Decides whether a request or connection goes to a model vendor. Any one of these signs is enough:
 
-    its host is a vendor's                                  https://api.groq.com
-    its address lies under a vendor's variable              GROQ_BASE_URL, GROQ_API_BASE
-    its `User-Agent` names a vendor's SDK                   Groq/Python, AsyncGroq/Python, groq-python/1.0
-    it posts to a route that only models have               /chat/completions
+    sign                                                    examples
+    the host belongs to a vendor                            https://api.groq.com
+    the URL is below a base URL from the environment        GROQ_BASE_URL, GROQ_API_BASE
+    the `User-Agent` names a vendor's SDK                   Groq/Python, AsyncGroq/Python, groq-python/1.0
+    it is a POST to a path that only model APIs have        /chat/completions
 
 The last two detect a custom address that the code gave to its client. To add a vendor, add a line to `HOSTS`.
 """
@@ -105,7 +106,7 @@ def _patterns() -> tuple[re.Pattern[str], re.Pattern[str]]:
         for vendor, hosts in HOSTS.items()
         if hosts
     )
-    # The products of a `User-Agent` are `name/version` (RFC 9110, section 10.1.5).
+    # A `User-Agent` names each SDK as `name/version` (RFC 9110, section 10.1.5).
     product = rf"(async)?(azure)?({'|'.join(HOSTS)}|google-genai)(bedrock|vertex|foundry)?(-client|-python|-sdk)*(?=/)"
     others = "agents/python|mistralai"
     return re.compile("|".join(groups)), re.compile(rf"(?<!\S)({product}|{others})", re.IGNORECASE)

@@ -195,7 +195,10 @@ def seal_of(home: Home, sealing: Sealing) -> Seal:
 
 
 def check_successor(home: Home, name: str, value: str | None) -> None:
-    """Raise `Denied` if this change would replace or remove the data directory's key, making its files unreadable."""
+    """Raise `Denied` if setting the secret `name` to `value` would replace the data directory's encryption key.
+
+    None stands for removing the secret. Either change would make the files unreadable.
+    """
     sealing = sealing_of(home)
     if (
         sealing is not None
@@ -238,7 +241,7 @@ def key_named(home: Home, name: str) -> str:
         return key
     raise HomeKeyNeeded(
         "the key of this data directory is secret-shared among its nodes, which provide it when a platform starts",
-        hint="aip up; to decrypt the data directory without them: aip keys recover",
+        hint="start the platform with `aip up`; to decrypt the data directory without the nodes, run `aip keys recover`",
     )
 
 
@@ -257,7 +260,7 @@ def _derived(owner_key: str) -> Seal:
     return Seal(owner_key)
 
 
-# A keyring lookup takes milliseconds, and the keyring may be locked later. Errors are not cached.
+# Cache the key, since a keyring lookup takes milliseconds and the keyring may be locked later. Errors are not cached.
 @lru_cache(KEYS_MAX)
 def _in_keyring(name: str) -> str:
     if value := from_keyring(name):

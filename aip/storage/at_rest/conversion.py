@@ -58,7 +58,7 @@ def seal_home(home: Home) -> int:
     wanted = Sealing(name, seal.key_id.hex())
     if sealing is not None and sealing.key_id != wanted.key_id:
         raise another_key(sealing, name)
-    # Lock before writing the record, so that nothing is encrypted where locks fail.
+    # Take the lock first, so that encryption is never turned on in a file system that cannot lock folders.
     with held(home.root, strict=True):
         if sealing != wanted:
             _write_record(home, wanted)
@@ -91,7 +91,10 @@ def open_home(home: Home, open_journals: Callable[[Home], int]) -> int:
 
 
 def open_files(home: Home, open_journals: Callable[[Home], int]) -> int:
-    """Decrypt all files regardless of aip.yaml. After a key recovery, the next start encrypts them under a new key."""
+    """Decrypt all files, even if aip.yaml still has `at_rest`, and return their number.
+
+    Key recovery uses this. The next start then encrypts the files under a new key.
+    """
     sealing = sealing_of(home)
     if sealing is None:
         return 0
@@ -117,7 +120,8 @@ def lying_open(home: Home) -> list[str]:
 def _is_converted(path: Path, data: bytes, *, to_sealed: bool) -> bool:
     if path.suffix == _LOG:
         return not data.startswith(b"{") if to_sealed else not has_sealed(data)
-    # A plaintext stamp key is random and may begin like an encrypted file, but it is shorter than any encrypted file.
+    # The key that signs effect requests is random bytes, so its plaintext may begin like an encrypted file. It is shorter than
+    # any encrypted file, though.
     is_raw = path.name == STAMP_KEY and path.stat().st_size < OVERHEAD_BYTES
     return (is_sealed(data) and not is_raw) is to_sealed
 

@@ -59,7 +59,7 @@ def _opened(path: Path, *, is_shared: bool) -> int:
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         if not is_shared:
             return file
-        with suppress(OSError):  # A file system without locks cannot hold an encrypted data directory.
+        with suppress(OSError):  # Without locks, encryption cannot be turned on, so no lock is needed.
             fcntl.flock(file, fcntl.LOCK_SH)
         with suppress(FileNotFoundError):
             if os.path.samestat(os.fstat(file), os.stat(path)):

@@ -98,7 +98,7 @@ class Cipher:
         if not sealed.startswith(self._head):
             theirs, ours = sealed[1:HEAD_BYTES].hex(), self._head[1:].hex()
             raise HomeKeyNeeded(
-                f"{self._place} was encrypted with the key {theirs}, and this one is {ours}",
+                f"{self._place} was encrypted with the key {theirs}, but the provided key is {ours}",
                 hint="provide the key that encrypted it, or restore the file from a backup of this data directory",
             )
         nonce = sealed[HEAD_BYTES : HEAD_BYTES + NONCE_BYTES]

@@ -126,7 +126,7 @@ class Home:
 
     @property
     def platform(self) -> Path:
-        """The folder of the running platform's token, address, sockets, fence page, health pages and logs."""
+        """The folder of the running platform's token, address, sockets, logs, and shared memory for kill orders and health."""
         return stores.PLATFORM.at(self)
 
     @property

@@ -46,7 +46,9 @@ def _command(words: list[str]) -> list[str]:
     if words and (not words[0] or any("\0" in word for word in words)):
         raise ValueError("write a program and its arguments, as a list")
     if words and not any(FILE_WORD in word or FOLDER_WORD in word for word in words[1:]):
-        raise ValueError(f'no argument names the backup: add "{FILE_WORD}" or "{FOLDER_WORD}"')
+        raise ValueError(
+            f'no argument names the backup that the command should process: add "{FILE_WORD}" or "{FOLDER_WORD}"'
+        )
     return words
 
 

@@ -1,4 +1,4 @@
-"""Provides the settings of a section that are currently in force, to processes that only read them.
+"""Gives a process read-only access to the current settings of one section of aip.yaml.
 
 One process watches each section, records its changes and stores the last valid settings (`actors/records/live_settings.py`).
 While the file is invalid, every reader uses those stored settings.

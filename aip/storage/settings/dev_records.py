@@ -34,10 +34,13 @@ def offer(home: Home, kind: Kind, value: str) -> Iterator[None]:
 
 
 def offered(home: Home, kind: Kind) -> Iterator[str]:
-    """Yield the published values of this kind, oldest first. Records of killed processes are removed."""
+    """Yield the values of this `kind` that running processes have published, oldest first.
+
+    Files that killed processes left behind are removed.
+    """
     for path in sorted(home.platform.glob(f"dev-*.{kind}")):
         with suppress(FileNotFoundError), path.open("rb") as file:
-            if value := file.read():  # An empty file may not have been locked by its writer yet.
+            if value := file.read():  # Skip an empty file: its writer may not have locked it yet.
                 try:
                     fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                     path.unlink()

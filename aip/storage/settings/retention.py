@@ -29,7 +29,7 @@ retention:
 
 
 class RetentionSettings(Section):
-    """Days until old data is removed; without a number it is kept for good. A new home's aip.yaml has numbers."""
+    """Days until old data is removed; unset means never. A new data directory's aip.yaml sets initial values."""
 
     runs_days: Annotated[
         float | None,

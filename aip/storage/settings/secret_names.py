@@ -23,7 +23,8 @@ def check_name(name: str) -> str:
     """Return the name, or raise `UsageError`. The error does not quote the text, which may be the secret itself."""
     if not NAME.match(name):
         raise UsageError(
-            "this is not the name of a secret", hint="letters, digits and _, not beginning with a digit"
+            "this is not the name of a secret: it has an invalid form",
+            hint="use only letters, digits and _, not beginning with a digit",
         )
     return name
 

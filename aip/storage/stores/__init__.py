@@ -8,9 +8,9 @@
     field            what it controls
     files            encryption (`at_rest/places.py`), replicas (`consensus/replication_rules.py`), backups (`backup/contents.py`)
     readable         the list of plaintext in `aip doctor`
-    version          the refusal of newer data directories, and the samples that `tests/storage/journals` demands
+    version          the refusal of newer data directories, and the sample files that `tests/storage/journals` requires
     erasure          the steps of `aip erase`, and the data that it reports as remaining
-    retention        the sweep by age, and the forecast of `aip doctor`
+    retention        the removal of old files, and the disk usage forecast of `aip doctor`
     quota            a project's stored bytes (`deployment/project_use.py`)
 
 To add a store, declare it in this file. `tests/ray/test_ray_journey.py` fails on any file that no store declares.
@@ -670,5 +670,8 @@ ALL = tuple(value for value in globals().values() if isinstance(value, Store))
 
 
 def has_messages(home: Rooted, *project: str) -> bool:
-    """Return whether the broker has a journal for this project, or for any. Asking the broker would create a journal."""
+    """Return whether the broker has a journal for this project, or for any project if none is given.
+
+    This checks the disk, since a request to the broker would create the journal.
+    """
     return MESSAGES.at(home, *project).exists() or PARTITIONS.at(home, *project).exists()

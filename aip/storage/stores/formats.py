@@ -28,7 +28,7 @@ def recorded(home: Rooted) -> dict[str, int]:
         FileNotFoundError,
         NotADirectoryError,
         PermissionError,
-    ):  # The command that needs the data directory reports these errors.
+    ):  # Ignore these here: the command reports them when it uses the data directory.
         return {}
     except (ValueError, LookupError, TypeError, AttributeError):
         raise Corrupt(

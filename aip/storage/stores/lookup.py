@@ -68,9 +68,9 @@ def _rules(top: str) -> list[tuple[re.Pattern[str], Declared]]:
     return [(_pattern(entry), entry) for entry in all_files() if entry.folder.partition("/")[0] == top]
 
 
-def _pattern(one: Declared) -> re.Pattern[str]:
-    parts = one.folder.split("/") if one.folder else []
+def _pattern(entry: Declared) -> re.Pattern[str]:
+    parts = entry.folder.split("/") if entry.folder else []
     folder = "".join(
         "(.*/)?" if part == "**" else "[^/]*".join(map(re.escape, part.split("*"))) + "/" for part in parts
     )
-    return re.compile(f"{folder}(?=[^/]*\\Z)(?:{one.names})", re.DOTALL)
+    return re.compile(f"{folder}(?=[^/]*\\Z)(?:{entry.names})", re.DOTALL)

@@ -6,7 +6,8 @@ from enum import Enum
 from pathlib import Path
 from typing import Literal, NamedTuple, Protocol
 
-# A value of `Files.names` for folders in which users choose the names, so that no file counts as a draft or a lock.
+# A value of `Files.names` for folders in which users choose the file names. No file there is treated as a temporary or lock
+# file.
 ANY = ".*"
 ITSELF = ""  # For `Files.names`: the store's path is a single file.
 
@@ -23,7 +24,8 @@ class Copy(Enum):
     # Copied only to backups that include keys. Replicas store just the file's name, so that a restore can list it.
     KEY = "key"
     NODE_KEY = "node key"  # A key of one node, copied only to backups that include keys.
-    # Copied only to backups that include keys, because a witness rejects a log that has a new key.
+    # The state of a node that witnesses the audit log. Copied only to backups that include keys: after a restore without them
+    # the log has a new signing key, which the witness would reject.
     WITNESS = "witness"
     # Copied only to backups. The file is not written by AIP, and any byte of it may change.
     IN_PLACE = "in place"
