@@ -67,7 +67,9 @@ class LabelIndex:
         with self._using() as connection:
             rows = connection.execute(query, (session, *mark)).fetchall()
         if not rows:
-            raise IndexLost("the index was emptied")
+            raise IndexLost(
+                "the label index is unusable: the index was emptied or rebuilt by another process"
+            )
         return tuple(sorted(label for (label,) in rows if label is not None))
 
     def last_mark(self, facts_max: int) -> Mark | None:
@@ -86,7 +88,7 @@ class LabelIndex:
                 connection.execute("INSERT OR REPLACE INTO marks VALUES (?, ?, ?)", mark)
 
     def empty(self) -> None:
-        """Remove all content, even of a damaged index. The file stays, since other processes have it open."""
+        """Delete everything in the index, even if it is damaged. The file is not deleted, since other processes have it open."""
         self.close()
         try:
             with self._using() as connection:

@@ -1,16 +1,18 @@
 """Session labels: the labels of data that each session has seen, on disk and visible to every process of the node at once.
 
-A session is a run or a conversation (`aip/runtime/guard/sessions.py`). Labels are only added, in any order; those of a removed
-run are forgotten. A label is durable before the message that brings the data is delivered.
+A session is a run or a conversation (`aip/runtime/guard/sessions.py`). A *fact* records that one session has seen one label.
+Facts are only added, in any order, and are deleted only when their run is removed. A fact is durable before the message that
+brings the data is delivered.
 
-    file    one line of JSON for each fact, appended under a lock and synced; a torn last line does not count.
-            `forget` replaces the file by a shorter one, whose first line says how many facts are gone
-    page    one 64-bit word in a memory-mapped file, the number of facts; a process reads new facts when it changed
-    index   the labels of all but the newest facts, by session (`label_index.py`); a process keeps only the rest in memory
+    storage   content
+    file      one line of JSON per fact, appended under a lock and synced; a torn last line is ignored.
+              `forget` replaces it with a shorter file, whose first line says how many facts were deleted
+    counter   the number of facts, as a memory-mapped 64-bit word; when it changes, each process reads the new facts
+    index     all but the newest facts, by session (`label_index.py`); a process keeps only the newest in memory
 
-A check compares two words, and a session's first check queries the index. A new label of a session costs one fsync; the same
-label again costs nothing. Labels of conversations never expire, since an agent may still hold the data. Without a usable index,
-as on a full disk, the file is read instead.
+A lookup first compares the counter with the value last seen; the first lookup of a session also queries the index. A session's
+new label costs one fsync, and a repeated label costs nothing. Labels of conversations never expire, since an agent may still
+hold the data. Without a usable index, as on a full disk, the file is read instead.
 
 Other nodes receive facts through `count`, `since` and `merge`: a node asks the sender for the facts that it lacks before it
 accepts a message (`actors/ipc/label_sync.py`), so data never arrives before its labels.
@@ -56,7 +58,7 @@ class _Head(Fact, frozen=True):
     """The header line of a compacted labels file. Readers that predate it parse it as a fact with an empty session."""
 
     forgotten: int = 0  # The total number of facts removed so far.
-    size_bytes: int = 0  # The size of the facts that the compaction kept.
+    size_bytes: int = 0  # The size of the label records that remained after the compaction.
 
 
 _encoder = msgspec.json.Encoder()
@@ -105,7 +107,7 @@ class SessionLabels:
     # Between nodes ----------------------------------------------------------------------------------------------------
 
     def count(self) -> int:
-        """Return the number of stored facts. It may be too low if a writer crashed before updating the counter."""
+        """Return the number of label records ever stored. It may be too low if a writer crashed before updating the counter."""
         return int(self._words[0])
 
     def recount(self) -> None:
@@ -114,7 +116,7 @@ class SessionLabels:
             self._words[0] = _head(file).forgotten + sum(line.endswith(b"\n") for line in file)
 
     def since(self, count: int) -> list[Fact]:
-        """Return the facts after the first `count`. If some facts were forgotten, earlier ones may be included too."""
+        """Return the label records after the first `count`. If records were deleted, some earlier ones may be included too."""
         with open(self._path, "rb") as file:
             before = _head(file).forgotten
             if (mark := self._mark_before(count, file.fileno())) is not None:
@@ -142,23 +144,27 @@ class SessionLabels:
     # Retention --------------------------------------------------------------------------------------------------------
 
     def has_doubled(self) -> bool:
-        """Return whether the file has doubled in size since the last `forget`, which makes another pass worthwhile."""
+        """Return whether the file has doubled in size since `forget` last compacted it, and so is worth compacting again."""
         with open(self._path, "rb") as file:
             return os.fstat(file.fileno()).st_size > 2 * _head(file).size_bytes
 
     def forget(self, is_over: Callable[[str], bool]) -> None:
-        """Remove the facts of sessions that have ended for good. The fact count is unchanged, since other nodes compare it."""
+        """Delete the labels of each session for which `is_over` is true.
+
+        The result of `count` does not decrease, since other nodes use it to find the records that they lack.
+        """
         with open(self._path, "rb") as file:  # Scan without the lock, since holding it would delay messages.
             sessions = {self._decoded(line).session for line in file if line.endswith(b"\n")}
         over = set(filter(is_over, sessions - {""}))
         with self._locked(), open(self._path, "rb") as file:
             forgotten, lines = _head(file).forgotten, file.readlines()
             remaining = [line for line in lines if _decoder.decode(line).session not in over]
-            # If the file has doubled, rewrite it even if nothing was removed, to update the size in its header.
+            # Rewrite a file that has doubled even if nothing was removed, or `has_doubled` would stay true.
             if len(remaining) < len(lines) or self.has_doubled():
                 head = _Head("", "", 0.0, forgotten + len(lines) - len(remaining), sum(map(len, remaining)))
                 write_private(self._path, b"".join([_encoder.encode(head), b"\n", *remaining]), replace=True)
-        self._read()  # Index the new file here, so that no message has to wait for it.
+        # Index the rewritten file at once, so that the next message's label check need not do it.
+        self._read()
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
@@ -192,7 +198,10 @@ class SessionLabels:
             os.ftruncate(self._fd, os.pread(self._fd, size, 0).rfind(b"\n") + 1)
 
     def _read(self, *, may_index: bool = True) -> None:
-        """Read newly appended facts. The counter is read first, so that a fact added meanwhile causes another read."""
+        """Read the newly appended label records.
+
+        The shared counter is read before the file, so that a record that is appended meanwhile causes another read.
+        """
         count = self._words[0]
         self._reopened()
         if may_index and os.fstat(self._fd).st_size > self._index_at:
@@ -222,7 +231,7 @@ class SessionLabels:
         return self._index
 
     def _mark_before(self, facts: int, fd: int) -> Mark | None:
-        """Return the last indexed position that covers at most `facts` facts, or None if the index does not match this file."""
+        """Return the last indexed file position with at most `facts` records before it, or None if there is no usable index."""
         if os.fstat(fd).st_size <= UNINDEXED_BYTES_MAX:
             return None
         from .label_index import IndexLost
@@ -250,7 +259,7 @@ class SessionLabels:
             self._index_at = os.fstat(self._fd).st_size + UNINDEXED_BYTES_MAX
 
     def _parts(self, mark: Mark | None) -> Iterator[tuple[list[tuple[str, str]], Mark]]:
-        """Yield the facts after the file position `mark` in chunks, each with the position at its end."""
+        """Yield the file's (session, label) pairs after the position `mark` in chunks, each with the position at its end."""
         from .label_index import Mark
 
         with open(self._path, "rb") as file:

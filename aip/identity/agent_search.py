@@ -2,12 +2,14 @@
 
 Agents are first filtered by capability, then ranked by words × reputation × liveness, each from 0 to 1:
 
+    factor       value
     words        how well name, description and capabilities match the query (BM25); 1 without a query
-    reputation   the expected share of good work; 0.5 for an agent that no run has rated. Runs rate an outside agent
-                 by its A2A address, at which plans use it
-    liveness     from heartbeats for an outside agent; 1 for an own agent, which is always addressable (semantics A1)
+    reputation   the expected share of good work; 0.5 for an agent that no run has rated. An outside agent's
+                 reputation is stored under its A2A URL, since plans call it by that URL
+    liveness     from heartbeats for an outside agent; 1 for the project's own, which are always addressable (semantics A1)
 
-Lost agents, and agents that match none of the words, are not returned. On a tie, the agent that was added first comes first.
+Outside agents whose heartbeats have stopped, and agents that match none of the words, are not returned. Ties go to the agent
+that was added first.
 """
 
 from __future__ import annotations
@@ -39,8 +41,10 @@ class Entry:
     capabilities: dict[str, str]  # Maps each capability's name to its documentation.
     endpoints: dict[str, str]
     is_outside: bool
-    record: str  # The key of the agent's reputation; "" for an agent that no plan can use.
-    is_rated: bool  # Whether the agent may have a reputation.
+    # The name under which the agent's reputation is stored; "" for an outside agent without an A2A URL.
+    record: str
+    # Whether to look up the agent's reputation. It is false for an outside agent that no run has rated.
+    is_rated: bool
 
     @property
     def text(self) -> str:
@@ -109,14 +113,14 @@ class AgentSearch:
         self._seen_s[self._rows[agent]] = at_s
 
     def lost_longest(self, now_s: float) -> str:
-        """Return the external agent that has been lost (without heartbeats) for the longest time, or "" if none is lost."""
+        """Return the external agent that has sent no heartbeat for the longest time, or "" if all still count as alive."""
         agent, row = min(self._rows.items(), key=lambda item: self._seen_s[item[1]], default=("", -1))
         return "" if not agent or _liveness(now_s - self._seen_s[row]) else agent
 
     def find(
         self, words: str, capability: str, limit: int, now_s: float, reputation: Callable[[str], float]
     ) -> list[FoundAgent]:
-        """Return the matching agents, best first. `reputation` is called with the record name of each rated agent."""
+        """Return the matching agents, best first. `reputation` returns an agent's score, given its `Entry.record`."""
         count, limit = len(self._entries), max(0, min(limit, FOUND_MAX))
         relevance = self._words.match(words, {}, count).exact if words.strip() else self._all()
         if capability:

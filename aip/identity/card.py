@@ -48,7 +48,7 @@ def card(
     url: str = "",
     credentials: Iterable[Json] = (),
 ) -> Card:
-    """Build an agent's card from its type's manifest. `url` is the gateway's URL."""
+    """Build the public description (card) of an agent from the manifest of its agent type. `url` is the gateway's URL."""
     kind = address.partition("/")[0]
     return Card(
         did,

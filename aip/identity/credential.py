@@ -12,12 +12,11 @@
 | reputation | how well it has worked |
 | authorization | what it may do |
 
-`verify` guarantees: the document follows the data model; its issuer is one that the *verifier* named, and made the
-proof with a key of its own; it is valid now, and not revoked. A document cannot choose whom to trust, nor where to look for
-keys.
+`verify` guarantees that the document follows the data model, that one of the issuers passed by the caller signed it, and that
+it is valid now and not revoked. A document cannot choose which issuers are trusted, or where their keys are looked up.
 
-`verify_presentation` guarantees: the holder made it for this receiver, within the last `PRESENTATION_S`, and every credential
-in it is about the holder. The receiver is responsible for accepting each nonce only once.
+`verify_presentation` guarantees that the holder made the presentation for this receiver within the last `PRESENTATION_S`, and
+that every credential in it is about the holder. The receiver is responsible for accepting each nonce only once.
 
 Limits: there is no JSON-LD processor. Terms are read as the known `CONTEXTS` define them, and documents with other contexts are
 refused, so a document cannot redefine a term. Enveloped credentials (JWT) are not supported.
@@ -159,7 +158,9 @@ def verify(
         time_of(credential[name]) if name in credential else None for name in ("validFrom", "validUntil")
     )
     if since is not None and now < since - LEEWAY_S:
-        raise ProofRefused(f"the credential is valid from {credential['validFrom']} on", reason="early")
+        raise ProofRefused(
+            f"the credential is not valid yet: it is valid from {credential['validFrom']} on", reason="early"
+        )
     if until is not None and now >= until:
         raise ProofRefused(f"the credential expired at {credential['validUntil']}", reason="expired")
     subject = credential["credentialSubject"]
@@ -252,7 +253,7 @@ def verify_presentation(
     nonce = options.get("challenge")
     if not isinstance(nonce, str) or not NONCE_CHARS_MIN <= len(nonce) <= NONCE_CHARS_MAX:
         raise ProofRefused(
-            "the presentation has no proper nonce",
+            "the presentation's nonce is missing or has an invalid length",
             reason="form",
             hint=f"`challenge` must have {NONCE_CHARS_MIN} to {NONCE_CHARS_MAX} random characters",
         )

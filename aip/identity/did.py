@@ -172,7 +172,10 @@ def keys_for(document: Mapping[str, Any], purpose: str) -> dict[str, Ed25519Publ
     did, methods = document.get("id"), document.get("verificationMethod")
     named = document.get(purpose)
     if not isinstance(did, str) or not isinstance(methods, list) or not isinstance(named, list):
-        raise ProofRefused(f"not a DID document: it has no id, no keys or no {purpose}", reason="form")
+        raise ProofRefused(
+            f"not a DID document: its `id`, `verificationMethod` or `{purpose}` is missing or malformed",
+            reason="form",
+        )
     if len(methods) > METHODS_MAX or len(named) > METHODS_MAX:
         raise ProofRefused(f"the DID document has more than {METHODS_MAX} keys", reason="size")
     chosen = [item for item in named if isinstance(item, str)]
@@ -195,9 +198,9 @@ def keys_for(document: Mapping[str, Any], purpose: str) -> dict[str, Ed25519Publ
 
 
 def issuers_of(document: Mapping[str, Any]) -> dict[str, dict[str, Ed25519PublicKey]]:
-    """Return the issuers that a DID document vouches for, with their keys: its own DID, and each assertion key as a `did:key`.
+    """Return the public keys that may sign credentials for a DID document, by issuer DID and then by verification method.
 
-    Raises `ProofRefused`.
+    The issuers are the document's own DID, and the `did:key` of each of its assertion keys. Raises `ProofRefused`.
     """
     keys = keys_for(document, "assertionMethod")
     return {document["id"]: keys} | {did: keys_of(did) for did in map(did_of, keys.values())}

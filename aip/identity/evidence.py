@@ -1,18 +1,17 @@
 """Derives reputation evidence about agents from a run's journal. The same journal always yields the same evidence.
 
-    event                                 for                          against
-    AttemptSucceeded                      reliability, responsiveness
-    AttemptFailed, by the agent's fault                                reliability
-        agent.output_invalid                                           quality, too
-    AttemptFailed, undelivered.deadline                                responsiveness
-    a voter's or bidder's attempt         cooperativeness, if valid    cooperativeness, if invalid, late or failed
-    work that was won at an auction                                    cooperativeness, if it failed for good
-    the answer of a task with `rates`     quality, honesty             quality, honesty
-    a person's decision at such a gate    quality, if approved         quality, if denied
+    event                                            evidence on the agent
+    an attempt succeeds                              good reliability and responsiveness
+    an attempt fails by the agent's fault            bad reliability; also bad quality if its output was invalid
+    an attempt misses its deadline                   bad responsiveness
+    the agent is asked to vote or bid                good cooperativeness for a valid answer; bad if invalid, late or failed
+    a task that it won at an auction finally fails   bad cooperativeness
+    another task grades its work (`rates`)           quality and honesty, as graded
+    a person reviews its work (`rates` on a gate)    good quality if approved, bad if denied
 
-A failure is the agent's fault unless its code indicates a caller's mistake, a refusal, or a problem of the platform or an
-outside service. A fenced attempt counts neither way, and a bid is not work, so it does not affect reliability. No agent is
-rated by another agent of its own type.
+A failure is the agent's fault unless its error code indicates a caller's mistake, a refusal, or a problem of the platform or an
+outside service. An attempt that was superseded (fenced) is ignored. Bidding does not affect reliability. No agent is rated by
+another agent of its own type.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ NOT_ITS_FAULT = frozenset(
         "work",
     }
 )
-# Errors with these prefixes count only against the `models.NAME` and `tools.NAME` agents.
+# Errors whose codes have these prefixes harm only the reputation of a `models.NAME` or `tools.NAME` agent, not its caller's.
 OF_SERVICES = frozenset({"model", "tool"})
 GOOD, BAD = Beta(1.0, 0.0), Beta(0.0, 1.0)
 
@@ -69,7 +68,7 @@ def marks_of(plan: Plan, events: Iterable[ev.AnyEvent], address: Address, load: 
         try:
             reader.read(event)
         except LookupError as error:
-            raise Corrupt(f"the journal of a run does not fit its plan at {event!r}") from error
+            raise Corrupt(f"the journal of a run does not fit its plan at the event {event!r}") from error
     return reader.marks
 
 
@@ -79,7 +78,8 @@ class _MarkCollector:
         self._run = Run(plan)
         self._address = address
         self._load = load
-        self._workers: dict[str, dict[int, str]] = {}  # The agent that completed each unit of each task.
+        # `_workers[task][number]` is the agent that completed that part of the task.
+        self._workers: dict[str, dict[int, str]] = {}
 
     def read(self, event: ev.AnyEvent) -> None:
         match event:
@@ -102,7 +102,10 @@ class _MarkCollector:
         marks[factor] = marks.get(factor, NO_EVIDENCE).plus(mark)
 
     def _worker(self, attempt: Attempt, found: str) -> str:
-        """Return the reputation record that an attempt counts for, or "" if the attempt is a run of another plan."""
+        """Return the name of the reputation record that an attempt counts for, or "" if the attempt runs another plan.
+
+        `found` is the agent that the attempt's event names. It is used if the plan names no agent.
+        """
         if attempt.agent is None:
             return record_name(found) if found else ""
         return record_name(self._address(attempt.agent, attempt.replica))
@@ -171,7 +174,7 @@ class _MarkCollector:
 
 
 def is_own_fault(code: str, worker: str) -> bool:
-    """Return whether a failure with this error code counts against the agent that failed."""
+    """Return whether a failure with this error code lowers the reputation of `worker`, the agent that failed."""
     word = code.partition(".")[0]
     return worker.startswith(f"{word}s.") if word in OF_SERVICES else word not in NOT_ITS_FAULT
 

@@ -88,10 +88,14 @@ def read(fields: Mapping[str, str], verb: str, url: str, now: float) -> SignedRe
     parameters = _parameters(inputs[4])
     _check_time(parameters, now)
     if not parameters.get("keyid", "").partition("#")[2]:
-        raise ProofRefused("the signature names no key", reason="form", hint="keyid is a DID with a fragment")
+        raise ProofRefused(
+            "the signature names no key", reason="form", hint="set `keyid` to a DID with a fragment"
+        )
     if parameters.get("alg", "ed25519") != "ed25519":
         raise ProofRefused(
-            f"signed by {parameters['alg'][:60]}", reason="key", hint="only ed25519 is supported"
+            f"the request is signed by {parameters['alg'][:60]}, an unsupported algorithm",
+            reason="key",
+            hint="only ed25519 is supported",
         )
     if missing := set(COVERED) - set(components):
         raise ProofRefused(f"the signature does not cover {', '.join(sorted(missing))}", reason="signature")
@@ -126,7 +130,9 @@ def _check_digest(field: str, body: bytes) -> None:
     supported = [match for match in digests if match is not None and match[1] in _HASHES]
     if not supported:
         raise ProofRefused(
-            "the request has no digest that is known here", reason="digest", hint="send sha-256"
+            "the request has no digest with a supported algorithm",
+            reason="digest",
+            hint="send a sha-256 Content-Digest",
         )
     for match in supported:
         if not hmac.compare_digest(_HASHES[match[1]](body).digest(), _from_base64(match[2])):

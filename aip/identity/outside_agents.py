@@ -1,21 +1,19 @@
 """The registry of outside agents: agents of other platforms that have announced themselves, and are searchable while alive.
 
-    announce     a card (`card.py`) → its form, size and signature → its owner and its age → journal
-    heartbeat    every `HEARTBEAT_S`, under the agent's DID
+An agent announces itself with a card (`card.py`), which is journaled once its form, size, signature, owner and age are checked.
+It then sends a heartbeat under its DID every `HEARTBEAT_S`.
 
-| missed heartbeats | liveness | |
-|---|---|---|
-| none | 1 | |
-| 1 or 2 | 0.5 | suspect: ranked below agents that are alive |
-| 3 | 0 | lost: hidden until its next heartbeat |
+    missed heartbeats    liveness   in searches
+    none                 1          ranked normally
+    1 or 2               0.5        ranked lower
+    3 or more ("lost")   0          hidden until its next heartbeat
 
 Guarantees
   - A card is signed by the key of its `owner`. An agent that proved its DID otherwise, as over ANP, is its own owner.
   - Only the owner that announced an agent can change its card, and no older card replaces a newer one.
   - No address that a card names is ever contacted.
 
-A project holds at most `AGENTS_MAX` agents. When it is full, the agent that has been lost the longest is evicted for a new
-agent.
+A project holds at most `AGENTS_MAX` agents. When it is full, a new agent replaces the lost agent with the oldest heartbeat.
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ DID_CHARS_MAX = 300
 
 HEARTBEAT_S = 30.0
 LATE_S = 10.0  # The grace period before a heartbeat counts as missed.
-LIVENESS = (1.0, 0.5, 0.5, 0.0)  # Indexed by missed heartbeats; more than three count as three.
+LIVENESS = (1.0, 0.5, 0.5, 0.0)  # An agent's liveness score after 0, 1, 2, and 3 or more missed heartbeats.
 
 FORM = Form()  # The version of the journal's format.
 ANNOUNCED, WITHDRAWN = 1, 2
@@ -132,10 +130,10 @@ class OutsideAgents:
     def announce(
         self, project: str, document: bytes, by: str, now_s: float, proven: str = "", lost: str = ""
     ) -> tuple[str, list[Written]]:
-        """Return the agent's DID and the journal records that register its card; no records if the card is unchanged.
+        """Check the agent card in `document`, and return the agent's DID and the journal records that register the card.
 
-        `proven` is a DID that the sender has proven to own. `lost` is the agent to evict if the project is full. Raises
-        `ProofRefused` or `RegistryFull`.
+        There are no records if the card is unchanged. `by` is the person who sent it, and `proven` is a DID that the sender has
+        proven to own. `lost` is the agent to evict if the project is full. Raises `ProofRefused` or `RegistryFull`.
         """
         card, signed_at_s = _own_card(document, proven, now_s) if proven else _signed_card(document, now_s)
         agents = self.of(project)
@@ -152,7 +150,9 @@ class OutsideAgents:
                 return card.id, written
             if signed_at_s < current.announced.signed_at_s:
                 raise ProofRefused(
-                    f"a newer card of {card.id} is known", reason="replay", hint="sign a new one"
+                    f"this card is outdated: a newer card of {card.id} is known",
+                    reason="replay",
+                    hint="sign a new one",
                 )
         elif len(agents) >= AGENTS_MAX:
             if not lost:

@@ -40,7 +40,7 @@ TYPE, SUITE = "DataIntegrityProof", "eddsa-jcs-2022"
 ASSERTION, AUTHENTICATION = "assertionMethod", "authentication"
 # The size limit of a document. It fits a status list of a million entries, which takes 170 KB if incompressible.
 DOCUMENT_BYTES_MAX = 256 * 2**10
-# The maximum proofs per document, since each costs a hash of it. Enough for a quorum of signers.
+# The maximum number of proofs per document, since each proof requires hashing the document. It allows a quorum of signers.
 PROOFS_MAX = 16
 LEEWAY_S = 60.0  # The tolerated skew between network-synchronized clocks.
 JWS_ALGORITHM = "EdDSA"
@@ -227,7 +227,10 @@ def _first_contexts(present: Any, signed: Any) -> Any:
     """Return the signed contexts, after checking that the document's contexts begin with them. Later additions are allowed."""
     have, were = (value if isinstance(value, list) else [value] for value in (present, signed))
     if have[: len(were)] != were:
-        raise ProofRefused("the document has other contexts than its proof", reason="context")
+        raise ProofRefused(
+            "the document's `@context` does not begin with the contexts that its proof signed",
+            reason="context",
+        )
     return signed
 
 
@@ -235,10 +238,12 @@ def _check_options(proof: Mapping[str, Any], now: float, purpose: str) -> None:
     if (proof.get("type"), proof.get("cryptosuite")) != (TYPE, SUITE):
         suite = str(proof.get("cryptosuite", proof.get("type")))[:60]
         raise ProofRefused(
-            f"proofs of the kind {suite!r} are not supported", reason="key", hint=f"only {SUITE}"
+            f"proofs of the kind {suite!r} are not supported", reason="key", hint=f"only {SUITE} is supported"
         )
     if proof.get("proofPurpose") != purpose:
-        raise ProofRefused(f"the proof is not made for {purpose}", reason="purpose")
+        raise ProofRefused(
+            f"the proof has the wrong `proofPurpose`: it is not made for {purpose}", reason="purpose"
+        )
     created = time_of(proof["created"]) if "created" in proof else -math.inf
     expires = time_of(proof["expires"]) if "expires" in proof else math.inf
     if created > now + LEEWAY_S:
@@ -259,7 +264,7 @@ def sign_jws(document: Mapping[str, Any], key: SigningKey, method: str) -> dict[
 
 def verify_jws(document: Mapping[str, Any], signature: Mapping[str, Any], keys: Keys) -> str:
     """Verify a detached JWS and return its signing method. Any `jku` or `jwk` header is ignored. Raises `ProofRefused`."""
-    # Imported late: every platform process loads this module, and plans may bring their own PyJWT version.
+    # Import PyJWT only here, so that loading this module does not preempt the PyJWT version that a plan brings.
     import jwt
 
     payload = jwt.utils.base64url_encode(canonical(document)).decode()

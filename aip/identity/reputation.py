@@ -1,22 +1,23 @@
 """Reputation: how well agents have worked, aggregated from the evidence that runs report (`evidence.py`).
 
-    factor              for                              against
-    reliability         an attempt that succeeded        one that failed by the agent's own fault
-    quality             a grade                          a low grade, a result that breaks its schema
-    responsiveness      an answer in time                a missed timeout or deadline
-    honesty             a claim verified as true         a claim found to be false
-    cooperativeness     a valid bid or vote when asked   silence, an invalid one, work that was won and dropped
+    factor            counts for the agent       counts against it
+    reliability       a successful attempt       an attempt that failed by the agent's own fault
+    quality           a high grade               a low grade, or a result that breaks its schema
+    responsiveness    an answer in time          a missed timeout or deadline
+    honesty           a claim verified as true   a claim found to be false
+    cooperativeness   a valid bid or vote        a missing or invalid bid or vote, or failing a task won at auction
 
 Each factor is a Beta distribution over the share of good work: `Beta(1 + for, 1 + against)`, so that without evidence every
 share is equally likely. An agent's score is that of its weakest factor with evidence. The weakest factor is the one with the
 lowest upper bound, since a low mean may only reflect scarce evidence. Evidence loses half of its weight every 30 days.
 
-Evidence is kept for each version of a type, and for each standing agent. The versions of a type share one name within a
-project. A new version inherits its predecessor's record, capped at ten observations per factor.
+Evidence is kept for each code version of an agent type, and separately for each standing agent (one that belongs to no run). A
+new version inherits its predecessor's record, capped at ten observations per factor. Versions are matched by the type's name
+within a project.
 
 One person counts as at most three observations per factor and agent, however many runs they have. Evidence from the runs of a
-person who supplied the agent's code counts only for that person. So a reputation depends on the viewer, and people cannot boost
-their own agents for others. docs/advanced/reputation.md says how many colluding people that would take.
+person who supplied the agent's code counts only for that person. So a reputation depends on the viewer, and nobody can boost
+their own agents alone. docs/advanced/reputation.md says how many people would have to collude.
 
 `Beta.sample` supports Thompson sampling: choosing the agent with the highest sample picks each agent with the probability that
 it is the best, so good agents get the work and new agents get a chance.
@@ -49,7 +50,8 @@ FORGOTTEN_AFTER_S = 10 * HALF_LIFE_S  # By this age, evidence has a thousandth o
 VERSIONS_MAX = 10  # The maximum versions kept per agent. Evidence on older versions is dropped.
 # Standard deviations from the mean to the 10th and the 90th percentile of a normal distribution.
 LIKELY = 1.2816
-STEP = 0.05  # Policies see reputations rounded up to this step, so that equal values share a decision.
+# Policies see reputations rounded up to a multiple of this, so that their decisions can be cached.
+STEP = 0.05
 
 FORM = Form()  # The version of the journal's format.
 REPORTED = 1  # The journal record kind for `Evidence`.
@@ -120,7 +122,7 @@ class Evidence(msgspec.Struct, frozen=True):
     run: str
     person: str  # The person on whose behalf the run worked.
     at_s: float
-    marks: dict[str, Marks]  # Keyed by each agent's `record_name`.
+    marks: dict[str, Marks]  # The good and bad observations on each agent, keyed by its `record_name`.
     brought: list[str] = []  # The agent types whose code the run supplied.
 
 
@@ -166,11 +168,11 @@ class Reputations:
     def __init__(self) -> None:
         # The reports by agent (`record_name`) and person, oldest first.
         self._runs: dict[str, dict[str, list[_Run]]] = {}
-        # The time of each subject's first evidence, which orders versions.
+        # The time of the first evidence on each agent version, by which an agent's versions are ordered.
         self._since: dict[str, float] = {}
         self._brought: set[tuple[str, str]] = set()  # (type name, person who supplied its code) pairs.
         self._versions: dict[str, list[str]] = {}  # Each agent's versions, oldest first, keyed by `_name_of`.
-        # A lazy cache of the sum of each person's reports on an agent, with the time of the newest report.
+        # A cache that maps (agent, person) to (the time of that person's newest report, the sum of their reports).
         self._sums: dict[tuple[str, str], tuple[float, Marks]] = {}
 
     # The journal
@@ -229,7 +231,10 @@ class Reputations:
         return self._runs.keys()
 
     def marks(self, subject: str, now_s: float, person: str = "") -> Marks:
-        """Return the evidence on an agent as `person` sees it; by default, as seen by people who did not supply its code."""
+        """Return the good and bad observations on the agent `subject`, per factor, as `person` sees them.
+
+        The runs of a person who supplied the agent's code count only if that person is `person`.
+        """
         total: Marks = {}
         for version in self._until(subject):
             total = {factor: beta.at_most(INHERITED_MAX) for factor, beta in total.items()}
@@ -251,11 +256,14 @@ class Reputations:
         return sorted(rows, key=lambda row: (row["at_s"], row["run"]), reverse=True)
 
     def versions_of(self, subject: str) -> Sequence[str]:
-        """Return the known versions of an agent. Their records may depend on each other."""
+        """Return the code versions of the agent `subject` that have evidence. Each inherits reputation from the earlier ones."""
         return self._versions.get(_name_of(subject), ())
 
     def in_versions(self, types: Iterable[str]) -> Iterator[str]:
-        """Yield the agents of these types, including standing agents, that have a record in any version."""
+        """Yield the names of the reputation records for these agent types: a type's own, and those of its agents outside runs.
+
+        A name is included if any version of the type's code has evidence under it.
+        """
         keys: dict[str, list[str]] = {}
         for name in self._versions:
             kind, _, key = name.partition("/")
@@ -264,9 +272,9 @@ class Reputations:
             yield from (f"{kind}/{key}" if key else kind for key in keys.get(_type_name(kind), ()))
 
     def upper_bounds(self, subjects: Iterable[str], now_s: float) -> dict[str, dict[str, float]]:
-        """Return the rounded reputation upper bounds for policies, by agent and person.
+        """Return `{agent: {person: bound}}`: the rounded upper bound of each agent's reputation, as each person sees it.
 
-        The person "" stands for everyone else. A missing entry means a bound of 1.
+        The person "" stands for everyone who is not listed. An agent that is not listed has a bound of 1.
         """
         table: dict[str, dict[str, float]] = {}
         for subject in subjects:
@@ -280,7 +288,7 @@ class Reputations:
         return table
 
     def _until(self, subject: str) -> list[str]:
-        """Return an agent's versions up to this one, oldest first. A version without evidence counts as the newest."""
+        """Return an agent's versions up to the version `subject`, oldest first. A version without evidence counts as newest."""
         versions = self._versions.get(_name_of(subject), [])
         return versions[: versions.index(subject) + 1] if subject in versions else [*versions, subject]
 

@@ -83,7 +83,7 @@ def entry(url: str, place: int) -> Json:
 def list_credential(
     url: str, places: Iterable[int], key: SigningKey, now: float, until: float | None
 ) -> Json:
-    """Build the signed status list in which the given indexes are revoked."""
+    """Build the signed status list to publish at `url`, in which the credentials at the indexes `places` are revoked."""
     document: Json = {
         "@context": [V2],
         "id": url,
@@ -127,10 +127,12 @@ def _is_set(
         raise ProofRefused(f"the document at {url[:200]} is not the status list", reason="status")
     purposes = listed.claims.get("statusPurpose")
     if purpose not in (purposes if isinstance(purposes, list) else [purposes]):
-        raise ProofRefused(f"the status list is not about {purpose}", reason="status")
+        raise ProofRefused(f"the status list's `statusPurpose` does not include {purpose}", reason="status")
     bits = decoded(listed.claims.get("encodedList"))
     if not place.isdecimal() or len(place) > 10 or int(place) >= len(bits) * 8:
-        raise ProofRefused(f"the status list has no place {place[:20]}", reason="status")
+        raise ProofRefused(
+            f"the credential's index in the status list is invalid: {place[:20]}", reason="status"
+        )
     return bool(bits[int(place) // 8] & 0x80 >> int(place) % 8)
 
 
@@ -173,7 +175,7 @@ class IssuedCredentials:
         return place
 
     def issued(self, one: Issued) -> tuple[int, bytes]:
-        """Register an issued credential, and return its journal record."""
+        """Register a newly issued credential, and return the journal record for it as (kind, payload)."""
         self.by_place[one.place] = one
         return self.ISSUED, _encode(one)
 

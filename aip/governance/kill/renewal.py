@@ -1,4 +1,7 @@
-"""Both sides of renewing a node's lease (`lease.py`): the kill switch grants it, and the node stores it in its fence."""
+"""Both sides of renewing a node's lease (`lease.py`).
+
+The kill switch grants the lease, and the node stores it beside its own copy of the kill orders (`fence.py`).
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from .orders import KillOrder
 
 
 class LeaseIssuer:
-    """Answers the nodes' lease renewals from the kill switch's fence."""
+    """Answers the nodes' lease renewals, and sends each node the kill orders that it lacks."""
 
     def __init__(self, fence: Fence) -> None:
         self._fence = fence
@@ -20,7 +23,7 @@ class LeaseIssuer:
         identity = self._fence.identity()
         if renewal.fence == identity:
             raise UsageError(
-                f"{renewal.node} has the fence folder of the kill switch's own node",
+                f"{renewal.node} must not share the folder of kill orders (the fence) with the kill switch's own node",
                 hint="give each node an AIP_HOME on a disk of its own: shared memory does not work across a network",
             )
         if renewal.raised:
@@ -37,7 +40,7 @@ class LeaseIssuer:
 
     @property
     def epoch(self) -> int:
-        """The latest epoch of the history, as of the last answered renewal."""
+        """The number of entries in the history of kill orders, as of the last answered renewal."""
         return len(self._history)
 
 
@@ -51,7 +54,8 @@ class LeaseHolder:
         self._revision = -1
         self._after = 0
         self._unreported: tuple[KillOrder, ...] = ()
-        self.way_s = 0.0  # The duration of the last renewal, excluding its wait at the switch.
+        # The duration of the last renewal request, minus the time that the kill switch held it before answering.
+        self.way_s = 0.0
         word.require()
 
     def renewal(self) -> Renewal:
@@ -63,12 +67,15 @@ class LeaseHolder:
         return Renewal(self._node, fence.identity(), self._after, self._unreported, wait_s)
 
     def accept(self, grant: Grant, renewal: Renewal, asked_ns: int) -> bool:
-        """Store a grant's orders and extend the lease. Returns whether the lease was extended. Raises `FenceChanged`."""
+        """Store the kill orders in the kill switch's response `grant`, and return whether it extended the lease.
+
+        Raises `FenceChanged`.
+        """
         self._fence.follow(grant.fence)
         self._word.alone_until = grant.alone_until
         if grant.epoch < renewal.after:
             raise FenceChanged(
-                f"the kill switch knows {grant.epoch} orders, but has already sent this node {renewal.after}"
+                f"orders were lost: the kill switch knows {grant.epoch} orders, but has already sent this node {renewal.after}"
             )
         merged = self._fence.merge(grant.orders) if grant.orders else renewal.after
         if merged < grant.epoch or not grant.life_s:

@@ -1,22 +1,22 @@
 """Resets: the documents that operators sign in order to lower a kill order.
 
-One authorised person can issue an order alone and at once. Making it milder takes `signers` Ed25519 signatures (RFC 8032) by
-different registered keys over the canonical JSON (RFC 8785) of a reset. A reset is a small document that people pass on as a
-file. It names the fence, the target (`scope`), the level that stays in force (`level`, null for none), the epoch of the order,
-a reason, the time until which it is valid, and a nonce.
+One authorised person can issue an order alone and at once. Making it milder takes a reset, a small JSON document that people
+pass on as a file. It needs `signers` Ed25519 signatures (RFC 8032), by different registered keys, over its canonical JSON (RFC
+8785). A reset names the platform (`fence`), the target (`scope`), the level that stays in force (`level`, null for none), the
+order's sequence number (`epoch`), a reason, an expiry time and a nonce.
 
-    refused because             prevents
-    another fence               using a reset of the test platform on the real one
-    expired, or valid too long  using a forgotten signature a month later
-    nonce used                  using a reset twice
-    no order, or another epoch  lowering an order that was raised after the signatures were given
-    not milder                  raising an order by a "reset"
-    a wrong signature           changing a document after it was signed; signing with an unregistered key
-    too few signers             one person, or one key under two names
+    a reset is refused if                  this prevents
+    it names another platform              using a test platform's reset in production
+    it has expired, or is valid too long   using a forgotten signature a month later
+    its nonce was used                     using a reset twice
+    it does not name the order in force    lowering an order that was issued after the signatures were given
+    its level is not milder                raising an order with a reset
+    a signature is invalid                 changing a signed reset, or signing with an unregistered key
+    it has too few signers                 one person acting alone, even with one key under two names
 
-Operators' keys are files: `AIP_HOME/operators/NAME.pub` registers an operator, `NAME.key` signs. Whoever can write that folder
-decides whose keys count. A private key need not be in it, and should not where two must sign: each operator keeps a key of
-their own and passes it with `--key`.
+Operators' keys are files: `AIP_HOME/operators/NAME.pub` registers an operator, and `NAME.key` is the private key. Whoever can
+write that folder decides whose keys count. Where two operators must sign, each should keep their private key elsewhere and pass
+it with `--key`.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Reset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     expires_at: int  # Seconds since the Unix epoch.
     nonce: str
     level: Level | None = None
-    # The turns per second of a remaining throttle. It is an integer, so that its JSON is the same everywhere.
+    # The turns per second allowed if `level` is a throttle. It is an integer, since JSON encoders format floats differently.
     rate: int = 0
 
     def payload(self) -> bytes:
@@ -112,7 +112,9 @@ def decode_reset(document: bytes) -> SignedReset:
         document: The JSON that `aip kill reset make` or `sign` has written.
     """
     if len(document) > DOCUMENT_BYTES_MAX:
-        raise InvalidPayload(f"a reset has at most {DOCUMENT_BYTES_MAX} bytes, not {len(document)}")
+        raise InvalidPayload(
+            f"reset too large: a reset has at most {DOCUMENT_BYTES_MAX} bytes, not {len(document)}"
+        )
     try:
         signed = msgspec.json.decode(document, type=SignedReset)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -153,9 +155,10 @@ def lift_order(
     now: float,
     by: str,
 ) -> KillOrder:
-    """Verify a signed reset and return the history entry that lowers its order. Raises `ResetRefused`.
+    """Verify a signed reset, and return the kill history entry that lowers the order it names. Raises `ResetRefused`.
 
-    `operators` holds the registered public keys by name.
+    `fence` is this platform's id in resets. `operators` holds the public keys by name, and `signers` is the number of
+    signatures required.
     """
     reset = signed.reset
     if reset.fence != fence:
@@ -171,15 +174,15 @@ def lift_order(
         raise ResetRefused(f"no kill order is in force for {reset.scope}")
     if order.epoch != reset.epoch:
         raise ResetRefused(
-            f"a kill order on {reset.scope} was issued after this reset was made (epoch {order.epoch}, signed: "
-            f"{reset.epoch})"
+            f"a kill order on {reset.scope} was issued after this reset was made (it is order {order.epoch}; the "
+            f"reset is for order {reset.epoch})"
         )
     _check_milder(reset, order)
     names = _signers(signed, operators)
     if len(names) < signers:
         raise ResetRefused(
-            f"{len(names)} of {signers} signatures: {', '.join(names) or 'nobody'} signed",
-            hint="another operator: `aip kill reset sign FILE`, then `aip kill reset submit FILE`",
+            f"the reset has only {len(names)} of {signers} signatures: {', '.join(names) or 'nobody'} signed",
+            hint="have another operator run `aip kill reset sign FILE`, then `aip kill reset submit FILE`",
             needed=signers,
             signed=list(names),
         )
@@ -199,10 +202,14 @@ def lift_order(
 def _check_milder(reset: Reset, order: KillOrder) -> None:
     level = reset.level
     if level is Level.THROTTLE and reset.rate < 1:
-        raise ResetRefused("a throttle that stays in force needs a rate of at least 1 a second")
+        raise ResetRefused(
+            "the reset's rate is too low: a throttle that stays in force needs a rate of at least 1 a second"
+        )
     same = level is order.level
     if level is not None and (level > order.level or (same and not _slower(order, reset.rate))):
-        raise ResetRefused(f"{level} is not milder than the kill order on {order.target}: {order.level}")
+        raise ResetRefused(
+            f"the reset's level {level} is not milder than the kill order on {order.target}: {order.level}"
+        )
 
 
 def _slower(order: KillOrder, rate: float) -> bool:
@@ -286,9 +293,13 @@ def operator_private_key(home: Home, name: str, key_path: Path | None = None) ->
     """Load an operator's private key. Raises `NotFound`, or `UsageError` if others can read it or it is not an Ed25519 key."""
     path = key_path or operators_folder(home) / f"{check_operator(name)}.key"
     if not path.is_file():
-        raise NotFound(f"operator {name} has no key at {path}", hint=f"aip kill reset key {name}")
+        raise NotFound(
+            f"operator {name} has no key at {path}", hint=f"create one with `aip kill reset key {name}`"
+        )
     if is_exposed(path):
-        raise UsageError(f"{path} may be read by others", hint=f"chmod 600 {path}")
+        raise UsageError(
+            f"the private key {path} may be read by others", hint=f"restrict access with chmod 600 {path}"
+        )
     data = path.read_bytes()[:KEY_FILE_BYTES_MAX]
     try:
         key = serialization.load_pem_private_key(data, None)

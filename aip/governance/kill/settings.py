@@ -1,13 +1,14 @@
-"""The `kill:` section of aip.yaml: how many operators must sign a reset, and which conditions issue orders automatically.
+"""The `kill:` section of aip.yaml: how many operators must sign to lower a kill order, and what issues orders automatically.
 
 By default, only the triggers that no plan can set off by mistake are enabled. Without `reset_signers` the number of signatures
 depends on the platform:
 
-    laptop     a platform with a Ray of its own, on this machine alone    1: there is one operator
-    cluster    one that joined a Ray (`aip up --address`)                 2: one stolen key cannot lower an order
+    platform                                       signatures   reason
+    a single machine that started its own Ray      1            there is only one operator
+    joined to a Ray cluster (`aip up --address`)   2            one stolen key must not lower an order
 
-A data directory that was once part of a cluster keeps counting as one. Otherwise, stopping the platform would bypass the second
-signature.
+A data directory that was once part of a cluster always needs two signatures by default. Otherwise an operator could stop the
+cluster and then lower an order alone.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class BreakerStorm(Section):
 class SpendRate(Section):
     """Triggers when a run spends faster than its limit, to stop the run before its budget is gone."""
 
-    # This is off by default, since a sensible limit depends on the unit and its price.
+    # This trigger is off by default, since no spending limit suits every budget unit and price.
     enabled: Annotated[
         bool, Field(description="Whether this trigger is on; it covers only runs whose plan has a budget.")
     ] = False
@@ -57,7 +58,10 @@ class SpendRate(Section):
 
 
 class AuditFailure(Section):
-    """Triggers when the audit log does not answer. Effects wait for the log anyway; the kill order stops them piling up."""
+    """Triggers when the audit log does not answer.
+
+    Effects cannot start without the log, so the kill order keeps waiting effects from piling up.
+    """
 
     enabled: Annotated[bool, Field(description="Whether this trigger is on.")] = True
     after_s: Annotated[
@@ -68,12 +72,13 @@ class AuditFailure(Section):
 
 
 class LostQuorum(Section):
-    """Triggers when the replicas lose their majority.
+    """Triggers when a majority of the platform's replicas is no longer reachable.
 
-    Durable work waits anyway. The kill order also holds back other work until the majority is restored.
+    Work that needs durable writes cannot continue then. The kill order holds back all other work too, until the majority is
+    restored.
     """
 
-    # The trigger is off unless aip.yaml names it, since `Triggers` overrides this default.
+    # This default applies only if aip.yaml has a `lost_quorum` section. Without one, the trigger is off (`Triggers`).
     enabled: Annotated[
         bool, Field(description="Whether this trigger is on; it needs several replicas.", examples=[False])
     ] = True
@@ -92,7 +97,7 @@ class Triggers(Section):
 
 
 class KillSettings(Section):
-    """Signers who may lower a kill order, and conditions that issue one automatically. Changes apply within a second."""
+    """How many operators must sign to lower a kill order, and what issues one automatically. Changes apply within a second."""
 
     reset_signers: Annotated[
         int | None,

@@ -2,16 +2,17 @@
 
     site: {of: "https://hq.example.com", key: "secret:HQ", alone: 7d}
 
-    while connected        each order in force at headquarters is issued here as well, unless an order here is as strict
-    offline up to `alone`  the site keeps working
-    longer                 no effect begins (`SiteAlone`), until headquarters answers again
+    link to headquarters     behaviour of the site
+    connected                it issues each order that is in force at headquarters, unless its own order is as strict
+    down for up to `alone`   it keeps working
+    down for longer          it starts no effects (`SiteAlone`) until headquarters answers again
 
-Headquarters can only make the site stricter. An order that is lifted there stays in force here until the site's operators lift
-it, and an order that they lift here returns as long as it is in force there. Orders on nodes and pools apply only to
-headquarters' own machines.
+Headquarters can only make the site stricter. An order that is lifted at headquarters stays in force at the site until the
+site's operators lift it. If they lift an order that is still in force at headquarters, it is issued again. Orders on nodes and
+pools apply only to headquarters' own machines.
 
-The time at which effects stop is stored in the fence page (`lease.py`), so it applies without any running actor. The last
-contact is in `headquarters.json` beside it. The site's owner can change both, and `site:`.
+The time at which effects stop is stored in shared memory that every guard reads (`lease.py`), so it applies without any running
+actor. The time of the last contact is in `headquarters.json`. The site's owner can change both times, and the `site:` setting.
 """
 
 from __future__ import annotations
@@ -68,7 +69,9 @@ class SiteSettings(Section):
     @model_validator(mode="after")
     def _is_whole(self) -> SiteSettings:
         if self.model_fields_set and not (self.of and self.key):
-            raise ValueError("a site needs `of` and `key`")
+            raise ValueError(
+                "a site needs `of` and `key`: the URL of its headquarters, and an access key for it"
+            )
         return self
 
     @property
@@ -105,7 +108,10 @@ def write_contact(fence: Path, contact: Contact | None) -> None:
 
 
 def headquarters_status(fence: Path, now: float) -> dict[str, Any] | None:
-    """Return the headquarters status for `aip status`. `left_s` is the time until effects stop, or 0 if they have stopped."""
+    """Return the state of this site's link to its headquarters platform, or None if this platform is not a site.
+
+    `fence` is the folder of the kill orders. In the result, `left_s` is the time until effects stop for lack of contact.
+    """
     contact = read_contact(fence)
     if contact is None:
         return None

@@ -1,10 +1,10 @@
 """Detectors that issue kill orders automatically. They do no I/O: they receive events and return the resulting orders.
 
-    detector         receives                          raises an order               is armed again
-    breaker storm    a circuit opened                  on the platform               when its window is empty
-    spend rate       a run spent                       on that run                   when a minute is within its rate
-    audit failure    the log confirmed, or did not     on the platform               when it confirms
-    lost quorum      a majority is held, or is not     on the platform               when it is held
+    detector        watches                          order's target   can trigger again once
+    breaker storm   circuit breakers that open       the platform     no breaker has opened for `window_s`
+    spend rate      each run's spending              that run         the last minute's spending is within the limit
+    audit failure   whether the audit log confirms   the platform     the log confirms again
+    lost quorum     whether most replicas are up     the platform     the majority is restored
 
 A detector issues one order, and no further order until its condition has cleared. So an operator who lowers the order is not
 overruled a second later. Only the order for a lost quorum is lifted automatically (`lift_after_quorum`). `settings.py` has the

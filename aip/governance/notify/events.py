@@ -1,17 +1,18 @@
 """Kill orders as events: a CloudEvent for each order (CloudEvents 1.0.2, JSON format), and an event stream for listeners.
 
-An event's `id` is the epoch of its order in the history of its fence, so an order has the same id in mail, webhooks and the
-stream, however often it is sent. Receivers can remember ids to skip repetitions.
+An event's `id` is `FENCE-EPOCH`: the id of the platform's history of kill orders, and the order's number in that history. So an
+order has the same id in mail, webhooks and the stream, however often it is sent, and receivers can skip repetitions.
 
 `EventStream` is an ASGI application (WHATWG HTML, 9.2 "Server-sent events"):
 
-    GET /events                            orders that are raised or lowered from now on
-    GET /events?after=EPOCH                all orders after this epoch, then new ones
-    Last-Event-ID: FENCE-EPOCH             all orders after this event; browsers send it when they reconnect
+    request                      streams
+    GET /events                  orders that are issued or lowered from now on
+    GET /events?after=EPOCH      all orders after this number, then new ones
+    Last-Event-ID: FENCE-EPOCH   all orders after this event; browsers send this header when they reconnect
 
-The stream is read from the fence's history, so it needs no actor, and reconnecting neither loses nor repeats events. An id of
-another fence begins at the beginning, since its epochs mean nothing here. A comment line keeps idle connections open through
-proxies. Every request needs the bearer token. For receivers that must be reached, use `notify:` of aip.yaml.
+The stream is read from the history file, so it needs no actor, and reconnecting neither loses nor repeats events. A listener
+that sends an id from another history gets all events. A comment line keeps idle connections open through proxies. Every request
+needs the bearer token. To have events pushed to a receiver, use `notify:` in aip.yaml.
 """
 
 from __future__ import annotations
@@ -127,7 +128,7 @@ class FenceEvents:
             await asyncio.sleep(LOOK_EVERY_S)
 
     def place_of(self, event_id: str) -> int | None:
-        """Return the epoch in an event id: 0 if the id is from another fence, or None if it is malformed."""
+        """Return the kill order's number in `event_id`: 0 if the id is from another history of orders, or None if malformed."""
         fence, _, epoch = event_id.rpartition("-")
         if not fence or not epoch.isascii() or not epoch.isdigit():
             return None
@@ -192,7 +193,8 @@ class EventStream:
             ended = await asyncio.gather(gone, sending, return_exceptions=True)
         for error in ended:
             if isinstance(error, Exception) and not isinstance(error, OSError):
-                raise error  # Re-raise `Corrupt` so that the server logs it. A broken connection is ignored.
+                # Let the server log errors such as `Corrupt`. An `OSError` means that the connection broke, and is ignored.
+                raise error
 
     async def _send_events(self, epoch: int, send: Send) -> None:
         headers = [(b"content-type", b"text/event-stream"), (b"cache-control", b"no-store")]

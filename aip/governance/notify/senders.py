@@ -150,7 +150,8 @@ def message_of(notification: Notification, smtp: Smtp) -> EmailMessage:
 async def send_mail(notification: Notification, smtp: Smtp, resolve: Callable[[str], str]) -> None:
     """Send one plain-text message to all addresses of a receiver. Raises `NotDelivered`, also if some addresses were refused.
 
-    A server may accept a message for some addresses and refuse it for others (RFC 5321, 3.3). Only those are tried again.
+    A server may accept a message for some addresses and refuse it for others (RFC 5321, 3.3). Only the refused addresses are
+    retried.
     """
     if not _waiting(notification, smtp):
         return
@@ -161,7 +162,7 @@ async def send_mail(notification: Notification, smtp: Smtp, resolve: Callable[[s
         raise NotDelivered(f"{type(error).__name__}: {error}") from None
     if refused:
         why = "; ".join(f"{address}: {code} {_text(reply)}" for address, (code, reply) in refused.items())
-        raise NotDelivered(f"refused by {smtp.host}: {why}", left=tuple(refused))
+        raise NotDelivered(f"mail refused by {smtp.host}: {why}", left=tuple(refused))
 
 
 def _waiting(notification: Notification, smtp: Smtp) -> list[str]:

@@ -101,7 +101,7 @@ class Smtp(Section):
     @model_validator(mode="after")
     def _no_password_in_the_clear(self) -> Smtp:
         if self.password is not None and self.tls == "none":
-            raise ValueError("a password needs tls: starttls or implicit")
+            raise ValueError("the password would be sent unencrypted: set `tls` to `starttls` or `implicit`")
         return self
 
 
@@ -140,7 +140,7 @@ class Receiver(Section):
             raise ValueError(f"not a project's name: {self.project!r}")
         if self.project != "default" and "kill" in self.events:
             raise ValueError(
-                "kill orders concern all projects: give a project's receiver `events` without kill"
+                "a single project's receiver cannot get kill orders, which concern all projects: set its `events` without `kill`"
             )
         return self
 

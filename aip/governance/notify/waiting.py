@@ -1,8 +1,8 @@
 """Builds the notifications about work that waits for a person, and decides when they are due (semantics K14). No I/O.
 
-The waiting work is already durable, so the journal holds only the keys of the items that each receiver was notified of. After a
-crash or an outage a receiver is notified of the work that still waits, and no arguments are stored a second time. The only text
-from agents or users in an event is a call's arguments, and only if the work is known to have seen no labelled data.
+The waiting work is already stored durably, so the journal records only which items each receiver was notified of. After a crash
+or an outage, a receiver is notified of the work that still waits. A notification contains no text from agents or users except a
+call's arguments, and these only if the run or conversation is known to have seen no labelled data.
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ class Waiting(NamedTuple):
     def concerns(self, receiver: Receiver) -> bool:
         """Return whether the receiver subscribes to this item.
 
-        Receivers of approvals also get questions and login requests from outside a conversation, since nobody else would see
-        them.
+        A receiver that subscribes to approvals also gets the questions and login requests that belong to no conversation, since
+        no user would see those in a chat.
         """
         is_unattended = self.kind in ("question", "login") and not self.is_private
         is_wanted = self.kind in receiver.events or (is_unattended and "approval" in receiver.events)
@@ -88,13 +88,14 @@ class Heard(defaultdict[str, set[str]]):
 class Announcer:
     """Queues notifications about waiting work.
 
-    It has its own queue, so that kill orders never wait behind approvals. `keep` journals a change of `heard`.
+    It has its own queue, so that notifications of kill orders never wait behind those of approvals. `heard` tracks the items
+    that each receiver was notified of, and the callback `keep` journals each change to `heard`.
     """
 
     def __init__(self, heard: Heard, keep: Callable[[Change], None], source: str) -> None:
         self.outbox = NotificationQueue()
         self._heard, self._keep, self._source = heard, keep, source
-        # The item keys that a queued notification covers, by receiver and id.
+        # Maps (receiver, notification id) to the keys of the waiting items that the queued notification reports.
         self._covers: dict[tuple[str, str], list[str]] = {}
         self._recent: defaultdict[str, deque[float]] = defaultdict(deque)
         self._summed_at: dict[str, float] = {}
@@ -125,7 +126,8 @@ class Announcer:
         for record in records:
             if isinstance(record, Settled):
                 self._change(record.receiver, self._covers.pop((record.receiver, record.id), []), True)
-            elif isinstance(record, Failed) and record.left:  # The other addresses were notified.
+            # Only some mail addresses failed, so the items count as reported.
+            elif isinstance(record, Failed) and record.left:
                 self._change(
                     record.receiver,
                     [
@@ -159,7 +161,10 @@ class Announcer:
             self._change(name, sorted(heard & gone), False)
 
     def _groups(self, name: str, news: list[Waiting], per_minute: int, now: float) -> list[list[Waiting]]:
-        """Group new items into notifications. Each item gets its own within the rate limit; beyond it, one summary a minute."""
+        """Split `news` into groups, one for each notification to the receiver `name`.
+
+        Within the limit `per_minute`, each item is its own group. Beyond it, all items form one summary, at most once a minute.
+        """
         recent = self._recent[name]
         while recent and recent[0] <= now - WINDOW_S:
             recent.popleft()

@@ -2,10 +2,10 @@
 
     {"kind": "approval", "approvers": ["role:editor", "user:ada"], "question": "…", "expires": "24h", "scope": "once"}
 
-This module turns the obligation into a question that a run can ask (`aip.runtime.guard.approval`). The run resolves which
-persons have a role, as for every gate (`aip.actors.runs`). The policy's input then names the persons who approved, with their
-roles, and the policy no longer demands the approval. A policy that demands it again from the same approver would ask forever,
-so that is refused.
+This module turns the obligation into an approval request (`aip.runtime.guard.approval`). The run looks up which persons have
+the requested roles (`aip.actors.runs`). After an approval, the policy's input lists the approvers and their roles, and the
+policy must stop demanding the approval. If it demands the same approver again, the message is refused, since it would wait
+forever.
 """
 
 from __future__ import annotations
@@ -60,9 +60,9 @@ def approval_needed(
     seconds: Callable[[str], float | None],
     excluded: str = "",
 ) -> ApprovalNeeded:
-    """Build the `ApprovalNeeded` error for an approval obligation. Raises `UnclearApproval` if the obligation is invalid.
+    """Build the `ApprovalNeeded` error for the policy's approval obligation `duty`. Raises `UnclearApproval` if it is invalid.
 
-    `description` describes the message or effect to the approver.
+    `description` is shown to the approver. `seconds` parses a duration, and `excluded` is a person who may not approve.
     """
     try:
         obligation = msgspec.convert(duty, ApprovalObligation)
@@ -70,13 +70,15 @@ def approval_needed(
         raise UnclearApproval(f"invalid approval obligation: {error}") from None
     expires_s = seconds(obligation.expires) if obligation.expires else None
     if obligation.expires and not expires_s:
-        raise UnclearApproval(f"an approval expires after {obligation.expires!r}, which is not a duration")
+        raise UnclearApproval(
+            f"invalid `expires` in an approval obligation: {obligation.expires!r}, which is not a duration"
+        )
     approvers = ", ".join(obligation.approvers)
     question = obligation.question or "May this be done?"
     if again := sorted(set(obligation.approvers) & set(approved)):
         raise UnclearApproval(
             f"{again[0]} has already approved this, but the policy asks for the approval again",
-            hint="let the rule look at input.approved",
+            hint="make the rule check `input.approved` before it demands an approval",
         )
     request = Asked(
         run=run,
@@ -103,8 +105,8 @@ def refuse_unanswerable(
 ) -> AIPError:
     """Return `error`, or an `UnclearApproval` if `error` requests an approval that no person has the role to give.
 
-    If `owner_stands_in` is true, the owner may give an approval that a capability requires, but not one that the policy
-    requires.
+    If `owner_stands_in` is true, the platform's owner may give any approval that a capability itself requires. This does not
+    apply to approvals that the policy requires.
     """
     request = waits.approval_in(to_record(error), run)
     if request is None or (request.agent and owner_stands_in):
@@ -132,7 +134,7 @@ def describe_effect(run: str, agent: str, description: str, request: Any) -> str
 
 
 def describe_own_effect(run: str, agent: str, key: str, name: str, payload: bytes) -> str:
-    """Describe to its approver an effect that an agent performs in its own code.
+    """Return the text that an approver sees for an effect that an agent performs in its own code.
 
     The platform cannot see that code, so the description shows the message that the agent is handling.
     """

@@ -48,7 +48,8 @@ RULES_FILES = ("rules.yaml", "rules.yml")  # `rollout.read` converts these files
 # The limit on a bundle's unpacked size, as for the bundles of plans. Every cell holds it in memory once per engine.
 BUNDLE_BYTES_MAX = 32 * 2**20
 ARCHIVE_BYTES_MAX = 16 * 2**20
-MODULE_BYTES_MAX = 2**20  # Modules are written by hand, and a cell is blocked while it parses one.
+# The size limit of a Rego module. It is low, since a cell is blocked while it parses one.
+MODULE_BYTES_MAX = 2**20
 FILES_MAX = 2_000  # The maximum number of files in a policy bundle.
 ENTRIES_MAX = 20_000  # The maximum number of files and folders visited, including skipped ones.
 DEPTH_MAX = 32
@@ -227,11 +228,13 @@ def _read_archive(archive: bytes) -> dict[str, bytes]:
                 name = _plain(entry.name)
                 if not entry.isreg():
                     raise BundleRejected(
-                        f"{name} is a link or not a plain file", hint="bundle files, not links to them"
+                        f"{name} is a link or not a plain file",
+                        hint="put the file itself in the archive, not a link to it",
                     )
                 if name in RULES_FILES:
                     raise BundleRejected(
-                        f"{name} has no effect in an archive", hint="pack its folder with `aip policy build`"
+                        f"{name} has no effect in an archive",
+                        hint="create the archive with `aip policy build`, which converts this file",
                     )
                 if name in files:
                     raise BundleRejected(f"{name} is in the archive twice")
@@ -333,7 +336,8 @@ def _merge(into: dict[str, Any], value: Mapping[str, Any], name: str, merged: li
             _merge(into[key], item, name, merged)
         else:
             raise BundleRejected(
-                f"{name}: {key!r} is in another data file already", hint=f"see {', '.join(merged[:5])}"
+                f"conflicting data in {name}: {key!r} is in another data file already",
+                hint=f"see {', '.join(merged[:5])}",
             )
 
 

@@ -1,12 +1,12 @@
 """The decision of a policy, and the errors of policy engines.
 
-The rules answer at `DECISION_PATH` (a path as in OPA's REST API):
+A policy's result is the value of the Rego rule at `DECISION_PATH` (a path as in OPA's REST API):
 
     data.aip.decision = {"allow": bool, "reasons": [{"rule": id, "text": why}], "obligations": [{"kind": ..., ...}]}
 
-`read_decision` turns that value into a `Decision`. An undefined value or a wrong shape becomes a denial under the rule `FAULT`.
-Reasons and obligations are sorted, so that two engines that agree give equal decisions. Each reason has the file and line where
-the bundle holds the rule's id.
+`read_decision` turns that value into a `Decision`. An undefined or malformed value becomes a denial under the rule id `FAULT`.
+Reasons and obligations are sorted, so that two engines that agree give equal decisions. Each reason has the file and line at
+which its rule's id appears in the bundle.
 """
 
 from __future__ import annotations
@@ -131,7 +131,7 @@ def is_fault(decision: Decision) -> bool:
 
 
 def same_decision(one: Decision, other: Decision) -> bool:
-    """Return whether two engines' decisions agree. An evaluation error agrees with any denial, but never with an allow."""
+    """Return whether two engines' decisions agree. If either is an evaluation error, they agree as long as both deny."""
     if is_fault(one) or is_fault(other):
         return not one.allow and not other.allow
     return (one.allow, one.reasons, one.obligations) == (other.allow, other.reasons, other.obligations)

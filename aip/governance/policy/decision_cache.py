@@ -1,12 +1,10 @@
 """Caches policy decisions, and analyses a bundle's rules to find the input fields that a decision depends on.
 
-The load gate proves that a bundle's decision is a function of its input. So a decision may be used again exactly when everything
-that the rules can read is equal: the key of an entry is those fields of the input, in full. Fields that no rule reads are not in
-it; a rule that mentions the whole `input` puts everything in.
+The checks in `load_gate.py` prove that a decision depends only on its input. So the cache key consists of the values of all
+input fields that the rules can read. If a rule mentions the whole `input`, the key contains every field.
 
-Facts that change (`input.CHANGING`) are not cached. If the rules read one of them, a decision is stored and looked up only
-while that fact has its default value: no kill order in force, no label seen in the session. Every other input goes to the
-engine.
+Some input fields change often (`input.CHANGING`). If the rules read such a field, the cache is used only while the field has
+its default value, such as no kill order in force or no data label in the session. All other inputs go to the engine.
 
 A cache belongs to one bundle and one thread, and is discarded with either (`enforcement.py`).
 
@@ -15,18 +13,19 @@ The analysis follows input fields into function calls, so that agents of one typ
     allow if known(input.target)                          reads input.target.type, and not the address
     known(party) if party.type in data.aip.types
 
-It follows a reference that is a whole argument of one of the bundle's functions, and a variable that a rule body declares, as
-in `party := input.target`. It never misses a field that can change a decision. When in doubt, it assumes more reads: everything
-below a reference counts as read if the reference is passed to a built-in function, to a parameter that is a pattern or `_`, or
-to an operator, or becomes the value of a rule. The whole `input` is not followed. Nor is anything in a bundle that uses `with`,
-which can replace one function with another.
+The analysis follows a reference that is passed directly to one of the bundle's functions, or is assigned to a variable, as in
+`party := input.target`. It never misses a field that can change a decision. When in doubt, it counts all fields below a
+reference as read: if the reference is passed to a built-in function, to an operator, or to a parameter that is a pattern or
+`_`, or if it becomes the value of a rule. A reference to the whole `input` is not followed. No reference is followed in a
+bundle that uses `with`, which can replace one function with another.
 
-Some rules use only part of a field's information, and that part is the same for many persons or agents:
+Some rules use only part of a field's value. The cache key then holds only that part, which many persons or agents share:
 
-    data.aip.members[input.principal.id]            the entry of that table: ("principal", "id", FROM, "aip", "members")
-    startswith(input.principal.id, "user:")         whether it has that prefix: ("principal", "id", STARTS, "user:")
-    own if input.run != ""                          whether it equals that text: ("run", EQUALS, "")
-    is_string(input.principal.id)                   nothing: an `Input` has the types of its schema
+    expression                                the key holds       reported path
+    data.aip.members[input.principal.id]      the table's entry   ("principal", "id", FROM, "aip", "members")
+    startswith(input.principal.id, "user:")   the test's result   ("principal", "id", STARTS, "user:")
+    own if input.run != ""                    the test's result   ("run", EQUALS, "")
+    is_string(input.principal.id)             nothing             none, since the schema fixes the types
 """
 
 from __future__ import annotations
@@ -173,9 +172,9 @@ class _Rule:
         self.arguments: dict[Span, tuple[Field, int]] = {}
         # The token indexes at which each name starts a reference.
         self.names: defaultdict[str, list[int]] = defaultdict(list)
-        # The data path that each `[...]` looks up in, keyed by the index of the first token inside the brackets.
+        # For each lookup such as `data.a.b[x]`, maps the token index of `x` to the path of the table, ("a", "b").
         self.tables: dict[int, Field] = {}
-        # The test that is applied to each reference, or () if only its type is tested.
+        # Maps a reference's token range to the test on it: (EQUALS, text), (STARTS, text), or () for a test of its type.
         self.tests: dict[Span, Field] = {}
         for start, token in beginnings(found):
             self.names[token.text].append(start)

@@ -2,18 +2,17 @@
 
     message → PolicyCheck (a `Check` of the guard) → ActivePolicy → decision cache, else engine → Decision
 
-`ActivePolicy` holds one engine and its cache. Activating another policy is one assignment: a decision reads the pair (engine,
-cache) once, so one revision makes all of it, and a decision that is under way ends under the revision that it began with. No
-message waits for a swap. Without an active policy every message is denied.
+`ActivePolicy` holds one engine and its cache, and replaces both in a single assignment. A decision reads this pair once, so it
+uses one revision of the policy from start to end, and no message waits for a reload. Without an active policy every message is
+denied.
 
-`PolicyCheck` is local and synchronous. It refuses a denied message with `PolicyDenied`, whose details hold the decision and its
-input, so that it can be evaluated again (`aip policy explain --from-audit`). Obligations are applied before the guard's next
-check; an obligation that cannot be met also refuses the message. An obligation that needs a person first gives
-`ApprovalNeeded`.
+`PolicyCheck` is local and synchronous. It refuses a denied message with `PolicyDenied`, whose details hold the decision and the
+input, so that `aip policy explain --from-audit` can evaluate it again. Obligations are applied before the guard's next check.
+If an obligation cannot be met, the message is refused too; if it requires a person's approval, the error is `ApprovalNeeded`.
 
-A message that matches an earlier allowed message without open obligations passes after one look-up, in about 1 µs. Most
-messages do. Two messages match if the describer returns equal `facts` for them, since the input is built from these facts
-alone. The cached facts are cleared when another policy is activated (`forget`).
+Most messages pass after one look-up, in about 1 µs. `PolicyCheck` caches the facts (`Describer.facts`) of each message that was
+allowed with no obligation left to apply. The input is built from these facts alone, so a later message with equal facts is
+allowed too. `forget` clears this cache when another policy is activated.
 """
 
 from __future__ import annotations
@@ -143,7 +142,7 @@ class Describer(Protocol):
         """Return the facts that determine the message's policy input, or None if its decision must not be cached."""
 
     def input(self, envelope: Envelope, facts: Any) -> Input:
-        """Build the policy input from the result of `facts`."""
+        """Build a message's policy input. `facts` is the value that the method `facts` returned for this message."""
 
 
 class PolicyCheck:
@@ -156,7 +155,8 @@ class PolicyCheck:
     ) -> None:
         """Create the check.
 
-        `oblige` applies an allowed message's obligations, and returns whether later matching messages may skip that step.
+        `oblige` applies an allowed message's obligations. It returns true if it need not be called for later messages with the
+        same policy input.
         """
         self.name = "policy"
         self.judge = judge
@@ -191,12 +191,16 @@ class PolicyCheck:
                 return denied(decision, input, f"an obligation cannot be met: {error.message}")
         if owes_nothing and facts is not None:
             if len(passed) >= PASSED_MAX:
-                passed.clear()  # Clearing is cheaper than tracking age, and the decisions stay cached.
+                # This is cheaper than evicting by age, and the decider still has its own cache.
+                passed.clear()
             passed.add(facts)
         return None
 
     def acts(self, deed: Envelope, now: float) -> AIPError | str:
-        """Check an action that an agent performs in its own code. Returns the refusal, or the revision that allowed it."""
+        """Check `deed`, an action that an agent performs in its own code.
+
+        Returns the error if the action is refused, or else the revision of the policy that allowed it.
+        """
         refusal = self.peek(deed, now)
         return self._decider.revision if refusal is None else refusal
 

@@ -1,7 +1,8 @@
 """Policy engines: each evaluates one bundle of Rego in this process.
 
-    RegorusEngine    regorus (Rust)    fast; serves a bundle only with a certificate for it (`load_gate.py`)
-    RegoCppEngine    rego-cpp          the reference: serves bundles without a certificate, or that use what regorus lacks
+    class           library          used for
+    RegorusEngine   regorus (Rust)   speed: bundles on which it was shown to agree with rego-cpp (`load_gate.py`)
+    RegoCppEngine   rego-cpp         reference: all other bundles, including those that use what regorus lacks
 
 An engine is given a path (`aip/decision`, as in OPA's REST API) and an input. It returns a plain value, or `UNDEFINED` where no
 rule holds. `decide` evaluates `DECISION_PATH` and returns a `Decision`.
@@ -16,13 +17,15 @@ mixes two revisions.
 Not guaranteed: a time limit. Rego ends on every input, but an evaluation may take long; the limits on bundles and inputs and the
 load gate keep it short. An engine that waits for a server has a deadline of its own.
 
-Why these two. OPA's own suite has 2,067 cases, 757 of them of the core language. regorus passes 676 of those and decides in
-145 µs (ten rules over 10,000 agents in data, one core); rego-cpp passes 755 and takes 5 ms, or 0.9 ms with a bundle of roles and
-limits. OPA's own engine passes 752 (the others are the harness's). It is the oracle of `scripts/oracle` and no dependency, since
-its package needs a newer Python than ours. regorus also has a byte-code machine, which is faster still, but returns a value where
-two rules conflict: it would fail open. One person packages regorus for Python; rego-cpp's authors maintain their package.
-rego-cpp can serve alone (`policy.engine` of aip.yaml), but it cannot run the tests of the shipped policies, and it takes seconds
-to load a table that regorus loads in a tenth of one.
+Why these two: OPA's test suite has 2,067 cases, 757 of them for the core language. regorus passes 676 of those and decides in
+145 µs (ten rules over 10,000 agents in data, one core). rego-cpp passes 755 and takes 5 ms, or 0.9 ms with a bundle of roles
+and limits. OPA's own engine passes 752 (the test harness causes the other failures). It is used only for comparison, in
+`scripts/oracle`, since its package needs a newer Python than ours.
+
+regorus also has a faster byte-code machine. It is not used, since it returns a value where two rules conflict, and so would
+fail open. One person packages regorus for Python; rego-cpp's authors maintain their package. rego-cpp can serve alone
+(`policy.engine` in aip.yaml), but it cannot run the tests of the shipped policies, and it takes seconds to load a table that
+regorus loads in 0.1 s.
 """
 
 from __future__ import annotations
@@ -123,7 +126,9 @@ class _Engine:
 
     def load(self, bundle: Bundle) -> None:
         if self._bundle is not None:
-            raise PolicyError("this engine serves a bundle already: make another and swap it in")
+            raise PolicyError(
+                "this engine serves a bundle already: create a new engine to load another bundle"
+            )
         self._data = json.dumps(with_all_spellings(bundle))
         self._build(bundle)
         self._bundle = bundle
@@ -191,10 +196,10 @@ _thread = _ThreadEngines()
 class RegorusEngine(_Engine):
     """The fast policy engine, which uses regorus.
 
-    Each thread has an interpreter of its own, because regorus panics when it is used from another one. A panic leaves an
-    interpreter in an unknown state, so it also ends that thread's interpreter. A thread frees its interpreters itself, when it
-    next builds one: freed by another thread, as the garbage collector would after a reload, they would print an error and leak.
-    Engines with the same modules and data share the interpreter of a thread, since an application has an engine for each cell.
+    Each thread has its own interpreter, because regorus panics if an interpreter is used from another thread. An interpreter
+    that has panicked is discarded. Each thread frees its own unused interpreters when it next builds one. If the garbage
+    collector freed them in another thread, they would print an error and leak. Engines with the same modules and data share a
+    thread's interpreter, since one process may host many cells, each with an engine.
     """
 
     def __init__(self, *, tests: bool = False) -> None:
@@ -288,11 +293,11 @@ def reference_name() -> str:
 class RegoCppEngine(_Engine):
     """The reference policy engine, which uses rego-cpp. It slows down as a bundle's data grows, so keep tables small.
 
-    Differences from OPA in version 1.5.2, all of which the load gate finds where a bundle runs into them: values of different
-    types are not ordered as Rego orders them (so a rule checks the type before it compares); an escaped character of an input's
-    text counts as two (`count`, `substring`); floats are printed with six digits; and `with` may end the process.
+    rego-cpp 1.5.2 differs from OPA in four ways, which the checks in `load_gate.py` detect in an affected bundle. It orders
+    values of different types differently, so rules must check the type before comparing. It counts an escaped character in an
+    input string as two (`count`, `substring`). It prints floats with six digits. And `with` may crash the process.
 
-    Each thread compiles a path once, and keeps `PLANS_MAX` of them.
+    Each thread caches the compiled queries of up to `PLANS_MAX` rule paths.
     """
 
     def __init__(self, *, tests: bool = False) -> None:

@@ -1,9 +1,8 @@
 """Facts about an agent that no message carries: how much it sends, and how many agents it has spawned.
 
-A policy gets amounts rounded to steps of 1, 2, 5, 10, 20, 50, …. An exact rate or budget never repeats, so no decision could be
-cached and every message would need an evaluation. `round_up` is for amounts with an upper limit, `round_down` for amounts that
-must not run out. So rounding never lets more through: a limit that is itself a step is enforced exactly, and any other limit
-acts as the next stricter step.
+A policy gets amounts rounded to steps of 1, 2, 5, 10, 20, 50, …. Exact rates and budgets would never repeat, so no decision
+could be cached. Amounts with an upper limit are rounded up, and amounts that must not run out are rounded down. So rounding
+never weakens a limit: a limit that equals a step is enforced exactly, and any other limit acts as the next stricter step.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from pathlib import Path
 
 from ..kill.orders import PLAN
 
-MAGNITUDES = 17  # Budget amounts go up to 2**53, about 9 * 10**15.
+MAGNITUDES = 17  # The number of powers of ten in `STEPS`, enough for the largest budget amount, 2**53.
 STEPS: tuple[int, ...] = tuple(first * 10**power for power, first in product(range(MAGNITUDES), (1, 2, 5)))
 OVERDRAWN = -1
 WINDOW_S = 1  # Policies state rates per second.
@@ -43,10 +42,10 @@ def round_down(amount: float) -> int:
 class RateMeter:
     """Counts how many messages a second each agent sends, by kind.
 
-    The windows of `WINDOW_S` are common to all agents of a process. A message's rate is the number of messages that its sender
-    has sent of that kind in this window, refused ones and this one included. A limit of N therefore lets N pass in each window,
-    and up to 2 N within a second that spans two windows. An agent lives in one cell, which sees all that it sends; where it
-    moved, the count begins again.
+    All agents of a process share the same fixed windows of `WINDOW_S`. A message's rate is the number of messages of its kind
+    that its sender has sent in the current window, including itself and refused messages. A limit of N therefore lets N pass in
+    each window, and up to 2 N within a second that spans two windows. An agent's messages are counted in its cell, so the count
+    restarts if the agent moves to another cell.
 
     This class only measures, for policies. The platform's own rate limits use `TokenBucket` (`aip/runtime/token_bucket.py`).
     """
@@ -55,7 +54,8 @@ class RateMeter:
 
     def __init__(self) -> None:
         self._begin_s = self._end_s = 0
-        self._counts: dict[str, dict[str, list[int]]] = {}  # Maps kind and sender to [count, rounded count].
+        # `_counts[kind][sender]` is [the sender's messages in this window, that number rounded up].
+        self._counts: dict[str, dict[str, list[int]]] = {}
 
     def count(self, sender: str, kind: str, now: float) -> int:
         """Count a message, and return the sender's count in this window, rounded up to a step. This runs for every message."""
@@ -76,12 +76,12 @@ class RateMeter:
 
 
 class SpawnCounts:
-    """Counts each agent's spawned children, and its spawn depth below its run.
+    """Counts the children that each agent has spawned, and its number of ancestors (its spawn depth).
 
-    The source is the lineage (`governance/kill/fence.py`): one file per process, with a line `PARENT CHILD` appended before the
-    child starts. So a child's parent is known in every cell by the time the child itself spawns. Each query reads what was
-    appended since the last one. A new file is read from its beginning. Spawns that are no longer in any file still count, until
-    there are `SPAWNS_MAX` and everything is read again.
+    Each process appends a line `PARENT CHILD` to a file of its own before the child starts (`governance/kill/fence.py`). So
+    every cell knows a child's parent by the time the child itself spawns. Each query reads the lines that were appended since
+    the last query. Spawns whose lines were deleted still count until `SPAWNS_MAX` spawns are in memory; then all files are read
+    afresh.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -129,7 +129,7 @@ class SpawnCounts:
         for line in body[:end].decode(errors="replace").splitlines():
             parent, _, child = line.partition(" ")
             if parent.startswith(PLAN):
-                continue  # A plan is recorded as a run's parent, but does not add to the spawn depth.
+                continue  # The files list a plan as the parent of its runs, but that is not a spawn.
             if child and child != parent and child not in self._parents:
                 self._parents[child] = parent
                 self._children[parent] += 1

@@ -1,11 +1,11 @@
 """The input document of a decision: one message, spawn or effect, and the facts about it that a policy may use.
 
-Facts that change (money left, rates, reputation, kill orders, labels that a session has seen, the time) are here and never in
-`data`: data is the bundle's, signed and the same in every cell, and a fact in it would be old by the time it arrived.
+Facts that change (money left, rates, reputation, kill orders, a session's data labels, the time) belong in the input, never in
+Rego's `data`. `data` is part of the signed bundle and the same in every cell, so such facts would be stale there.
 
-`CHANGING` lists those facts with their default values, for the decision cache. Rates, budgets and reputations are not among
-them: they are rounded to steps (`facts.py`), so that equal values repeat. `SCHEMA` is the JSON Schema of the document.
-`from_envelope` fills the document from a message; other facts are arguments.
+`CHANGING` lists the fields that bypass the decision cache unless they have their default values. Rates, budgets and reputations
+can be cached, since they are rounded to steps (`facts.py`). `SCHEMA` is the JSON Schema of the document. `from_envelope` builds
+the document from a message.
 """
 
 from __future__ import annotations
@@ -158,7 +158,8 @@ def read_input(value: Any) -> Input:
         return msgspec.convert(value, Input)
     except msgspec.ValidationError as error:
         raise InvalidPayload(
-            f"not an input document: {error}", hint="`aip policy show --schema` prints its schema"
+            f"not an input document: {error}",
+            hint="`aip policy show --schema` prints the schema of a policy's input",
         ) from error
 
 
@@ -171,7 +172,7 @@ def plain(input: Input) -> dict[str, Any]:
 def from_envelope(envelope: Envelope, **facts: Any) -> Input:
     """Build the policy input for a message. `facts` supplies the fields of `Input` that the message does not carry."""
     tags = dict(envelope.labels)
-    # Drop the approvals tag. The caller passes approvals as `approved`, since only the caller knows what they cover.
+    # Ignore approvals in the message's labels. Only the caller knows whether they apply, and passes them as `approved`.
     tags.pop(APPROVED, None)
     data_labels = tuple(label for label in tags.pop(DATA_LABEL, "").split(",") if label)
     tenant = envelope.tenant

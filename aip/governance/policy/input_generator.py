@@ -1,12 +1,13 @@
 """Generates test inputs from the values that a policy mentions, so that its conditions come out both true and false.
 
-Random strings would never match a role's name. So values come from the literals of the sources and of the data, and from their
-neighbours: a number and the numbers beside it, a pattern `billing.*` and a name that it matches. They go to the paths that the
-rules read and that the document's schema has. A field mostly gets values that the data has under a similar name: `roles` from
-tables called roles, `target.type` from lists called types. Most documents are "calm", which means that most facts have their
-default values. Otherwise a policy that denies for any of a dozen reasons would deny nearly all of them, and a comparison of
-engines would say nothing about what they allow. Some documents lack a field or have one of a wrong type, since engines must
-agree there too.
+Random strings would never match a role's name. So values are drawn from the literals in the bundle's Rego and data, and from
+similar values: adjacent numbers, or a name that matches a pattern such as `billing.*`. They are assigned to the input fields
+that the rules read or the schema defines. A field mostly gets values that the data holds under a similar key: `roles` from
+tables called roles, `target.type` from lists called types.
+
+In most documents, most fields keep their default values. Otherwise a policy with a dozen deny rules would deny nearly every
+document, and the engines would never be compared on an allowed one. Some documents have a missing or mistyped field, since the
+engines must agree on those too.
 
 The same bundle and the same seed give the same inputs.
 """
@@ -31,7 +32,7 @@ LITERALS_MAX = 5_000  # The maximum number of literals taken from the bundle's d
 VARIED_SHARE = 0.15
 DAMAGED_SHARE = 0.1  # The share of documents with a missing or mistyped field.
 CALM_SHARE = 0.9
-# The share of documents that get input for the bundle's rules on arguments or untrusted text, if it has such rules.
+# If the bundle has rules from a rules.yaml, this share of documents gets random `conditions`, `writes` and session labels.
 RULED_SHARE = 0.3
 REST_SHARE = 0.94  # The share of facts left at their default in a "calm" (mostly default) document.
 # The share of strings drawn from data whose key resembles the field's name, if there is any.
@@ -59,7 +60,7 @@ class Vocabulary:
     texts: tuple[str, ...]
     numbers: tuple[float, ...]
     paths: tuple[tuple[str, ...], ...]
-    # For the stem of each field name, the strings found in the bundle's data under similar keys.
+    # Maps each word stem in the keys of the bundle's data, such as that of `roles`, to the strings under those keys.
     fitting: Mapping[str, tuple[str, ...]]
 
     def text(self, field: str, rng: random.Random) -> str:

@@ -85,7 +85,9 @@ def package_of(text: str, file: str = "") -> tuple[str, ...]:
         raise BundleRejected(f"{file}: a module must begin with its package")
     path, _ = reference(lexed, 1)
     if not path or None in path:
-        raise BundleRejected(f"{file}:{lexed[0].line}: the package has no plain name")
+        raise BundleRejected(
+            f"{file}:{lexed[0].line}: the package has no plain name, such as `aip.rules`, after the keyword `package`"
+        )
     return tuple(str(part) for part in path)
 
 

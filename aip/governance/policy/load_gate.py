@@ -1,30 +1,30 @@
 """The load gate: the checks that a policy bundle must pass before an engine serves it.
 
-    it parses                every module, tests included
-    it calls what exists     every function is one of its own, or one that the engine has. Engines find out only when a rule
-                             reaches the call: by then it is a denial in the middle of somebody's work
-    it is pure               decisions use only input and data, not the clock, randomness, network or machine (`IMPURE`).
-                             Time comes in `input`. So a decision can be cached, replayed, and compared between engines
-    its tests pass           every `test_` rule is true (or an object with `true` for each case)
-    it obeys its rules       the rules of rules.yaml do affect its decisions (`rules_probe.py`)
-    the engines agree        the fast engine serves it only after it decided as the reference engine does (`certify`)
+    check        requirement
+    syntax       every module parses, tests included
+    functions    every called function exists; otherwise it would cause a denial only when a rule reaches the call
+    purity       decisions use only input and data, not the clock, randomness, network or machine (`IMPURE`),
+                 so that they can be cached, replayed and compared between engines. The time is part of `input`
+    tests        every `test_` rule is true (or an object with `true` for each case)
+    rules.yaml   its rules really affect the decisions (`rules_probe.py`)
+    agreement    the fast engine (regorus) is used only if it decides as the reference engine does (`certify`)
 
-`pass_gate` finds all problems at once, each with its file and line where there is one. `prepare` does everything that may fail or
-take time before anything is swapped: gate, tests, comparison, first decision. The engine that it returns is ready.
+`pass_gate` finds all problems at once, each with its file and line if known. `prepare` does everything slow or fallible before
+a bundle is activated: the checks, the tests, the comparison and a first decision. The engine that it returns is ready.
 
-The comparison runs every test of the bundle on both engines, and `INPUTS` generated inputs (`input_generator.py`), many of them
-variations of the documents that the tests use. It compares allow, reasons and obligations; if one engine fails, the other must
-not allow, since a failure denies. The certificate is valid only for that bundle's digest and those versions of the engines. It
-does not guarantee that the engines agree on every possible input: it is evidence, and records how much.
+The comparison runs the bundle's tests and `INPUTS` generated inputs (`input_generator.py`) on both engines. Many of the inputs
+are variations of the documents that the tests use. It compares allow, reasons and obligations; if one engine fails, the other
+must deny. The result is a `Certificate`, valid only for that bundle's digest and those versions of the engines. It records how
+many inputs were compared, and does not guarantee that the engines agree on every possible input.
 
-rego-cpp aborts its whole process (`std::terminate`) on some sources that it cannot compile, which must not happen in a cell. So
-the reference engine first loads a bundle in a child process (`try_out`), which reads the bundle from its standard input and
-writes one JSON `Trial`. If the child dies or takes too long, the bundle is rejected. In rego-cpp 1.5.2 tests cause the abort:
-`with` in front of a rule that iterates is enough. Working rules should not be rejected for that, so a child that died is run
-again without the tests. The certificate then counts them as `unshared`: they pass on the fast engine, and the reference engine
-was compared on the tests' own examples and on generated inputs.
+The reference engine, rego-cpp, aborts its whole process (`std::terminate`) on some sources that it cannot compile. To protect
+the cells, it first loads a bundle in a child process (`try_out`), which reads the bundle from its standard input and writes one
+JSON `Trial`. If the child dies or takes too long, the bundle is rejected. In rego-cpp 1.5.2, a test that applies `with` to a
+rule that iterates is enough to cause the abort. So a child that died is first run again without the tests. The certificate then
+counts those tests as `unshared`: they ran only on the fast engine, and the engines were compared on the tests' example
+documents and on generated inputs.
 
-`prepare_alone` is the gate of a platform that never loads the fast engine (`policy.engine` of aip.yaml).
+`prepare_alone` replaces `prepare` on a platform that never loads the fast engine (`policy.engine` in aip.yaml).
 """
 
 from __future__ import annotations
@@ -152,7 +152,7 @@ def pass_gate(
 ) -> tuple[TestResult, ...]:
     """Check a bundle on one engine and return its test results. Raises `BundleRejected`, with all problems in its details.
 
-    `make` returns an engine that loads tests too. With `tests=False` it returns one that does not, and no tests are run.
+    `make` creates the engine. That engine must load the bundle's test modules if `tests` is true; otherwise no tests are run.
     """
     engine = make()
     problems = [*impure_calls(bundle), *missing_functions(bundle, engine)]
@@ -368,8 +368,9 @@ def prepare(
 def prepare_alone(bundle: Bundle, shipped: Bundle) -> Prepared:
     """Check a bundle and return a ready reference engine, without loading the fast engine. Raises `BundleRejected`.
 
-    The reference engine cannot compile the tests of the `shipped` policy, so its unchanged test modules are left out. Only one of
-    their tests reads the served configuration, and that one is evaluated here. All other tests must run and pass.
+    `shipped` is the policy that ships with AIP. The reference engine cannot compile its test modules, so unchanged copies of
+    them in `bundle` are skipped. One skipped test checks that the configuration is complete; this function checks that
+    directly. All other tests must run and pass.
     """
     from .config_faults import IS_WHOLE, WHOLE_TEST
 
@@ -392,7 +393,7 @@ def prepare_alone(bundle: Bundle, shipped: Bundle) -> Prepared:
 
 
 def by_reference_only(bundle: Bundle) -> Prepared:
-    """Return a ready reference engine for a bundle that has already passed the load gate."""
+    """Load a bundle that has already passed its checks into the reference engine (rego-cpp), and return the ready engine."""
     return _warm(RegoCppEngine(), bundle, ())
 
 
@@ -413,7 +414,7 @@ def _by_reference(bundle: Bundle, refusal: Unavailable | BundleRejected, try_out
     except (Unavailable, BundleRejected) as error:
         problems = list(dict.fromkeys([*_problems(refusal), *_problems(error)]))
         raise BundleRejected(
-            f"no engine serves this bundle: {problems[0]}", hint=refusal.hint, problems=problems
+            f"neither policy engine accepts this bundle: {problems[0]}", hint=refusal.hint, problems=problems
         ) from refusal
     return _warm(RegoCppEngine(), bundle, tests, None, refusal.message)
 

@@ -10,14 +10,15 @@ Many companies make authorisation decisions centrally. The `opa:` section of aip
 The server gets the same input as the local policy (`aip policy show --schema`), through `opa-python-client`. Without a URL no
 server is queried.
 
-    true, or {"allow": true, ...}     allowed; its obligations bind as the local policy's do
-    any other value, or none          denied
-    no answer in time, an error       `OpaUnanswered`: refused, and may be tried again
-    repeated failures                 the circuit opens: refused at once, until it lets a probe through
+    server's answer                 outcome for the effect
+    true, or {"allow": true, ...}   allowed; obligations apply as those of the local policy do
+    any other value, or undefined   denied
+    a timeout or an error           refused with `OpaUnanswered`, and may be retried
+    repeated failures               the circuit breaker opens, and refuses at once until it allows a trial query
 
-Guaranteed: only an answer within `deadline_s` that says so allows an effect. There is no retry in here (the client's own are
-off), so that the breaker sees every failure. The server is asked to treat errors of built-in functions as errors, as the local
-engines do. A decision has the server's own id and the revisions of its bundles, so that its log and ours can be compared.
+Guaranteed: an effect is allowed only if the server allows it within `deadline_s`. Neither this module nor the library retries,
+so the circuit breaker sees every failure. The server is asked to treat errors of built-in functions as errors, as the local
+engines do. Each decision carries the server's decision id and bundle revisions, so that its log can be compared with AIP's.
 
 A decision's id is empty if the server keeps no decision log, and its revision is empty if the server's policy came without a
 bundle. Answers are never cached.

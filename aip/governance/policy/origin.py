@@ -1,14 +1,14 @@
 """Checks the origin of a call's arguments: whether the person typed each value, or it came from a field that the operator
 trusts.
 
-The check looks for a trusted source of each value. It never searches untrusted text for the value, since a model can respell
-it.
+The check looks for a trusted source of each value. It never searches untrusted text for the value, since a model could rewrite
+the value to avoid a match. A rule gives each argument one of these roles:
 
-    role    the argument's values
-    typed   appear in full in a prompt of the person. This is the default role
-    KIND    are typed, or are known values of this kind (`untrusted.known`)
-    text    may be anything, except for links, addresses and long numbers, which must be typed or known
-    free    may be anything
+    role    requirement on the argument's values
+    typed   they appear in full in one of the person's prompts. This is the default role
+    KIND    they are typed, or came from a result field that `untrusted.known` lists under KIND
+    text    links, addresses and long numbers in them must be typed or come from such a field
+    free    none
 """
 
 from __future__ import annotations

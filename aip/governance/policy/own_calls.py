@@ -1,10 +1,11 @@
 """Applies the policy to an agent's calls of its own capabilities. Such calls need no grant, but every deny rule applies.
 
-A denial is treated as merely a missing grant if its only rule is `decision.default` and the policy also denies the same call to
-an unknown capability. The second condition detects deny rules in policies that give no reasons.
+A denial is overridden as a mere missing grant if it cites only the rule `decision.default`, and the policy also denies the call
+when its capability is replaced by an unknown name. If the policy allows that unknown name, the denial must come from a deny
+rule that gives no reason.
 
-The shipped rules compute obligations only for calls that they allow, so this module evaluates the obligations by their own
-paths. That works with the rules of every release, which a data directory keeps until its owner loads others.
+The policy that ships with AIP includes obligations only in decisions that allow. So after overriding a denial, this module
+queries the obligation rules directly. This also works with the policies of older releases, which stay active after an upgrade.
 """
 
 from __future__ import annotations

@@ -1,13 +1,14 @@
 """A plan's own rules, which apply in addition to the operator's policy (docs/guides/rules.md).
 
-    the plan ──► `PlanRules`, stored in the run's specification ──► a label on its work ──► `BookWithPlan` in each guard
-    `client/deployment/plan_rules.py`                                `PLAN_RULES`            `actors/guard/plan_books.py`
+`client/deployment/plan_rules.py` stores them as `PlanRules` in the run's specification. The run's messages refer to them by the
+label `PLAN_RULES`, and each guard combines them with the policy in a `BookWithPlan` (`actors/guard/plan_books.py`).
 
 A plan's rules only tighten the policy:
 
-- The policy decides as if they did not exist. Their denials and approvals are added to its decision.
-- `allow`, `reads` and `trusted` give exemptions only from the plan's own `untrusted`, not from the policy's or an inherited one.
-- Their sums and their kinds of known values have the plan's name, so they never mix with those of the policy or of another plan.
+- The policy decides as if the plan's rules did not exist. The denials and approvals that they demand are then added.
+- Their exemptions (`allow`, `reads`, `trusted`) apply only to the plan's own restrictions on writes after untrusted text, not to
+  those of the policy or of a calling plan.
+- Their running totals and trusted values are stored under the plan's name, apart from those of the policy and of other plans.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ DIGEST_CHARS = 32
 
 
 class PlanRules(msgspec.Struct, frozen=True):
-    """The rules that a plan declares. `setting` is the plan's own `untrusted` option, in the form used in its label."""
+    """The rules that a plan declares. `setting` is the plan's `untrusted` option as text: `deny`, `approval …` or ""."""
 
     plan: str
     rules: tuple[Rule, ...] = ()
@@ -58,7 +59,10 @@ def rules_label(run: str, encoded: bytes) -> str:
 
 
 class BookWithPlan(RuleBook):
-    """The policy's rules combined with a plan's. Unless `lifts` is true, the plan's exemptions from `untrusted` are ignored."""
+    """The policy's rules combined with a plan's.
+
+    The plan's exemptions from the check on writes after untrusted text apply only if `lifts` is true.
+    """
 
     def __init__(self, policy: RuleBook, plan: PlanRules, *, lifts: bool) -> None:
         super().__init__({})
@@ -87,7 +91,7 @@ class BookWithPlan(RuleBook):
     def _find(self, names: Iterable[str], capability: str, is_source: bool, writes: bool) -> Concern:
         names = tuple(names)
         of_policy = self._policy.concern(names, capability, is_source, writes)
-        # Look up only what the operator's policy lists explicitly.
+        # With both defaults false, the result shows only the sources and writes that the operator's policy lists explicitly.
         listed = self._policy.concern(names, capability, False, False)
         of_plan = self._plan.concern(names, capability, of_policy.is_source, of_policy.writes)
         is_tracked_source = of_policy.is_source and self._policy.tracks_untrusted

@@ -1,21 +1,24 @@
 """Stores the versions of the policy and activates them, for `aip policy reload | rollback | show`.
 
-    AIP_HOME/policy/versions.json       `Versions`: what is staged, in force, and known good
-    AIP_HOME/policy/<digest>.tar.gz     a bundle, written and fsynced before a version names it
-    AIP_HOME/policy/<digest>.json       its certificate, if any (`load_gate.py`)
-    AIP_HOME/policy/trust/*.pem         public keys; where there is one, a policy without its signature is refused
-    AIP_HOME/policy/.lock               held while versions change: two reloads at once take turns
-    FOLDER/.certificate.json            the result of an earlier engine comparison for that folder (`scripts/certify`)
+    file                              content
+    AIP_HOME/policy/versions.json     `Versions`: the staged, active and earlier good bundles
+    AIP_HOME/policy/<digest>.tar.gz   a bundle, written and fsynced before versions.json names it
+    AIP_HOME/policy/<digest>.json     the result of comparing the engines on it, if any (`load_gate.py`)
+    AIP_HOME/policy/trust/*.pem       public keys; if this folder exists, one of them must have signed the policy
+    AIP_HOME/policy/.lock             the lock that serialises changes of the versions
+    FOLDER/.certificate.json          the result of an earlier engine comparison for that folder (`scripts/certify`)
 
 `Versions` is immutable: each operation returns a new value.
 
-    stage(v)       staged = v                            can be inspected and diffed, but is not in force
-    activate()     active = staged, good = old active    one swap; a version that was in force is known good
-    rollback()     active = good, failed = old active    and `good` is the version before, so that one can go back further
+    operation    result
+    stage(v)     `v` is staged: it can be inspected and diffed, but is not in force
+    activate()   the staged version is active, and the previously active one is added to `good`
+    rollback()   the newest version in `good` is active, and the previously active one is `failed`; this can be repeated
 
-Everything that can fail comes before the swap: the bundle is read, its signature verified, its tests run, the engines compared.
-The old version stays in force until the new one is on disk. After a crash the folder holds the old versions or the new ones, and
-every bundle that they name. A bundle whose content does not match its digest is `Corrupt`, and never served.
+Everything that can fail happens before the activation: the bundle is read, its signature is verified, its tests are run and the
+engines are compared. The old version stays in force until the new one is on disk. After a crash, versions.json has either its
+old or its new content, and every bundle that it names exists. A bundle that does not match its digest raises `Corrupt`, and is
+never served.
 """
 
 from __future__ import annotations
@@ -71,12 +74,13 @@ class Versions(msgspec.Struct, frozen=True):
     active: Version | None = None
     good: tuple[Version, ...] = ()
     failed: Version | None = None  # The version that the last rollback deactivated.
-    number: int = 0  # The activation counter. A cell accepts only a number higher than its current one.
+    # The count of activations. A cell ignores versions whose count is not higher than the one it has loaded.
+    number: int = 0
     # A copy of `policy.engine` from aip.yaml, since other nodes do not have that file.
     is_reference_only: bool = False
 
     def served_by(self, *, reference_only: bool) -> Versions:
-        """Set whether only the reference engine is used. A change counts as an activation, so every cell reloads the policy."""
+        """Return a copy with `is_reference_only` set. A change raises `number`, so that every cell reloads the policy."""
         if reference_only == self.is_reference_only:
             return self
         return msgspec.structs.replace(self, is_reference_only=reference_only, number=self.number + 1)
@@ -88,7 +92,8 @@ class Versions(msgspec.Struct, frozen=True):
         """Return the state in which the staged version is active, and the previously active version is a rollback target."""
         if self.staged is None:
             raise UsageError(
-                "no policy is staged", hint="`aip policy reload FOLDER` stages and activates one"
+                "there is nothing to activate: no policy is staged",
+                hint="`aip policy reload FOLDER` stages and activates one",
             )
         good = self.good
         if self.active is not None and self.active != self.staged:
@@ -112,7 +117,7 @@ class Versions(msgspec.Struct, frozen=True):
         )
 
     def named(self) -> frozenset[str]:
-        """Return the digests of the bundles that these versions refer to, which must stay on disk."""
+        """Return the digests of the staged, active, failed and earlier good bundles, all of which must stay on disk."""
         versions = (self.staged, self.active, self.failed, *self.good)
         return frozenset(version.digest for version in versions if version is not None)
 
@@ -131,7 +136,8 @@ def shipped() -> Path:
         if (place / bundles.MANIFEST).is_file():
             return place.resolve()
     raise NotFound(
-        "this installation has no policies of its own", hint="name a bundle: a folder or a .tar.gz"
+        "the policy that ships with AIP is missing from this installation",
+        hint="name a bundle: a folder or a .tar.gz",
     )
 
 
@@ -254,7 +260,7 @@ def read(path: Path, config: Path | None = None, trust: Trust | None = None) -> 
     if (rules := _rules_at(path)) is not None:
         if trust is not None:
             raise BundleRejected(
-                f"{path} has rules that are not signed",
+                f"{path} has rules that are not signed, but this platform requires signed policies",
                 hint="`aip policy sign` makes a signed archive of them",
             )
         return _with_rules(path, rules, config)
@@ -263,7 +269,7 @@ def read(path: Path, config: Path | None = None, trust: Trust | None = None) -> 
     if trust is not None:
         raise UsageError(
             "a signed policy cannot be given another configuration",
-            hint="build it with --config, sign that, and name the result",
+            hint="build the bundle with --config, sign it, and load the signed archive",
         )
     return with_config(bundles.read(path), config)
 
@@ -291,13 +297,16 @@ def _with_rules(path: Path, rules: RulesFile, config: Path | None) -> Bundle:
     """Build a bundle from a rules file. It is based on the shipped policy, unless the folder defines its own `decision`."""
     bundle = bundles.read(path) if path.is_dir() else bundles.from_files({})
     if rules.base and (config is not None or config_of(bundle.data)):
-        raise BundleRejected(f"{path} has both a `base` and a configuration", hint="remove one of them")
+        raise BundleRejected(
+            f"the rules at {path} set `base`, which conflicts with the configuration that is also given",
+            hint="remove one of them",
+        )
     if not any(module.package == ("aip",) and "decision" in heads(module.text) for module in bundle.served):
         base = bundles.read(shipped()).files
         if both := sorted(base.keys() & bundle.files.keys() - {bundles.MANIFEST}):
             raise BundleRejected(
                 f"{path / both[0]} would replace a file of the shipped policy",
-                hint="rename it, or load the file rules.yaml alone",
+                hint="rename the file, or load only rules.yaml instead of the whole folder",
             )
         bundle = bundles.from_files({**base, **bundle.files})
     bundle = with_config(bundle, shipped() / "strict" / "config.json" if rules.base == "strict" else config)
@@ -305,7 +314,10 @@ def _with_rules(path: Path, rules: RulesFile, config: Path | None) -> Bundle:
 
 
 def refuse_unnamed_base(home: Home, path: Path, bundle: Bundle) -> None:
-    """Raise `BundleRejected` if rules without a `base` would silently replace another policy with the `laptop` policy."""
+    """Raise `BundleRejected` if the rules file at `path` has no `base` and would change the mode of the active policy.
+
+    Such a file defaults to the `laptop` policy, and so could silently replace a stricter one.
+    """
     rules = _rules_at(path)
     if rules is None or rules.base or (path.is_dir() and config_of(bundles.read(path).data)):
         return
@@ -361,10 +373,11 @@ def trusted_keys(home: Home) -> Trust | None:
     """Return the trusted keys, one of which must have signed the policy, or None if no signature is required."""
     place = folder(home) / "trust"
     if not place.is_dir():
-        return None  # Only a missing folder allows unsigned policies; an empty one trusts no key.
+        # Without the folder, no signature is required. An empty folder makes every policy untrusted.
+        return None
     files = sorted(place.glob("*.pem"))[: TRUST_KEYS_MAX + 1]
     if len(files) > TRUST_KEYS_MAX:
-        raise UsageError(f"more than {TRUST_KEYS_MAX} keys in {place}")
+        raise UsageError(f"too many trusted keys: more than {TRUST_KEYS_MAX} keys in {place}")
     return Trust.from_pem({name_of(file): _key(file) for file in files})
 
 

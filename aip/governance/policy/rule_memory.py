@@ -1,13 +1,17 @@
-"""The state behind stateful rules: running sums, and each conversation's earlier calls and values of known origin. No I/O.
+"""The state that rules in rules.yaml need across calls. No I/O.
 
-    recall    returns the sums as they would be with a call, and the parts of the conversation that the call's rules read
-    Reserve   counts the call. It returns the sums of that moment, which differ if another call was counted since `recall`
-    Release   subtracts the call's amounts again, if the call has certainly done nothing
-    Remember  changes the lists of a conversation
+It holds running totals ("sums") such as the amount refunded today. For each conversation it holds lists of earlier calls, of
+the person's prompts, and of values from trusted sources.
 
-A call is counted before it starts, and stays counted unless it is released, even if it is in doubt or its process dies. A retry
-of a call that acts at most once, or that has only waited, gets the same reservation and the same verdicts. Any other retry
-counts again, since the first attempt may have acted.
+    operation   effect
+    recall      returns the sums including a proposed call, and the list items that the call's rules need
+    Reserve     adds the call to the sums and returns them; they may include calls added since `recall`
+    Release     subtracts the call's amounts again, if the call has certainly done nothing
+    Remember    adds or removes items in a conversation's lists
+
+A call is added to the sums before it starts. It stays counted unless it is released, even if its outcome is unknown or its
+process dies. A retry reuses the first attempt's reservation and rule results if the call acts at most once, or if that attempt
+only waited. Any other retry counts again, since the first attempt may have acted.
 
 Sums are stored under digests, and are deleted when their period or their conversation ends. The lists have size limits. A list
 that has lost items is marked (`is_cut`), so that a condition never mistakes a forgotten call for one that was not made.
@@ -29,11 +33,14 @@ from .origin import digest, is_in_text
 
 FORM = Form()
 CHANGE = 1
-TYPED, KNOWN = "typed", "known"  # The names of two lists. The others are `earlier.TOOL` and `denied.TOOL`.
-SUMS_MAX = 1_000_000  # The maximum number of sums per period, at about 100 bytes each.
-# Sums are capped to fit 63 bits. A rule cannot be evaluated on a sum that has reached the cap.
+# The names of a conversation's lists of typed prompts and of trusted values. Its lists of calls are named `earlier.TOOL` and
+# `denied.TOOL`.
+TYPED, KNOWN = "typed", "known"
+SUMS_MAX = 1_000_000  # The maximum number of rules' running totals per period, at about 100 bytes each.
+# A rule's running total is capped at this value, to fit 63 bits. A rule on a capped total cannot be evaluated.
 SUM_MAX = 9 * 10**18
-RESERVATIONS_MAX = 100_000  # The maximum reservations kept. A retry of an older call is counted again.
+# The number of recent calls whose counted amounts are remembered. A retry of an older call is counted twice.
+RESERVATIONS_MAX = 100_000
 ITEMS_MAX = 1_000  # The maximum number of calls kept in one list.
 ITEMS_MAX_OF = {TYPED: 200, KNOWN: 10_000}
 # The size limit of all lists. Beyond it, the least recently used conversations lose their lists.
@@ -52,14 +59,20 @@ class Sum(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Lookup(msgspec.Struct, frozen=True, array_like=True):
-    """A query for the calls in a list that have any of `values` at the given paths, or for all calls if `values` is empty."""
+    """A query for a conversation's earlier calls in the list named `list`.
+
+    A call matches if it has any of the (path, value) pairs in `values`. If `values` is empty, all calls match.
+    """
 
     list: str
     values: tuple[tuple[Path, Any], ...] = ()
 
 
 class Wanted(msgspec.Struct, frozen=True, array_like=True):
-    """An argument value that must have been typed by the person, or have one of `keys` in the conversation's `KNOWN` list."""
+    """An argument value whose origin must be checked.
+
+    It is trusted if the person typed `text`, or if one of `keys` is among the conversation's trusted values (`KNOWN`).
+    """
 
     text: str
     keys: tuple[str, ...]
@@ -74,8 +87,8 @@ class Query(msgspec.Struct, frozen=True, array_like=True):
     lookups: tuple[Lookup, ...]
     wanted: tuple[Wanted, ...]
     only_admits: bool = (
-        # If true, the call is never treated as continuing an earlier admitted attempt, since code that the platform cannot see
-        # may have acted in between.
+        # True if the platform only admits the call and does not run it. A retry then cannot reuse the reservation of an attempt
+        # that waited, since the tool may have acted unseen.
         False
     )
 
@@ -94,7 +107,10 @@ class Recalled(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Reserve(msgspec.Struct, frozen=True, array_like=True, tag="r"):
-    """A change that adds a call's amounts to the sums. `verdicts` are stored only if the resulting sums equal `totals`."""
+    """A change that adds a call's amounts to the rules' running totals.
+
+    `verdicts` are the rules' results, computed from `totals`. They are stored only if the actual totals equal `totals`.
+    """
 
     reservation: str
     attempt: str
@@ -130,7 +146,8 @@ Change = Reserve | Release | Wait | Remember
 
 class Reservation(msgspec.Struct, array_like=True):
     attempt: str
-    sums: dict[str, tuple[int, int, int]] = {}  # For each sum: the period's end, the amount, the new total.
+    # Maps each running total's key to (the end of its period, the amount added, the total after adding).
+    sums: dict[str, tuple[int, int, int]] = {}
     verdicts: dict[str, bool] | None = None  # This is None until the call is admitted.
     is_repeated: bool = False  # Whether an earlier attempt was admitted, and so may have acted.
     waits: bool = False
@@ -142,7 +159,7 @@ class Item(msgspec.Struct, array_like=True):
 
 
 class Index:
-    """An index of a list's calls by their value at one path, so that a lookup reads only the calls that may match."""
+    """Indexes a conversation's earlier calls by the value of one field, so that a lookup reads only the calls that may match."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -179,9 +196,9 @@ class Index:
 
 class Conversation(msgspec.Struct, array_like=True, dict=True):
     at_s: float
-    lists: dict[str, dict[str, Item]] = {}  # Each list has its oldest item first.
+    lists: dict[str, dict[str, Item]] = {}  # The items by list name and then by key, oldest first.
     cut: set[str] = set()
-    sums: set[str] = set()  # The keys of the sums that end with this conversation.
+    sums: set[str] = set()  # The keys of the running totals that are deleted with this conversation.
 
     def indexes(self, name: str) -> dict[Path, Index]:
         """Return the indexes of the list `name`, by path. They are built on first use and never stored."""
@@ -212,7 +229,10 @@ _snapshot = msgspec.msgpack.Decoder(
 
 
 class RuleMemory:
-    """The journaled state of rules' sums and lists. Its owner calls `check`, journals the change, and then calls `change`."""
+    """The rules' running totals, and each conversation's earlier calls and trusted values.
+
+    To make a change, call `check`, write the change to the journal, and then call `change`.
+    """
 
     def __init__(self) -> None:
         # The sums by the end of their period, where 0 means never.
@@ -261,8 +281,8 @@ class RuleMemory:
             sums = self._sums.get(period_end_s(addend.period, now), {})
             if len(sums) >= SUMS_MAX and addend.key not in sums:
                 raise BulkheadFull(
-                    f"rules have {SUMS_MAX:,} sums in this period, the limit",
-                    hint="give `total` a shorter `per`",
+                    f"limit of {SUMS_MAX:,} running totals of rules reached in this period",
+                    hint="set a shorter period (`per`) for the rule's `total`",
                 )
 
     def change(self, change: Change, now: float) -> dict[str, int]:
@@ -348,10 +368,10 @@ class RuleMemory:
         self._conversations[conversation] = Conversation(emptied.at_s, cut=emptied.cut, sums=emptied.sums)
         self._filled.pop(conversation, None)
 
-    # Removals are not journaled. The caller compacts the journal instead, so that the data is deleted from disk.
+    # `forget` and `erase` are not journaled. Their caller compacts the journal instead, which deletes the data from disk.
 
     def forget(self, is_over: Callable[[str, float], bool]) -> int:
-        """Remove the conversations, and their sums, for which `is_over(name, last_used_s)` is true. Returns how many."""
+        """Delete each conversation for which `is_over(name, last_used_s)` is true, with its running totals. Returns how many."""
         over = [
             name for name, conversation in self._conversations.items() if is_over(name, conversation.at_s)
         ]
@@ -362,7 +382,10 @@ class RuleMemory:
         return len(over)
 
     def erase(self, person: str, tenant: str | None) -> int:
-        """Remove a person's items, given the pseudonym, and return their number. Sums stay, so erasure cannot reset a limit."""
+        """Delete the stored calls and values of the person with the pseudonym `person`, and return their number.
+
+        Running totals are kept, so that an erasure cannot reset a limit.
+        """
         count, emptied = 0, set[str]()
         for name, conversation in self._conversations.items():
             if tenant is None or parts_of(name).tenant == tenant:
@@ -419,7 +442,7 @@ class Parts(NamedTuple):
 
     tenant: str
     run: str
-    mark: str  # The hash that is part of the key of the chat's agent.
+    mark: str  # The start of the hash at the end of a person's chat session id, or "" for other sessions.
     digest: str  # A digest of the session id, since the id may name a person.
 
 

@@ -22,7 +22,7 @@ class KnownAgent(NamedTuple):
 class Typo(NamedTuple):
     message: str
     suggestion: str
-    agent: str  # The primary name of the agent that was probably meant.
+    agent: str  # The name of the agent whose capability the mistyped pattern probably means.
 
 
 def typos(book: RuleBook, agents: Iterable[KnownAgent]) -> Iterator[Typo]:

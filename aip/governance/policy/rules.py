@@ -1,11 +1,11 @@
 """The rules on call arguments and on untrusted text, as stored in a policy's configuration (docs/guides/rules.md).
 
-    rules.yaml ──► data.aip.config ──► `RuleBook`: which rules name a call ──► their conditions ──► input.conditions ──► Rego
-    `rules_file.py`                                       `actors/guard/call_rules.py`         `policies/aip/rules.rego`
+`rules_file.py` converts rules.yaml into `data.aip.config`, and `RuleBook` finds the rules that match a call. The guard evaluates
+their conditions (`actors/guard/call_rules.py`), and passes the results to `policies/aip/rules.rego` as `input.conditions`.
 
-A pattern is `CAPABILITY` or `AGENT.CAPABILITY`, and may end in `*`. It covers every spelling of the capability. A pattern that
-restricts is matched broadly, since a miss would be silent: it may also be a bare `AGENT`, begin with a service's name, spell
-the agent as its class does, or leave out `tools.`.
+A pattern is `CAPABILITY` or `AGENT.CAPABILITY`, and may end in `*`. It covers every spelling of the capability. The patterns of
+rules that restrict calls are matched more loosely, since a missed match would silently allow a call. Such a pattern may also be
+a bare `AGENT`, begin with a service's name, use the agent's class name, or omit the prefix `tools.`.
 """
 
 from __future__ import annotations
@@ -66,7 +66,8 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     when: str = ""
     unless: str = ""
     total: Total | None = None
-    origin: dict[str, str] | None = None  # The required origin of each argument (`origin.py`).
+    # Maps an argument's name to where its value must come from, such as `typed` by the person (`origin.py`).
+    origin: dict[str, str] | None = None
     then: Literal["deny", "approval", "allow", "rego"]
     mode: Mode = "enforce"
     approvers: Approvers = ("role:operator",)
@@ -84,7 +85,10 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 
 class UntrustedText(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How writes are treated after a session has read untrusted text. The lists override how the platform classifies tools."""
+    """How calls that change something are treated after a run or conversation has read untrusted text.
+
+    `sources`, `trusted`, `writes` and `reads` override which tools count as returning untrusted text, and as making changes.
+    """
 
     then: Literal["approval", "deny", "allow"] = "approval"
     approvers: Approvers = ("role:operator",)
@@ -106,7 +110,8 @@ class Verdict(NamedTuple):
 
     holds: bool | None  # None if the rule cannot be evaluated.
     failure: str = ""
-    note: str = ""  # An explanation for people: the sum, or the argument whose origin is unknown.
+    # An explanation for people: the rule's running total, or the argument whose origin is unknown.
+    note: str = ""
 
 
 class Concern(NamedTuple):
@@ -118,8 +123,9 @@ class Concern(NamedTuple):
     writes: bool
     vouches: tuple[
         tuple[str, tuple[str, ...]], ...
-    ] = ()  # The kinds of trusted values that the capability returns, with their paths in its result.
-    writes_for_plan: bool = False  # The value of `writes` under the plan's own `untrusted` setting.
+    ] = ()  # A (kind of value, path in the result) pair for each result field whose values are trusted.
+    # Whether the capability counts as a write when the plan's own `untrusted` rules are applied.
+    writes_for_plan: bool = False
 
 
 class RuleBook:
@@ -142,7 +148,8 @@ class RuleBook:
     def concern(self, names: tuple[str, ...], capability: str, is_source: bool, writes: bool) -> Concern:
         """Return the rules for a capability of the agent with these names.
 
-        `is_source` and `writes` are the platform's defaults.
+        `is_source` (it returns untrusted text) and `writes` (it makes changes) are the platform's classification of the
+        capability, which the rules may override.
         """
         key = names, capability, is_source, writes
         if (concern := self._concerns.get(key)) is None:
@@ -195,7 +202,10 @@ def config_of(data: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def restricts(patterns: Iterable[str], names: Iterable[str], capability: str) -> bool:
-    """Return whether any of these patterns, matched broadly, covers a capability of the agent with these names."""
+    """Return whether any of `patterns` covers `capability` of the agent that has `names`.
+
+    This uses the loose matching for rules that restrict calls, which the module's docstring describes.
+    """
     agents = _agents(names)
     grouped = [name for name in agents if name.startswith(GROUPS)]
     spellings = {identity(name) for name in (*agents, *(name.partition(".")[2] for name in grouped))}
@@ -222,13 +232,14 @@ def _agents(names: Iterable[str]) -> set[str]:
 
 def _matches(pattern: str, agents: Iterable[str], capability: str) -> bool:
     wanted = [pattern[len(name) + 1 :] for name in agents if name != TOOLS and pattern.startswith(f"{name}.")]
-    # A tool server must not be able to match another server's pattern through the name of one of its tools.
+    # Never compare a `tools.…` pattern with the bare tool name, or a server could name a tool so as to match the pattern for
+    # another server.
     if not pattern.startswith(f"{TOOLS}."):
         wanted.append(pattern)
     elif pattern == f"{TOOLS}.*":
         return TOOLS in agents
     name = identity(capability)
-    # The added "x" keeps `identity` from stripping a separator at the end of the prefix.
+    # `identity` normalises a name and strips trailing separators. A temporary "x" preserves the one before the `*`.
     return any(
         name.startswith(identity(f"{candidate[:-1]}x")[:-1])
         if candidate.endswith("*")

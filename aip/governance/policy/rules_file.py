@@ -100,7 +100,10 @@ class RulesFile:
         return merged
 
     def for_plan(self, plan: str, setting: str) -> tuple[PlanRules, tuple[str, ...]]:
-        """Return a plan's rules and its `runtime_tools`. `setting` is the plan's own `untrusted` option."""
+        """Return this file's rules for the plan named `plan`, and the tool names that the file lists under `runtime_tools`.
+
+        `setting` is the plan's option for writes after untrusted text: `deny`, `approval …` or "".
+        """
         for key in ("base", "settings") if isinstance(self._given, dict) else ():
             if key in self._given:
                 hint = "keep it in another file, which an operator loads with `aip policy reload`"
@@ -177,7 +180,8 @@ class RulesFile:
         single = {key: [given[key]] for key in _LISTS if isinstance(given.get(key), str)}
         parsed = self._converted(place, {**known, **given, **single}, kind)
         for key in _LISTS:
-            for name in getattr(parsed, key, ()):  # Such a name would silently match no call.
+            # Refuse look-alike or invisible characters, since a name with them would silently match no call.
+            for name in getattr(parsed, key, ()):
                 if not name.isprintable() or not unicodedata.is_normalized("NFKC", name):
                     self._refuse(
                         (*place, key), f"{name!a} has look-alike or invisible characters", "type it again"
@@ -240,7 +244,10 @@ class InlineRules(RulesFile):
 
 
 def _as_data(made: Rule | UntrustedText) -> dict[str, Any]:
-    """Convert a rule to plain data. Unused optional keys are omitted, so that a file's policy stays the same across releases."""
+    """Convert a rule to plain data.
+
+    Unused optional keys are omitted, so that a release that adds a key does not change the bundle built from the same file.
+    """
     return {key: value for key, value in msgspec.to_builtins(made).items() if (key, value) not in _UNUSED}
 
 

@@ -40,14 +40,14 @@ def refuse_ignored_rules(bundle: Bundle, engine: PolicyEngine) -> None:
         )
         if (field,) not in reads or not is_obeyed:
             raise BundleRejected(
-                f"the Rego of this policy would ignore {rule}",
-                hint="copy rules.rego and untrusted.rego of the shipped policy, and add them to your "
-                "decision as its aip/decision.rego does; or load rules.yaml without Rego",
+                f"the Rego of this policy would ignore {rule} of its rules file",
+                hint="copy rules.rego and untrusted.rego from the shipped policy, and use them in your "
+                "`decision` rule as the shipped aip/decision.rego does; or load rules.yaml without Rego",
             )
 
 
 def _cases(book: RuleBook) -> Iterator[tuple[str, str, str, dict[str, Any]]]:
-    """Yield each enforced rule's id, its outcome, the input field that it needs, and facts that trigger it."""
+    """Yield a test case for each enforced rule: (rule id, its `then`, the input field it reads, input fields that trigger it)."""
     for rule in (candidate for candidate in book.rules if candidate.mode == "enforce"):
         yield f"rules.{rule.name}", rule.then, "conditions", {"conditions": {rule.name: True}}
     if book.holds_untrusted:

@@ -4,10 +4,10 @@
     header   {"alg": "EdDSA" | "ES256" | "RS256", "kid": …}
     payload  {"files": [{"name": "aip/authz.rego", "hash": hex, "algorithm": "SHA-256"}, …], "keyid": …, "scope": …}
 
-Guaranteed by `verify`: the signature is by a key of `Trust`, under the algorithm of that key (the token cannot choose `none`,
-or a key for another algorithm); the scope is the expected one; every file of the bundle is listed once, with its hash, and no
-other file is. JSON files and `data.yaml` are hashed as in OPA: parsed, keys sorted, no white space, so that reformatting does
-not break a signature. `data.yml` is hashed as bytes, in OPA too (`IsStructuredDoc`).
+`verify` guarantees that a key in `Trust` made the signature, with that key's own algorithm (the token cannot choose `none` or
+another algorithm). It also guarantees that the scope is the expected one, and that the token lists exactly the bundle's files,
+each once and with the right hash. As in OPA, JSON files and `data.yaml` are hashed in parsed form with sorted keys, so that
+reformatting does not break a signature. `data.yml` is hashed as bytes, as in OPA (`IsStructuredDoc`).
 
 Not guaranteed: freshness. An old signed bundle still verifies; `rollout.py` tracks which revision is active.
 """
@@ -97,16 +97,20 @@ def verify(files: Mapping[str, bytes], trust: Trust) -> str:
         )
     key_id, payload = _token(files[SIGNATURES], trust)
     if payload.get("scope", "") != trust.scope:
-        raise BundleRejected(f"the signature's scope is {payload.get('scope', '')!r}, not {trust.scope!r}")
+        raise BundleRejected(
+            f"wrong scope: the signature's scope is {payload.get('scope', '')!r}, not {trust.scope!r}"
+        )
     listed = _listed(payload)
     present = set(files) - {SIGNATURES}
     if missing := sorted(present - set(listed)):
-        raise BundleRejected(f"not covered by the signature: {', '.join(missing[:5])}")
+        raise BundleRejected(
+            f"the bundle has files that are not covered by the signature: {', '.join(missing[:5])}"
+        )
     if absent := sorted(set(listed) - present):
-        raise BundleRejected(f"signed, but not in the bundle: {', '.join(absent[:5])}")
+        raise BundleRejected(f"some files are signed, but not in the bundle: {', '.join(absent[:5])}")
     for name, (algorithm, expected) in listed.items():
         if file_hash(name, files[name], algorithm) != expected:
-            raise BundleRejected(f"{name} is not the file that was signed")
+            raise BundleRejected(f"{name} is not the file that was signed: its hash differs")
     return key_id
 
 
@@ -151,7 +155,7 @@ def _token(body: bytes, trust: Trust) -> tuple[str, dict[str, Any]]:
     """Verify the bundle's signature token, and return its key id and payload."""
     try:
         if len(body) > SIGNATURES_BYTES_MAX:
-            raise ValueError(f"larger than {SIGNATURES_BYTES_MAX} bytes")
+            raise ValueError(f"the file is larger than {SIGNATURES_BYTES_MAX} bytes")
         (token,) = json.loads(body)["signatures"]  # Like OPA, accept exactly one signature.
         signed, _, signature = token.rpartition(".")
         head, _, tail = signed.partition(".")
@@ -164,7 +168,9 @@ def _token(body: bytes, trust: Trust) -> tuple[str, dict[str, Any]]:
     if key is None:
         raise BundleRejected(f"signed by key {key_id!r}, which is not trusted here")
     if algorithm != algorithm_of(key):
-        raise BundleRejected(f"key {key_id!r} is for {algorithm_of(key)}, not {algorithm}")
+        raise BundleRejected(
+            f"the signature uses the wrong algorithm: key {key_id!r} is for {algorithm_of(key)}, not {algorithm}"
+        )
     if not _verified(key, raw, signed.encode()):
         raise BundleRejected(f"the signature by key {key_id!r} does not verify")
     return key_id, payload
@@ -177,7 +183,8 @@ def _listed(payload: Mapping[str, Any]) -> dict[str, tuple[str, str]]:
             name, algorithm = str(entry["name"]).lstrip("/"), str(entry.get("algorithm") or "SHA-256")
             if algorithm not in HASHES:
                 raise BundleRejected(
-                    f"{name} is hashed with {algorithm}", hint=f"use one of {', '.join(HASHES)}"
+                    f"{name} is hashed with {algorithm}, which is not supported",
+                    hint=f"use one of {', '.join(HASHES)}",
                 )
             if name in listed:
                 raise BundleRejected(f"{name} is signed twice")

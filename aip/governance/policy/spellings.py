@@ -1,17 +1,18 @@
 """Makes policy decisions independent of how a tool name (`aip/base/formats/spelling.py`) or an email address is spelled.
 
-Rules compare texts, and a policy may say `get-sum` where a message says `get_sum`. Two steps close that gap, without a change to
-any rule, so they also hold for policies that are stored already:
+Rules compare strings, and a policy may say `get-sum` where a message says `get_sum`. Two steps close that gap. Neither changes
+any rule, so they also work for policies that are already stored:
 
-    the configuration   each list of capabilities gets the other spellings of its names (`with_all_spellings`)
-    the decision        is asked for each spelling: the sender's, the normal one, and those in the bundle (`decide_tool`)
+1. `with_all_spellings` adds the other spellings to each list of capabilities in the policy's configuration.
+2. `decide_tool` evaluates the policy for each spelling: the sender's, the normalised one, and those in the bundle.
 
-A spelling counts if its decision differs from the decision for a name that no rule mentions. Among the spellings that count, a
-denial wins, and all their obligations apply. So a grant of `get_sum` allows `get-sum`, although nothing grants that text, and a
-rule against `get-sum` denies `get_sum`, although nothing forbids that text. Most capabilities have one spelling, and cost one
-decision. A person's address is handled the same way, in each spelling that the bundle has for it or for a part of it
-(`decide_person`). The strings in a central server's policy are unknown, so it is queried with each spelling that the person has
-presented (`ask_for_person`).
+A spelling is relevant if its decision differs from the decision for a name that no rule mentions. Among the relevant spellings,
+a denial wins, and all their obligations apply. So a grant of `get_sum` also allows `get-sum`, and a rule against `get-sum` also
+denies `get_sum`. Most capabilities have one spelling, and cost one decision.
+
+A person's email address is evaluated likewise, in each capitalisation that the bundle uses (`decide_person`). AIP cannot see
+the strings in an external OPA server's policy, so it queries that server with each spelling that the person has presented
+(`ask_for_person`).
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ def decide_tool(bundle: Bundle, input: Any, decide: Callable[[Any], Decision]) -
 
 
 def decide_person(bundle: Bundle, input: Input, decide: Callable[[Input], Decision]) -> Decision:
-    """Evaluate the policy under every capitalisation of the person's address that the bundle uses, and combine the decisions."""
+    """Evaluate the policy for each capitalisation of the person's email address that appears in the bundle.
+
+    Returns the combined decision.
+    """
     ids = spellings_of_person(bundle, input.principal.id)
     if len(ids) == 1:
         return decide(input)
@@ -60,7 +64,10 @@ def decide_person(bundle: Bundle, input: Input, decide: Callable[[Input], Decisi
 
 
 async def ask_for_person(input: Input, stored: str, ask: Callable[[Input], Awaitable[Decision]]) -> Decision:
-    """Query an OPA server with each known spelling of the person's id, including `stored`, and combine the decisions."""
+    """Query an OPA server through `ask` for each known spelling of the person's id, and combine the decisions.
+
+    `stored` is the spelling under which the platform stores the person's data.
+    """
     spellings = input.principal.id, stored, str(input.principal.attributes.get(AS_SENT, ""))
     ids = [id for id in dict.fromkeys(spellings) if is_same(id, spellings[0])]
     if len(ids) == 1:
@@ -91,7 +98,7 @@ def _strictest(decisions: list[Decision], unnamed: Decision) -> Decision:
 
 
 def with_all_spellings(bundle: Bundle) -> Mapping[str, Any]:
-    """Return the bundle's data with each list of capabilities under `aip.config` extended by all spellings of its names."""
+    """Return the bundle's data, with other spellings (`get-sum` for `get_sum`) added to each configured capability list."""
     root = bundle.data.get("aip")
     if not isinstance(root, Mapping) or "config" not in root:
         return bundle.data
@@ -146,7 +153,7 @@ def texts_in(value: Any) -> Iterator[str]:
 
 
 def _tool_in(input: Any) -> str:
-    """Return the capability of a message or the name of an agent's own effect, or "" for a connector's effect."""
+    """Return the tool name in a policy input: its `capability`, or "" if the input is about an effect through a connector."""
     match input:
         case Input():
             return input.capability if input.kind != "effect" or input.target.type == OWN else ""

@@ -14,7 +14,7 @@ import msgspec
 from ...base.principals import folded, is_same
 
 BOUND_MAX = (
-    # The limit applies per issuer. Each binding adds about 80 bytes to a file that is read and written in full.
+    # The maximum number of accounts bound to a user name, per issuer. Each adds about 80 bytes to a file read in full.
     50_000
 )
 
@@ -22,12 +22,13 @@ BOUND_MAX = (
 class Account(NamedTuple):
     name: str  # The name as it appears in the token.
     id: str  # The account's stable id, or "" if the name needs no binding.
-    claims: str  # The token claims that supply name and id. Bindings made from other claims do not apply.
+    # Which token claims supply `name` and `id`. Accounts that were recorded with other claims are ignored.
+    claims: str
 
 
 class Bindings(msgspec.Struct, dict=True):
     claims: str
-    names: dict[str, str] = {}  # The bound names by account id.
+    names: dict[str, str] = {}  # Maps each account's id to the user name with which it first signed in.
 
     @cached_property
     def _taken(self) -> set[str]:

@@ -1,13 +1,13 @@
 """Infers which token issuer a person's name belongs to, in a data directory from before issuers were recorded (`names.py`).
 
-    the person has, or had by the audit log     possible issuers
-    a membership, or a key from the owner       any issuer, since the owner did not name one
-    otherwise, a key of the console             an issuer whose groups or `role` give the key's role and that names its attributes
-    only conversations, spending or logins      an issuer that admits everybody to that project
+    evidence on the person, past or present         possible issuers
+    a membership, or an access key from the owner   any issuer, since the owner did not name one
+    otherwise, a key from a console sign-in         those whose settings can yield the key's role and attributes
+    only conversations, spending or logins          those that admit all their people to that project
 
-The last two rows need a complete audit log, which proves that the person was never a member. An issuer that names people by
-`email` has no other names. A name is assigned to an issuer only if no other issuer remains possible. A role proves nothing: a
-company's own issuer may admit everybody as an end user, and have the admins too.
+The last two rows apply only if the audit log is complete, and so proves that the person was never a member. An issuer that
+names people by `email` is ruled out for names without `@`. A name is assigned to an issuer only if no other issuer remains
+possible. A member's role rules out no issuer, since one issuer may authenticate both end users and admins.
 """
 
 from __future__ import annotations
@@ -26,10 +26,12 @@ class Trusted(NamedTuple):
     """A token issuer that gateway.yaml trusts."""
 
     url: str
-    name: str | None = None  # The issuer's configured name, or "" if its people get plain names.
+    # The issuer's name in gateway.yaml, which prefixes its people's names. "" means no prefix, and None means not configured.
+    name: str | None = None
     has_staff: bool = True  # This is false if the issuer is set up to admit end users.
     admits_to: str = ""  # The project that admits all of the issuer's people as end users.
-    grants: frozenset[tuple[str, Role]] = frozenset()  # The projects and roles that its groups grant.
+    # The (project, role) pairs that gateway.yaml grants to this issuer's groups.
+    grants: frozenset[tuple[str, Role]] = frozenset()
     names_by_email: bool = False
     attributes: frozenset[str] = frozenset()
     earlier_people: tuple[str, ...] = ()
@@ -48,11 +50,12 @@ class Evidence(NamedTuple):
     named: set[str]  # The members, and the people who got a key from the owner.
     sessions: list[Session]
     seen: list[tuple[str, str]]  # The (tenant, person) pairs that have spending or logins.
-    is_whole: bool = True  # Whether the audit log has every membership and session.
+    # Whether the audit log is complete, and so shows every past project member and console sign-in.
+    is_whole: bool = True
 
 
 def holders(issuers: Mapping[Trusted, str], evidence: Evidence) -> dict[str, str]:
-    """Return the issuer's name for each case-folded person name, or `UNDECIDED` if it is ambiguous."""
+    """Map each case-folded person name in `evidence` to the name of its token issuer, or to `UNDECIDED` if that is ambiguous."""
     named = set(map(folded, evidence.named))
     left = {name: _possible(issuers, "@" in name) for name in named}
     for session in evidence.sessions:
@@ -66,7 +69,10 @@ def holders(issuers: Mapping[Trusted, str], evidence: Evidence) -> dict[str, str
 def holders_of_others(
     issuers: Mapping[Trusted, str], evidence: Evidence, page: Page
 ) -> dict[str, tuple[str, str]]:
-    """Return, by tenant, the issuers of people not covered by `holders`, as a pair: for names without `@`, and with `@`."""
+    """Infer the token issuers of end users, who have neither a project membership nor an access key.
+
+    Returns a dict from tenant to (the issuer of names without `@`, the issuer of names with `@`).
+    """
 
     def holder(admitting: Sequence[Trusted], has_at: bool) -> str:
         return _only(issuers[issuer] for issuer in _possible(admitting, has_at))

@@ -1,16 +1,16 @@
 """`FairScheduler` decides which run starts next when slots are scarce, by weighted max-min sharing between projects.
 
-    Of the projects with a waiting run, the one that holds the fewest slots for its weight is next. Ties go to the one that was
-    given the fewest for its weight so far, then to the one that has waited longest. Within a project runs start in order.
+Among the projects with a waiting run, the one with the fewest occupied slots per unit of weight goes next. Ties go to the project
+that was granted the fewest slots per weight so far, then to the longest wait. Within a project, runs start in order.
 
-So a project that needs less than its share gets all that it needs, and the others divide the rest by their weights, to within one
-run of each. A project that submits a thousand runs does not delay another's first run, even where there is room for one run only:
-then they take turns. A project that comes later counts as if it had been given as much as the one that was served last: idle time
-earns no turns.
+So a project that needs less than its share gets all that it needs, and the others divide the rest by their weights, to within
+one run each. A project that submits a thousand runs does not delay another project's first run: even if only one run fits at a
+time, the projects take turns. Idle time earns no credit: a newly arriving project counts as having been granted as much as the
+project served last.
 
-The next run waits until it fits, and no other passes it: else small runs could keep a large one waiting for ever. A run that
-needs more slots than there are starts alone. Started runs are never stopped for others. Runs of the same code share cells:
-whether a run fits depends on the slots of all cells together, its project's share on what it would need alone.
+The next run waits until it fits, and no other run overtakes it, since small runs could otherwise starve a large one. A run that
+needs more slots than exist starts alone. Started runs are never preempted. Runs of the same code share cells, and shared slots
+count once in deciding whether a run fits. A project's share, however, counts the slots that each run would need alone.
 
 Source: Ghodsi et al., "Dominant Resource Fairness" (NSDI 2011), section 4.1, with one resource; the turns are those of start-time
 fair queueing (Goyal, Vin, Cheng 1996).
@@ -28,7 +28,7 @@ from .quota import PoolAgents, SlotUsage
 class RunQueued(Refused):
     """The run cannot continue yet, because other runs occupy the slots that it needs (429, with `Retry-After`).
 
-    It keeps its place in the queue while the request is repeated.
+    The run keeps its place in the queue as long as the client keeps retrying.
     """
 
     code = "refused.turn"
@@ -48,7 +48,7 @@ class Waiting:
 class _Queue:
     weight: int = 1
     held: int = 0
-    given: float = 0.0  # The slots granted so far, each divided by the project's weight.
+    given: float = 0.0  # The total slots granted to this project so far, divided by its weight.
     waiting: deque[Waiting] = field(default_factory=deque)
 
 
@@ -62,13 +62,16 @@ class FairScheduler:
         self._holds: dict[str, tuple[str, int, PoolAgents]] = {}
         self._usage = SlotUsage()
         self._count = 0
-        # The `given` value that the last served project had before its turn; the start for new projects.
+        # The `given` total of the most recently served project, before it was served. A new project starts at this value.
         self._turn = 0.0
 
     def enqueue(
         self, run: str, project: str, slots: int, weight: int = 1, pools: PoolAgents | None = None
     ) -> None:
-        """Add a run to its project's queue, unless it is already known. Without `pools`, it shares no slots with other runs."""
+        """Add a run to its project's queue, unless it is already queued or started.
+
+        `pools` lists the run's agents by pool of cells, so that runs can share slots. Without it, the run shares none.
+        """
         queue = self._queue(project, weight)
         if run in self._holds or any(waiting.run == run for waiting in queue.waiting):
             return
@@ -114,14 +117,14 @@ class FairScheduler:
 
     @property
     def short(self) -> dict[str, int]:
-        """A dict from the next queued run to the total slot capacity that it needs to start. It is empty if no run waits."""
+        """`{run: slots}` for the next queued run, where `slots` is the total capacity needed to start it; empty if none waits."""
         if (head := self._next()) is None:
             return {}
         first = head[1].waiting[0]
         return {first.run: self._usage.slots_with(first.pools)}
 
     def short_within(self, most: int) -> int:
-        """Return the slots needed to start waiting runs in order of arrival, stopping before the total exceeds `most`."""
+        """Return the total slot capacity needed to start as many waiting runs, oldest first, as fit into `most` slots."""
         waiting = [entry for queue in self._queues.values() for entry in queue.waiting]
         pools, slots = SlotUsage(), 0
         for entry in sorted(waiting, key=lambda entry: entry.number):
@@ -149,7 +152,7 @@ class FairScheduler:
         return first.run
 
     def fits(self, pools: PoolAgents) -> bool:
-        """Return whether there is room for a run with these agents. A run always fits if no other is running."""
+        """Return whether there are enough slots for the agents in `pools`. A run always fits if no other is running."""
         return not self.held or self._usage.slots_with(pools) <= self.capacity
 
     @property

@@ -1,21 +1,25 @@
 """Assigns platform names to the people that token issuers authenticate. `aip/base/principals.py` defines the name formats.
 
-A subject is unique only within its issuer (OpenID Connect Core 1.0, 5.7). So one issuer has the plain names, `user:ada`, which
-keys and certificates have too, and each other one has its name in those of its people: `user:customers/ada`. The issuers' names
-are recorded, so that adding, removing or reordering issuers hands nobody's conversations and roles to another person.
-The plain names pass on only where all issuers are replaced at once, as when a gateway's one issuer moves.
+A subject is unique only within its issuer (OpenID Connect Core 1.0, 5.7). So only one issuer's people get plain names such as
+`user:ada`, which access keys and certificates use too. The people of any other issuer get its name as a prefix:
+`user:customers/ada`. The issuers' names are recorded, so that adding, removing or reordering issuers never gives one person's
+conversations and roles to another. Another issuer takes over the plain names only if all issuers are replaced at once, as when
+a gateway's only issuer moves to a new URL.
 
-**An e-mail address** keeps the capitals with which it was first admitted, so stores have one key for the person, and policies and
-agents see the issuer's spelling. Addresses in lower case are recorded too, or later capitals would count as the first. After
-`ADDRESSES_MAX` of them new ones are written in lower case, for good: with room again, such a person would get a second spelling.
+**An e-mail address** keeps the capitalisation of its first sign-in. So each person has one key in the stores, and policies and
+agents see the issuer's spelling. Lower-case addresses are recorded too, or a later capitalised spelling would be taken for the
+first. Once `ADDRESSES_MAX` addresses are recorded, all new ones are converted to lower case. This is permanent, since resuming
+the recording would give those people a second spelling.
 
-**Data directories of earlier versions** gave plain names to the people of all issuers, and did not record which issuer a name
-came from. Their names are listed once: those of conversations on first need, the others when the gateway starts. With several
-issuers, a name goes to the only one that can have admitted its person (`earlier_names.py`). Otherwise it is undecided until
-gateway.yaml lists it (`earlier_people`). Meanwhile a member can keep working through the first staff issuer that sends the
-name. All other tokens with such a name are refused, so an issuer for end users never gets a member's roles or chats. If a
-second staff issuer sends the name, the presumption may be wrong, and ends for both. The presumption for an e-mail address
-stays, since one mailbox has one owner at any issuer.
+**Data directories of earlier versions** gave plain names to the people of all issuers, without recording the issuer. These old
+names are listed once: names in conversations when first needed, and the others when the gateway starts. If only one issuer can
+have admitted a person, it gets the name (`earlier_names.py`). Otherwise the name is undecided until gateway.yaml lists it under
+`earlier_people`.
+
+A project member whose name is undecided is presumed to belong to the first staff issuer (one not set up for end users) that
+presents the name. All other tokens with an undecided name are refused, so an issuer for end users never gets a member's roles
+or chats. If a second staff issuer presents the name, both are refused from then on. For an e-mail address the first issuer
+keeps the name, since a mailbox has the same owner at every issuer.
 """
 
 from __future__ import annotations
@@ -58,18 +62,19 @@ class Names(msgspec.Struct):
     spellings: dict[str, list[str]] = {}
     is_full: bool = False  # Whether `ADDRESSES_MAX` was reached, so no further address is recorded.
     bound: dict[str, Bindings] = {}  # The account bindings, by the issuer's URL.
-    # The names of the issuers whose people all got plain names (without an issuer prefix), if there were several such issuers.
+    # If an earlier AIP version trusted several issuers, their names. It gave all their people names without an issuer prefix.
     sharing: tuple[str, ...] = ()
-    # The people found without asking the broker, kept until `list_earlier` runs.
+    # The members and key holders of an earlier AIP version, kept until `list_earlier` has processed them.
     unlisted: list[str] | None = None
     admitting: dict[str, tuple[str, str]] = {}  # The result of `holders_of_others`.
     seen: list[tuple[str, str]] = []  # A copy of `Evidence.seen`, kept until `list_earlier` runs.
-    shared: dict[str, str] = {}  # The issuer that owns each case-folded name, or `UNDECIDED`.
+    # Maps each case-folded person name from an earlier AIP version to its inferred issuer, or `UNDECIDED`.
+    shared: dict[str, str] = {}
     staff: tuple[str, ...] = ()  # The issuers in `sharing` that are not set up for end users.
-    presumed: dict[
-        str, str
-    ] = {}  # For each member's case-folded name, the first staff issuer that sent it, or `UNDECIDED`.
-    claimed: dict[str, list[str]] = {}  # The case-folded `earlier_people` of each issuer, by its name.
+    # Maps each project member's case-folded name to the first issuer in `staff` that presented it, or `UNDECIDED`.
+    presumed: dict[str, str] = {}
+    # Maps each issuer's name to the case-folded person names that gateway.yaml assigns to it (`earlier_people`).
+    claimed: dict[str, list[str]] = {}
 
     def settle(
         self, trusted: Sequence[Trusted], page: Page, earlier: Callable[[], Evidence], now: float
@@ -81,8 +86,8 @@ class Names(msgspec.Struct):
         for issuer in trusted:
             if issuer.name is None and before.get(issuer.url) in chosen.values():
                 raise UsageError(
-                    f"gateway.yaml gives an issuer the name {before[issuer.url]!r}, which {issuer.url} has",
-                    hint="give that issuer a `name` too: the same name if both have the same people, otherwise a different one",
+                    f"gateway.yaml gives an issuer the name {before[issuer.url]!r}, which already belongs to {issuer.url}",
+                    hint="set `name` for both issuers: the same name if both have the same people, otherwise different ones",
                 )
         self.issuers |= chosen
         is_replaced = not any(issuer.url in before for issuer in trusted)
@@ -151,7 +156,7 @@ class Names(msgspec.Struct):
         self.shared = others | self.shared
 
     def is_new(self, person: str) -> bool:
-        """Return whether `record` would store this person's address as new."""
+        """Return whether `person` is an email address that is not recorded yet, and there is room to record it."""
         return not self.is_full and is_address(person) and folded(person) not in self.spellings
 
     def record(self, person: str) -> None:
@@ -172,7 +177,7 @@ class Names(msgspec.Struct):
         return folded(person) if not variants else person if person in variants else variants[0]
 
     def holder(self, person: str) -> str:
-        """Return the name of the issuer that owns a plain person name, or `UNDECIDED`."""
+        """Return the name of the token issuer that `person`, a name without an issuer prefix, belongs to, or `UNDECIDED`."""
         inferred = self.shared.get(name := folded(person), "")
         named = {issuer for issuer, people in self.claimed.items() if name in people}
         if not named and inferred == UNDECIDED:
@@ -195,10 +200,10 @@ class Names(msgspec.Struct):
         return f"an earlier version did not record the issuer of {', '.join(listed)}{more}, so their tokens may be refused"
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield each problem with the recorded names as (message, hint)."""
+        """Yield a (message, hint) warning for person names whose issuer is unknown, and for each limit that was reached."""
         if undecided := self.undecided():
             yield undecided, CURE
-        # If `spellings` is empty, no issuer has sent capitals, so the limit is harmless.
+        # Once the limit is reached, `spellings` keeps only addresses with capitals. If it has none, lower-casing does no harm.
         if self.is_full and self.spellings:
             yield (
                 f"limit of {ADDRESSES_MAX:,} recorded e-mail addresses reached, so new ones are written in lower case",
@@ -211,7 +216,10 @@ class Names(msgspec.Struct):
             )
 
     def bindings(self, url: str, account: Account) -> Bindings:
-        """Return the issuer's bindings for an account. They start empty if gateway.yaml has switched to other claims."""
+        """Return the account-to-name bindings of the issuer at `url`.
+
+        They are empty if they were recorded from other token claims than those of `account`.
+        """
         bindings = self.bound.get(url)
         return bindings if bindings and bindings.claims == account.claims else Bindings(account.claims)
 
@@ -219,7 +227,7 @@ class Names(msgspec.Struct):
         """Remove a person's account bindings, and return the URLs of the issuers that had one."""
         urls = []
         for url, bindings in self.bound.items():
-            # An issuer that has lost its name to another keeps its bindings in case it returns.
+            # `url` may be missing from `issuers`, since a removed issuer keeps its bindings in case it is trusted again.
             remaining = {
                 id: name
                 for id, name in bindings.names.items()
@@ -233,9 +241,10 @@ class Names(msgspec.Struct):
         return urls
 
     def changes_presumption(self, url: str, subject: str) -> bool:
-        """Return whether this sign-in changes the presumed issuer of a member's name whose issuer is unknown.
+        """Return whether a sign-in of `subject` through the issuer at `url` changes `self.presumed`.
 
-        It does if a staff issuer is the first to send the name, or if it contests the issuer that was first.
+        This concerns only project members whose issuer is unknown. It changes if this staff issuer is the first to present the
+        member's name, or if another issuer was first and the name is not an email address.
         """
         plain, issuer = person_of_issuer("", subject), self.issuers[url]
         first = self.presumed.get(folded(plain), issuer)
@@ -248,7 +257,7 @@ class Names(msgspec.Struct):
             self.presumed[name] = self.issuers[url]
 
     def person(self, url: str, subject: str) -> str:
-        """Return the platform name for an issuer's subject, before `spelled` is applied.
+        """Return the platform's name for `subject` of the issuer at `url`, with its capitalisation not yet normalised.
 
         Return "" if the name may date from an earlier AIP version and its issuer is unknown.
         """

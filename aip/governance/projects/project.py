@@ -2,13 +2,14 @@
 
 Each role has the rights of those before it:
 
-    viewer     sees runs, logs and agents of the project
+    role       rights
+    viewer     sees the project's runs, logs and agents
     operator   also submits, steers and approves runs, and calls agents
-    admin      also sees the platform's own parts, where the project is `default`
+    admin      in the project `default`, also sees the platform's own components
 
-The role `user` is separate: an end user chats with the agents that are offered, and does nothing else
-(`aip/gateway/end_users.py`). Operators and admins chat too, viewers do not. The role `approver` is separate as well: it lists
-and decides the approvals that name its person or one of their roles, and does nothing else.
+Two more roles are outside this order. A `user` is an end user, who can only chat with the agents that are offered
+(`aip/gateway/end_users.py`). Operators and admins can chat too, but viewers cannot. An `approver` can only list and decide the
+approval requests that are addressed to them or to one of their roles.
 
 `default` is the data directory's own project and always exists. Runs that are submitted on the control node without a project
 belong to it.
@@ -16,20 +17,21 @@ belong to it.
 `uses` are resources of the platform's owner that plans of this project may name. A plan that arrives over HTTP has none of them
 unless the owner granted them:
 
-    secret:NAME        the value of a secret
-    cloud:NAME         the machine's credentials for models at azure, vertex or bedrock
-    connector:NAME     a connector of effects.yaml
-    origin:URL         a scheme, host and port where models and tool servers are called
-    agent:module:Name  an agent that is installed beside AIP, in processes without a sandbox
-    image:NAME@DIGEST  an image on the platform's machine, with all that is in it
-    workspace          commands in a workspace, with the machine's programs and packages
-    chat:AGENT         not used by plans: the project's end users may chat with this agent
-    rehearse:PLAN      not used by plans: deploy keys may rehearse all people's turns of this plan, and get counts of them
+    grant               allows
+    secret:NAME         reading a secret's value
+    cloud:NAME          using the machine's credentials for models at azure, vertex or bedrock
+    connector:NAME      using a connector of effects.yaml
+    origin:URL          calling models and tool servers at this scheme, host and port
+    agent:module:Name   running an agent that is installed beside AIP, in processes without a sandbox
+    image:NAME@DIGEST   using a container image on the platform's machine, with all its content
+    workspace           running commands in a workspace, with the machine's programs and packages
+    chat:AGENT          the project's end users (not its plans) to chat with this agent
+    rehearse:PLAN       deploy keys (not plans) to rehearse all people's turns of this plan, and get counts of them
 
-**Access keys** are `aip_ID_SECRET`: shown once, kept as a hash. The id is public: it finds the record and names the key in
-lists and logs. The secret has 256 random bits, which nobody can guess, so one SHA-256 is as good a hash as any. A key has a
-project, a role, the person for whom it acts, and an end. `scopes` limits it to parts of the gateway, `may` to some capabilities
-of agents, in calls and in plans. A revoked key is refused as soon as its record says so.
+**Access keys** have the form `aip_ID_SECRET`. They are shown once and stored as a hash. The id is public, and identifies the
+key in lists and logs. The secret has 256 random bits and cannot be guessed, so a plain SHA-256 hash is enough. A key has a
+project, a role, the person for whom it acts, and an expiry time. `scopes` limits it to parts of the gateway, and `may` limits
+which capabilities it can call, directly or through plans. A revocation takes effect as soon as it is stored.
 """
 
 from __future__ import annotations
@@ -56,7 +58,8 @@ ANYONE = "anyone"  # The buyer name for anonymous clients of a public offer. No 
 MEMBERS_MAX = 10_000
 USES_MAX = 1_000
 OFFERS_MAX = 1_000
-PENALTY_TIMES = 10  # The penalty for a broken promise of a staked offer, as a multiple of its price.
+# A seller with a deposit pays this multiple of an offer's price for a late or invalid answer.
+PENALTY_TIMES = 10
 MEMBER = re.compile(rf"user:([^\s/]{{1,128}}|(?!({'|'.join(TRIGGERS)})/){ISSUER}/\S{{1,128}})\Z")
 USE = re.compile(
     r"((secret|connector|origin|agent|image):\S{1,300}|cloud:(azure|vertex|bedrock)|(chat|rehearse):[a-z0-9_.-]{1,200}|workspace)\Z"
@@ -96,7 +99,8 @@ class Role(IntEnum):
         return self >= needed
 
 
-# No other role includes `user` or `approver`, since an existing policy or approval may use those names for its own roles.
+# No other role includes `user` or `approver`. A policy may define its own roles with those names, and operators or admins must
+# not gain them by accident.
 _INCLUDED = {
     Role.APPROVER: ("approver",),
     Role.USER: ("user",),
@@ -116,7 +120,7 @@ class Offer(msgspec.Struct, frozen=True):
     # Whether anonymous clients may buy too, paying over HTTP 402 (`aip.protocols.x402`).
     anyone: bool = False
     stake: int = 0  # The seller's deposit in micro-dollars, which pays penalties (`actors/bank/stakes.py`).
-    # The promised response time. If it is 0, the seller is only penalised for an answer that violates its schema.
+    # The promised response time, or 0 for no promise. A late answer costs the seller a penalty, as an invalid one does.
     within_s: float = 0.0
 
     def is_for(self, buyer: str) -> bool:
@@ -140,9 +144,9 @@ class Project(msgspec.Struct, frozen=True):
 
     @property
     def payer(self) -> str:
-        """The account that pays for the calls of the project's people.
+        """The account that pays for the calls that the project's people make, or "" if there is none.
 
-        The default project has one only if it has a daily limit.
+        The default project has such an account only if it has a daily spending quota.
         """
         is_paid = bool(self.tenant) or self.quota.usd_a_day is not None
         return f"{project_account(self.tenant)}/{CALLS}" if is_paid else ""
@@ -167,8 +171,8 @@ def check_name(name: str) -> str:
 def check_member(member: str) -> str:
     if not MEMBER.match(member):
         raise UsageError(
-            f"not a member: {member!r}",
-            hint="write user:NAME, or user:ISSUER/NAME for a further issuer",
+            f"invalid member name: {member!r}",
+            hint="write user:NAME, or user:ISSUER/NAME for a person of an additional token issuer",
         )
     return member
 
@@ -188,7 +192,7 @@ def check_use(use: str) -> str:
     """Validate a grant, and return the normal form that plans are checked against. Raises `UsageError`."""
     if not USE.match(use):
         raise UsageError(
-            f"cannot be granted: {use!r}",
+            f"this is not a valid resource, so it cannot be granted: {use!r}",
             hint="write chat:SERVICE.AGENT, rehearse:PLAN, secret:NAME, cloud:azure (vertex, bedrock), connector:NAME, "
             "origin:https://HOST, agent:module:Name, image:NAME@sha256:DIGEST or workspace",
         )
@@ -240,7 +244,8 @@ class AccessKey(msgspec.Struct, frozen=True):
     expires_at: float = 0.0  # The expiry time, or 0 for never.
     revoked_at: float = 0.0
     scopes: tuple[str, ...] = ()
-    may: tuple[str, ...] = ()  # The allowed calls as AGENT.CAPABILITY. If empty, only the policy limits them.
+    # The capabilities that the key may call, as AGENT.CAPABILITY. If empty, the key adds no restriction.
+    may: tuple[str, ...] = ()
     attributes: dict[str, Any] = {}  # The person's attributes, for policies.
     presentation: str = ""  # The digest of the credential presentation for which the key was issued.
     code: str = ""  # For a console key, the digest of its one-time code (`sign_in.py`).
@@ -316,7 +321,7 @@ def proven(text: str, keys: dict[str, AccessKey], now: float) -> AccessKey:
     if record is None or not hmac.compare_digest(record.digest, digest):
         raise KeyRefused("this key is not known here")
     link: AccessKey | None = record
-    # Check the parents too, or console keys could renew each other forever.
+    # A key is valid only while its ancestors are. Otherwise a console key could outlive its expiry by requesting a successor.
     while link and link.parent and link.state(now) == "good":
         link = keys.get(link.parent)
     if link is None or link.state(now) != "good":

@@ -1,21 +1,22 @@
 """`ProjectStore`: the file of projects and access keys, and the audit entries for its changes.
 
-Readers see each change of the file at once (`shared_file.py`). So a revoked key is refused from the next request on, in every
-process of this machine, without a message.
+Readers see each change of the file at once (`shared_file.py`). So every process on this machine refuses a revoked key from the
+next request on, without being notified.
 
-Changes are recorded in the audit log before they are written, so the file never has a change that the log does not. A crash in
-between leaves a recorded change that was not applied; repeating the change applies it. The entries are derived by comparing the
-file before and after, so that no kind of change can skip its entry. They never contain a key itself:
+A change is recorded in the audit log before it is written, so the file never has a change that the log lacks. A crash in
+between leaves a recorded change that was not applied; repeating the change applies it. The audit entries are derived by
+comparing the file before and after, so no change can be missed. They never contain a key's secret:
 
-    project.made        with its quota and weight
-    project.changed     quota and weight, old and new; things that its plans may use from now on, or no longer; offers
-    project.removed
-    role.granted        a person is a member, or has another role
-    role.removed
-    credential.issued   a key: its id, role, scopes, and until when
-    credential.revoked
+    audit entry          records
+    project.made         a new project's quota and weight
+    project.changed      the old and new quota and weight, and changes of granted resources and offers
+    project.removed      a project's removal
+    role.granted         a new member, or a member's new role
+    role.removed         a member's removal
+    credential.issued    a new key's id, role, scopes and expiry time
+    credential.revoked   a key's revocation
 
-The subject is the project, the person who has the role, or the person for whom the key acts.
+An entry's subject is the project, the person who has the role, or the person for whom the key acts.
 """
 
 from __future__ import annotations
@@ -67,9 +68,14 @@ class Page(msgspec.Struct):
         project = self.projects.get(seller)
         offer = None if project is None else project.offers.get(offer_name)
         if project is None or offer is None or not offer.is_for(buyer):
-            raise NotFound(f"there is no offer {name[:80]!r} for {buyer}", hint="write PROJECT/NAME")
+            raise NotFound(
+                f"there is no offer {name[:80]!r} for {buyer}", hint="write the offer's name as PROJECT/NAME"
+            )
         if buyer == seller:
-            raise UsageError(f"{name} is an offer of this project", hint="call the agent itself")
+            raise UsageError(
+                f"a project cannot buy its own offer: {name} is an offer of this project",
+                hint="call the agent directly",
+            )
         return project, offer
 
     def all(self) -> list[Project]:
@@ -153,7 +159,8 @@ def changes(before: Page, after: Page) -> Iterator[ProjectChange]:
         yield from _of_key(before.keys.get(name), key)
     for name in before.keys.keys() - after.keys.keys():
         key = before.keys[name]
-        if not (key.presentation or key.code):  # Deleting a short-lived sign-in key is not logged.
+        # The deletion of a short-lived key from a sign-in (by credential or one-time code) gets no audit entry.
+        if not (key.presentation or key.code):
             yield _revoked(key)
 
 

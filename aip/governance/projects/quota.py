@@ -1,20 +1,21 @@
 """Quotas of projects: their limits, their current use, and the check of a new run or agent against both.
 
+    quota          limits
     agents         the live agents, and those that unfinished runs may start
-    slots          the same in Ray's unit: a cell takes as many slots as it has room for agents
-    usd_a_day      micro-dollars spent per UTC day
-    stored_bytes   records, logs and results of the project's runs, and its memories
+    slots          the room that the cells for those agents reserve, one slot for each agent that a cell can hold
+    usd_a_day      the micro-dollars spent per UTC day
+    stored_bytes   the records, logs and results of the project's runs, and its memories
 
-A run is checked against all four when it is submitted or retried, a call against the first three. Money is reserved before and
-settled after, so a project with a money quota accepts only runs that limit their spending.
+A run is checked against all four quotas when it is submitted or retried, and a call against the first three. A run's whole
+spending limit is reserved when it starts, so a project with a money quota accepts only runs that have such a limit.
 
-**The current use** (`ProjectUsage`) follows from runs, which are entered as they begin and end, and from the live agents that the
-caller passes in (`LiveAgents`):
+**The current use** (`ProjectUsage`) is computed from the runs, which are registered as they begin and end, and from the live
+agents that the caller passes in (`LiveAgents`):
 
-    agents    of each unfinished run, all that its plan may have, or its live ones where they are more;
-              and every other live agent: woken by a call, or left by a run that has ended
-    slots     of the cells for them, pool by pool: those that the plans may need, or the existing ones where they are more
-    money     of this day (UTC): what ended runs spent, the whole limit of each unfinished one, and what calls spent
+    resource   counted as
+    agents     for each unfinished run, the larger of its planned and its live agents; plus all other live agents
+    slots      for each pool of cells, the larger of the planned and the occupied slots
+    money      today's (UTC) spending of ended runs and of calls, plus the whole limit of each unfinished run
 
 Runs of the same code share cells, and shared slots count once (`SlotUsage`).
 """
@@ -35,8 +36,9 @@ DAY_S = 86_400
 
 
 class QuotaExceeded(BudgetExceeded):
-    """The project's quota has too little left for this run or call (429). `details` has the quota's name, its use, the request
-    and the limit.
+    """The project's quota has too little left for this run or call (429).
+
+    `details` has the quota's name (`what`), and the amounts `used`, `asked` and allowed (`quota`).
     """
 
     code = "refused.quota"
@@ -70,13 +72,15 @@ class Demand(msgspec.Struct, frozen=True):
     agents: int = 0
     slots: int = 0  # The slots that the run's cells need if they are not shared with other runs.
     usd_micro: int | None = None
-    rooms: dict[str, tuple[int, int]] = {}  # The run's agents by pool, in the form of `PoolAgents`.
-    apart: tuple[str, ...] = ()  # The pools on special nodes, whose slots are counted separately.
+    # Maps each pool of cells to (the run's agents in it, the agents per cell).
+    rooms: dict[str, tuple[int, int]] = {}
+    # The pools that need a special kind of node. Their slots are counted apart from those of ordinary nodes.
+    apart: tuple[str, ...] = ()
     kinds: tuple[str, ...] = ()  # The kind of node for each pool in `apart`.
     bid: SlotBid | None = None
 
     def ordinary(self) -> Demand:
-        """Return the part of this demand that is on ordinary nodes. Runs queue for the slots of those nodes."""
+        """Return the resources that the run needs on ordinary nodes, leaving out the pools that need a special kind of node."""
         return self._only(self.rooms.keys() - set(self.apart)) if self.apart else self
 
     def on(self, kind: str) -> Demand:
@@ -110,7 +114,7 @@ def check(project: str, quota: Quota, used: Use, then: Use, demand: Demand) -> N
     if quota.usd_a_day is not None:
         if demand.usd_micro is None:
             raise QuotaExceeded(
-                f"project {project} has a quota of money, and this plan has no limit",
+                f"project {project} has a quota of money, so it refuses this plan, which has no spending limit",
                 hint="limit the run's spending in the plan: limits.budget.usd, or limits.budget.per_day.usd",
                 what="usd_a_day",
                 retry=False,
@@ -126,7 +130,10 @@ def check_stored(project: str, quota: Quota, stored_bytes: int) -> None:
 
 
 def exceeded(project: str, what: str, most: int, used: int, asked: int, alone: int = 0) -> QuotaExceeded:
-    """Build a `QuotaExceeded` error with a hint. `alone` is the amount needed if the project used nothing else."""
+    """Build the `QuotaExceeded` error for the quota named `what`, whose limit is `most`.
+
+    `asked` is the additional amount requested. `alone` is the amount that the run would need if it shared no cells.
+    """
     needed = max(asked, alone)
     # Waiting does not help with the storage quota, since ended runs keep their records.
     fits_later = needed <= most and what != "stored_bytes"
@@ -170,7 +177,7 @@ _LESS = {
 
 @dataclass(slots=True)
 class LiveAgents:
-    """A project's live agents by run ("" for agents outside runs), and the slots that each pool's cells occupy."""
+    """A project's live agents: their number per run ("" for agents outside runs), and their slots per pool of cells."""
 
     agents: Counter[str] = field(default_factory=Counter)
     slots: Counter[str] = field(default_factory=Counter)
@@ -202,13 +209,13 @@ class ProjectUsage:
         self._ended[run] = at, usd_micro
 
     def withdrawn(self, run: str) -> None:
-        """Forget the demand of a run that has ended, or did not begin after all."""
+        """Release the resources reserved for a run that has ended, or did not begin after all."""
         demand = self.unfinished.pop(run, None)
         if demand is not None:
             self._planned.remove(demand.rooms)
 
     def demand_of(self, run: str) -> Demand | None:
-        """Return the demand of an unfinished run, or None."""
+        """Return the resources reserved for an unfinished run, or None if there is no such run."""
         return self.unfinished.get(run)
 
     def usd_micro(self, now: float) -> int:
@@ -243,7 +250,10 @@ class ProjectUsage:
         living: LiveAgents,
         called: int,
     ) -> None:
-        """Count a run if it fits the quota. Otherwise raise `QuotaExceeded` and change nothing."""
+        """Reserve `demand` for a run if it fits the quota. Otherwise raise `QuotaExceeded` and change nothing.
+
+        `called` is the amount in micro-dollars that calls outside runs have spent today.
+        """
         before = self.unfinished.get(run), self._ended.get(run)
         self.withdrawn(run)
         self._ended.pop(run, None)
@@ -271,7 +281,8 @@ class ProjectUsage:
     ) -> list[QuotaExceeded | None]:
         """Check new agents against the quota, and return a refusal or None for each. Admitted agents are added to `living`.
 
-        `runs` holds each new agent's run, and `here` is the number of agents already in the pool.
+        `runs` holds each new agent's run. `density` is the number of agents per cell in `pool`, and `here` is the number of
+        agents already in that pool.
         """
         agents_used, slots_used = self.agents_and_slots(living)
         answers: list[QuotaExceeded | None] = []
@@ -326,7 +337,7 @@ class SlotUsage:
                 del self._agents[pool], self._density[pool]
 
     def slots_with(self, pools: PoolAgents) -> int:
-        """Return the total number of slots that would be occupied if these agents were added."""
+        """Return the total number of slots that would be occupied if the agents in `pools` were added."""
         self.add(pools)
         slots = self.slots
         self.remove(pools)

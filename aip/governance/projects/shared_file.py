@@ -46,7 +46,8 @@ class SharedFile(Generic[T]):
             return self._empty()
         except msgspec.DecodeError as error:
             raise Corrupt(
-                f"{self._path} is not a file of {self._path.stem}: {error}", hint="restore it"
+                f"{self._path} is not a valid {self._path.stem} file: {error}",
+                hint="restore it from a backup",
             ) from None
 
     @contextmanager

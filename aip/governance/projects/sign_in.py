@@ -1,11 +1,12 @@
 """One-time codes with which the browser of `aip console` gets an access key.
 
-    `new_code`    stores a key that has no secret yet, and so is unusable, and returns its code
-    `exchange`    gives the key its secret, for the first caller who presents the code within `CODE_S`
-    `end_all`     revokes all these keys, on `aip down`
+    function     effect
+    `new_code`   stores an access key that has no secret yet, and so is unusable, and returns a code for it
+    `exchange`   creates the key's secret for the first caller who presents the code within `CODE_S`
+    `end_all`    revokes all these keys, on `aip down`
 
-If a code is presented twice, one of the two uses came from somebody else, so the key is revoked. The key also ends with its
-`parent`, the key of the person who requested the code.
+If a code is presented twice, it must have leaked, so its key is revoked. A key is also valid only as long as its `parent` is:
+the access key with which the code was requested.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ def end_all(page: Page, now: float) -> None:
 
 
 def end(page: Page, name: str, now: float) -> None:
-    """Revoke the key with id `name`, if it is a valid console key."""
+    """Revoke the access key with id `name` in the projects file `page`, if it is a valid key of a console sign-in."""
     if (key := page.keys.get(name)) and _is_of_console(key) and key.state(now) == "good":
         page.keys[name] = msgspec.structs.replace(key, revoked_at=now)
 

@@ -1,20 +1,20 @@
 """`SlotMarket` auctions the slots on one kind of node: it decides which run starts next, and what that run pays.
 
-    A run whose plan has a `slot_price` bids it. The highest bids start, and pay for each slot and hour the highest bid that still
-    waits then, or nothing if there is room for all. A run's price stays fixed until it ends or is passivated.
+A run bids its plan's `slot_price`, a price per slot and hour. The highest bidders start first. Each pays the highest bid that is
+still waiting, or nothing if there is room for all. A run's price stays fixed until it ends or is passivated.
 
-While bids for a kind wait or run, runs without a bid queue for it too, in fair turns of their projects (`FairScheduler`). While
-both wait, they take turns with the bids, so neither can keep the other waiting for ever. If there are no bids, no run queues.
+While any bidding run is waiting or running, runs without a bid must queue too, in fair order of their projects
+(`FairScheduler`). If both kinds of run are waiting, they start alternately, so neither kind starves. If there are no bids, no
+run queues.
 
-The next run waits until it fits, and no other passes it. Started runs are never stopped for others. So a run that wants one slot
-starts if its bid is above a price that does not depend on it, and pays that price: it gains nothing by bidding other than its
-worth. One that wants many slots may, by bidding less for the last of them; and one that can wait may, by waiting for a time when
-few others do.
+The next run waits until it fits, and no other run overtakes it. Started runs are never preempted. A run that wants one slot
+pays a price that does not depend on its own bid, so it does best by bidding its true value. This does not hold for a run that
+wants many slots, which may gain by bidding less, or for a run that can wait until fewer others bid.
 
 A bid is capped at what its project can pay until the run's deadline, so nobody can drive up prices without the money.
 
-Source: Vickrey, "Counterspeculation, Auctions, and Competitive Sealed Tenders" (Journal of Finance 1961), part II: many equal
-things, of which each bidder wants one.
+Source: Vickrey, "Counterspeculation, Auctions, and Competitive Sealed Tenders" (Journal of Finance 1961), part II: an auction
+of identical items, where each bidder wants one.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def affordable(usd_micro: int, slots: int, seconds: float) -> int:
 class Bidder:
     run: str
     project: str
-    demand: Demand  # The run's demand on this market's kind of node.
+    demand: Demand  # The slots that the run needs on this market's kind of node, and its bid for them.
     number: int  # The bidder's position in the order of arrival.
 
     @property
@@ -71,7 +71,8 @@ class SlotMarket:
     """Auctions slots to runs. After each call of `enqueue`, `began` or `ended`, start the runs that `start_next` returns."""
 
     def __init__(self) -> None:
-        self._line = FairScheduler(0)  # This tracks all started runs, and queues those without a bid.
+        # The scheduler counts the slots of all started runs, and queues the runs that have no bid.
+        self._line = FairScheduler(0)
         self.bidders: dict[str, Bidder] = {}  # The bidding runs that still wait.
         self.prices: dict[str, int] = {}  # The price per slot and hour of each started run that bid.
         self._count = 0
@@ -93,7 +94,7 @@ class SlotMarket:
         return self._line.holds(run)
 
     def enqueue(self, run: str, project: str, demand: Demand, weight: int = 1) -> None:
-        """Add a run that wants slots, unless it is known already."""
+        """Queue a run for the slots in `demand`, unless it is already queued or started."""
         if self.holds(run) or run in self.bidders:
             return
         if demand.bid is None:
@@ -117,7 +118,7 @@ class SlotMarket:
         self.prices.pop(run, None)
 
     def price(self, money: Mapping[str, int]) -> int:
-        """Return the highest waiting bid. `money` holds the amount that each project can pay."""
+        """Return the highest bid among the waiting runs, or 0. `money` maps each project to the amount that it can pay."""
         return max((bidder.bid(money) for bidder in self.bidders.values()), default=0)
 
     def start_next(self, capacity: int, money: Mapping[str, int]) -> list[str]:

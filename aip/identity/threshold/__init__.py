@@ -1,6 +1,7 @@
 """Threshold keys, which no single machine holds.
 
-Each of n holders has a share, any n - t of them can act together, and t = (n - 1) // 3 may fail or lie.
+Each of n holders has a share of the key. Up to t = (n - 1) // 3 holders may fail or lie, and any n - t can use the key
+together.
 
     groups.py         the interface of a group, and Ed25519 by libsodium
     sharing.py        Shamir's secret sharing with Feldman's commitments
@@ -13,5 +14,5 @@ Each of n holders has a share, any n - t of them can act together, and t = (n - 
     coordinator.py    carries messages between holders, and names the faulty ones
     recovery.py       shares for people, who can recover a key without its holders
 
-Time, randomness, storage and transport are arguments. `actors/keys` connects them to a platform.
+Time, randomness, storage and transport are passed in as arguments. `actors/keys` supplies them on a running platform.
 """

@@ -15,8 +15,8 @@ from typing import Any
 from .groups import SCALAR_BYTES, Entropy
 from .sharing import lagrange
 
-# The import of py-ecc raises the process's recursion limit to 100,000. Deeply nested JSON would then overflow the stack and end
-# the process instead of raising RecursionError. Its deepest call needs 636 frames, one for each bit of G2's cofactor.
+# Importing py-ecc raises the process's recursion limit to 100,000, so restore it. Deeply nested JSON would otherwise overflow
+# the stack and crash the process. py-ecc itself needs at most 636 frames, one for each bit of G2's cofactor.
 _recursion_limit = sys.getrecursionlimit()
 try:
     from py_ecc.bls import ciphersuites, g2_primitives

@@ -82,7 +82,10 @@ class Coordinator:
     # Holders
 
     async def find(self, nodes: Sequence[str], records: Iterable[KeyRecord]) -> None:
-        """Discover each node's holder, and send it the current key records. Nodes that share a folder count as one holder."""
+        """Find the share holder on each node, and send it `records`, the current public records of the shared keys.
+
+        Nodes that share a data directory count as one holder.
+        """
         hello, absent = requests.Hello(self._entropy(SESSION_BYTES), tuple(records)), {}
 
         async def greet(node: str) -> Signed | None:
@@ -101,7 +104,7 @@ class Coordinator:
                 self.nodes[answer.author], self._presences[answer.author] = node, presence
 
     def ready(self, committee: Committee) -> list[bytes]:
-        """Return the committee's holders that answered the last `find` and have their share."""
+        """Return the committee's holders that are reachable, as of the last call of `find`, and still have their key share."""
         return [
             holder
             for holder in committee.holders
@@ -109,7 +112,10 @@ class Coordinator:
         ]
 
     def newest(self, record: KeyRecord) -> KeyRecord:
-        """Return a newer record if at least f+1 holders report it, otherwise `record`, which may come from an old backup."""
+        """Return a newer version of `record` if enough holders report it that one must be honest; otherwise return `record`.
+
+        `record` may be outdated after a restore from a backup.
+        """
         old = record.committee
         reports = [self._presences[holder].later for holder in old.holders if holder in self.nodes]
         for later in (item for report in reports for item in report if item.committee.id == old.id):
@@ -152,9 +158,10 @@ class Coordinator:
     async def deal(
         self, committee: Committee, source: SharedKey | None, spares: Sequence[bytes] = ()
     ) -> KeyRecord:
-        """Deal shares of `source`, or of a new key if it is None, to a committee. Raises `TooFewHolders`.
+        """Distribute shares of the key `source`, or of a new key if it is None, to a committee. Raises `TooFewHolders`.
 
-        Spares replace faulty holders. Without a spare, a dishonest holder that has confirmed its share stays in the committee.
+        `spares` are holders that can replace faulty ones. If none is left, a holder that lied but confirmed its share stays in
+        the committee.
         """
         self._faults, size = {}, len(committee.holders)
         while True:
@@ -168,12 +175,14 @@ class Coordinator:
                 return record
             else:
                 need = (committee if source is None else source.committee).need
-                raise self._too_few(f"a dealing takes {need} dealers and all {size} new holders")
+                raise self._too_few(
+                    f"too few nodes to distribute the key's shares: a dealing takes {need} dealers and all {size} new holders"
+                )
 
     def _is_out(self, holder: bytes) -> bool:
-        """Return whether a holder has failed.
+        """Return whether a share holder showed a fault in the current operation, and so must be replaced.
 
-        A holder that only lost its share does not count as failed, and can get a new share.
+        A holder that only lost its share is not replaced, since it can get a new share.
         """
         return holder in self._faults and self._faults[holder] is not NO_SHARE
 
@@ -218,20 +227,21 @@ class Coordinator:
     # Signing
 
     async def sign(self, key: SharedKey, document: Signable) -> bytes:
-        """Record a document in the audit log, and have the holders sign it. Raises `TooFewHolders`."""
+        """Record a document in the audit log, and return its signature by the shared `key`. Raises `TooFewHolders`."""
         assert self._log is not None
         proof = await self._log.prove(requests.signing_entry(document))
         return await self._sign(key, document, document.message, proof)
 
     async def cosign(self, key: SharedKey, proof: LogProof, at_s: int) -> bytes:
-        """Have a checkpoint cosigned. Raises `TooFewHolders`."""
+        """Have the holders of `key` cosign the audit log checkpoint in `proof`, at time `at_s`. Raises `TooFewHolders`."""
         return await self._sign(
             key, at_s, signed_note.cosigned(signed_note.parse(proof.note).text, at_s), proof
         )
 
     async def _sign(self, key: SharedKey, subject: Signable | int, message: bytes, proof: LogProof) -> bytes:
         committee, self._faults = key.committee, {}
-        for _ in committee.holders:  # Each failed attempt exposes a faulty holder, which bounds the loop.
+        # Each failed attempt identifies a faulty holder, so one attempt per holder is enough.
+        for _ in committee.holders:
             first = requests.Commit(
                 self._entropy(SESSION_BYTES), committee.id, committee.epoch, subject, proof
             )
@@ -250,7 +260,9 @@ class Coordinator:
                 if not signing.is_part(index, public_share(ED25519, key.commitments, index), part):
                     self._blame(holder, WRONG_PART)
                     self._stalling.add(holder)
-        raise self._too_few(f"a signature takes {committee.need} of {len(committee.holders)} holders")
+        raise self._too_few(
+            f"too few key share holders took part: a signature takes {committee.need} of {len(committee.holders)} holders"
+        )
 
     async def _commitments(self, committee: Committee, request: requests.Commit) -> dict[bytes, frost.Pair]:
         """Run FROST's round one with the holders that answer first, so that silent holders cause no delay.
@@ -280,7 +292,10 @@ class Coordinator:
         return dict(sorted(pairs.items(), key=lambda item: item[0] in self._stalling)[: committee.need])
 
     async def unseal(self, key: SharedKey) -> bytes:
-        """Recover the secret that a BLS key protects, which is the same in every epoch. Raises `TooFewHolders`."""
+        """Return the secret that is derived from a shared BLS key. Raises `TooFewHolders`.
+
+        The secret is the key's signature over a fixed message, so it stays the same when the shares are refreshed.
+        """
         from . import bls
 
         committee, self._faults, private = key.committee, {}, self._entropy(sealed_box.KEY_BYTES)
@@ -302,7 +317,9 @@ class Coordinator:
                 if not bls.verifies(public_share(bls.G1, key.commitments, index), requests.UNSEALING, part):
                     self._blame(committee.holders[index - 1], WRONG_PART)
                     del parts[index]
-        raise self._too_few(f"decrypting the key takes {committee.need} of {len(committee.holders)} holders")
+        raise self._too_few(
+            f"too few key share holders took part: decrypting the key takes {committee.need} of {len(committee.holders)} holders"
+        )
 
     # Requests
 
@@ -333,7 +350,7 @@ class Coordinator:
         if self._own is not None and holder == self._identity.public:
             return encode(self._own(request))
         if (node := self.nodes.get(holder)) is None:
-            raise PlatformUnavailable("is on no node that answers")
+            raise PlatformUnavailable("this key share holder is on no node that answers")
         if not isinstance(request, requests.DealShares | requests.Commit) or request.proof is None:
             return await self._transport(node, request)
         assert self._log is not None
@@ -348,7 +365,9 @@ class Coordinator:
                 old_size = conflict.details.get("size", -1)
                 if not isinstance(old_size, int) or not 0 <= old_size <= size:
                     raise Inconsistent(DISPUTE) from None
-        raise PlatformUnavailable("names another size of the audit log each time")
+        raise PlatformUnavailable(
+            "this key share holder reports a different size of the audit log on each attempt"
+        )
 
     def _blame(self, holder: bytes, fault: Fault) -> None:
         if fault.is_lie or not self._is_out(holder):

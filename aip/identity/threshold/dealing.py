@@ -1,24 +1,24 @@
 """A dealing (distributed key generation): each dealer shares a secret, and each new holder sums the parts into its key share.
 
-    purpose                       dealers                      each deals        weights of the sum
-    a new key                     the new holders              a random secret   1
-    refresh, other holders        the holders of the source    its share         Lagrange's, so the public key stays
-    splitting a complete key       a committee of one           that key          Lagrange's
+    purpose                       dealers           each dealer's secret   weights in the sum
+    create a key                  the new holders   a random secret        1
+    refresh shares or move them   the old holders   its old share          Lagrange coefficients, which preserve the key
+    split a complete key          its only holder   that key               Lagrange coefficients
 
-    step      a participant signs
-    offer     a public key for this dealing alone; the offers are part of the terms, and all later messages are bound to those
-    deal      Feldman's commitments, a proof that it knows the secret, and an encrypted share for each holder
-    check     a receipt of each deal that it saw, and complaints about shares that do not fit their commitments
-    answer    for each complaint the share and the randomness that encrypted it, to show whether dealer or holder lied
-    sum       the resulting key, once its own share is on disk
+    step     what each participant signs and sends
+    offer    a one-time encryption key. The dealing's `Terms` list all offers, and later messages are bound to the terms
+    deal     Feldman's commitments, a proof that it knows its secret, and an encrypted share for each holder
+    check    a receipt for each deal that it saw, and complaints about shares that do not match their commitments
+    answer   for each complaint, the share and the randomness that encrypted it, which show who lied
+    sum      the resulting public key, once its own share is on disk
 
 Guarantees
-  - A dealer is left out if its deal is malformed, deals another secret than its share, exists in two versions, or has a complaint
-    that it does not refute. `judge` calls a participant a liar only by messages that it has signed.
+  - A dealer is excluded if its deal is malformed, shares the wrong secret or exists in two versions, or if it fails to refute a
+    complaint. `judge` accuses a participant of lying only on the evidence of that participant's signed messages.
   - The coordinator learns no share of an honest holder: only a holder's own complaint reveals its share.
-  - A key is valid once *all* its holders have signed the same result. If n - t were enough, t liars among them could drop their
-    shares after the old ones are erased, and the key would be lost.
-  - A participant lives in memory. After a crash its offer is gone, so it cannot sign a second deal under the same terms.
+  - A key is valid once *all* n holders have signed the same result. If n - t were enough, t liars among them could drop their
+    shares after the old shares are erased, and the key would be lost.
+  - A participant's state is only in memory. A crash destroys its one-time key, so it cannot sign two deals in one dealing.
 
 Limits: a dealer that drops out after it has seen the others' commitments can bias a new public key, but learns no secret by it.
 
@@ -72,7 +72,7 @@ class Terms(msgspec.Struct, frozen=True):
 
 class Deal(msgspec.Struct, frozen=True):
     commitments: tuple[bytes, ...]
-    proof: tuple[bytes, bytes]  # A Schnorr proof of knowledge of the first commitment's secret.
+    proof: tuple[bytes, bytes]  # A Schnorr proof that the dealer knows the secret behind `commitments[0]`.
     boxes: tuple[bytes, ...]  # The encrypted shares, in the order of the holders.
 
 
@@ -87,7 +87,8 @@ Openings = dict[bytes, tuple[bytes, bytes]]  # Each holder's share, with the eph
 @dataclass(frozen=True, slots=True)
 class Fault:
     reason: str
-    is_lie: bool = True  # False for silence and refusals, which may have honest causes.
+    # Whether the fault shows dishonesty. It is false for a missing answer or a refusal, which may have honest causes.
+    is_lie: bool = True
 
 
 Faults = dict[bytes, Fault]
@@ -97,7 +98,8 @@ NO_SHARE = Fault("has no share to deal", is_lie=False)
 @dataclass(frozen=True, slots=True)
 class Verdict:
     key: SharedKey | None  # None if there were too few valid deals.
-    weights: Mapping[bytes, int]  # The weight of each accepted dealer in the sum.
+    # Maps each accepted dealer to the factor for its contribution when holders compute their key shares.
+    weights: Mapping[bytes, int]
     faults: Faults
 
 
@@ -116,7 +118,10 @@ class Participant:
         self.offer = identity.sign("offer", session, sealed_box.public_of(self._private))
 
     def deal(self, terms: Terms, share: bytes | None) -> Signed:
-        """Return this participant's signed deal. `share` is its share of the source key; a non-dealer's deal is empty."""
+        """Split this participant's secret among the new holders, and return the signed message with their encrypted shares.
+
+        `share` is its share of the key that is being reshared. If it has no share of that key, the message is empty.
+        """
         if self.offer not in terms.offers or not _are_sound(terms):
             raise HolderRefused("the terms of the dealing are malformed, or lack this holder's offer")
         self._enter("deal")
@@ -167,12 +172,17 @@ class Participant:
         return self._signed("answer", encode(openings))
 
     def sum(self, answers: Sequence[Signed]) -> tuple[SharedKey, bytes, Signed]:
-        """Return the key, this holder's share, and the confirmation to send once both are on disk."""
+        """Combine the received contributions, and return (the shared key, this holder's share, a signed confirmation).
+
+        Send the confirmation only once the key and the share are on disk.
+        """
         self._enter("sum")
         terms = self._terms
         verdict = judge(terms, self._deals.values(), self._checks, answers)
         if verdict.key is None or not verdict.weights.keys() <= self._received.keys():
-            raise HolderRefused("this holder has too few good shares of the dealing")
+            raise HolderRefused(
+                "this holder cannot compute its key share: it received too few valid shares from the dealers"
+            )
         share = weighted_sum(
             terms.group, ((self._received[dealer], by) for dealer, by in verdict.weights.items())
         )

@@ -71,7 +71,8 @@ class Ed25519:
     def is_point(self, data: bytes) -> bool:
         return len(data) == len(self.identity) and sodium.crypto_core_ed25519_is_valid_point(data)
 
-    # libsodium rejects the identity as an operand and as a product, but a dishonest holder can cause both.
+    # The methods below handle the identity element themselves, since libsodium rejects it as an operand and as a product, and a
+    # dishonest share holder can cause either case.
 
     def public(self, scalar: bytes) -> bytes:
         if sodium.sodium_memcmp(scalar, bytes(SCALAR_BYTES)):
