@@ -55,11 +55,13 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
     credential: str = ""
     run: str = ""
     budget: str = ""  # The account that pays for the work, as for a call.
-    id: str = ""  # The idempotency key of the call as which the work already began, if any.
+    # The id to give the message. It is set if the work has already begun as a direct call, and is that call's idempotency key.
+    id: str = ""
     conversation: str = ""
     work: str = ""  # The idempotency key of a call that is handed to the broker. `payload` has its arguments.
     timer: Timer | None = None
     # The sender's session, whose data labels also apply to the recipient (`guard/sessions.py`).
     session: str = ""
     untrusted: str = ""  # The `untrusted` setting of the sending agent's plan.
-    causes: tuple[str, ...] = ()  # The `work_ids` of the sending turn.
+    # The ids of the messages and runs that led to this message (`envelope.work_ids`).
+    causes: tuple[str, ...] = ()

@@ -1,12 +1,14 @@
 """Queues notifications about kill orders and messages, and retries each until it is delivered.
 
-    state of a notification   record        transitions
-    queued                    Queued        delivered -> removed (Settled); not delivered -> queued, due later (Failed)
-                                            24 h old, or displaced by newer ones -> removed, with an audit entry (Settled)
+    a notification that is                  gets the record    and is then
+    new                                     Queued             queued
+    delivered                               Settled            removed
+    not delivered                           Failed             queued, and due later
+    24 h old, or displaced by newer ones    Settled            removed, with an audit entry
 
 `NotificationQueue` is pure. `queue`, `sent` and `failed` return records, which the caller journals and applies with `apply`, so
-a restarted queue has the state of the last one. `Delivery` gives each receiver its notifications in order, one at a time: a slow
-receiver delays no other.
+the queue survives a restart. `Delivery` gives each receiver its notifications in order, one at a time. A slow receiver delays
+no other receiver.
 
 An email receiver may have several addresses. If only some were reached, the notification is retried for the rest (`left`) and
 later notifications may overtake it, so that one dead address does not block the others.
@@ -116,7 +118,11 @@ class NotificationQueue:
         left: tuple[str, ...] = (),
         asked_s: float = 0.0,
     ) -> Record:
-        """Return the record for a failed attempt: a retry with exponential backoff of at least `asked_s`, or a final failure."""
+        """Return the record of a failed delivery: a retry with exponential backoff, or no retry if `final` is set or it is too
+        old.
+
+        `asked_s` is the minimum delay that the receiver requested. `left` lists the addresses that were not reached.
+        """
         left = left or notification.left
         if final or now - notification.queued_at >= AGE_MAX_S:
             return Settled(notification.receiver, notification.id, told=False, left=left)
@@ -141,7 +147,7 @@ class NotificationQueue:
                     self._queued.pop(record.receiver, None)
 
     def forget(self, known: Iterable[str]) -> list[Record]:
-        """Return records that discard the notifications for receivers that are no longer configured."""
+        """Return records that discard the notifications of every receiver that is not in `known`."""
         gone = self._queued.keys() - set(known)
         return [Settled(name, id, told=False) for name in sorted(gone) for id in self._queued[name]]
 

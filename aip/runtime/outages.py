@@ -34,7 +34,7 @@ COSTLY = frozenset({"model.cut_off", "model.garbage"})
 # error details.
 PROBE = "aip.probe"
 CALLEE = "callee"  # The address and capability of the innermost failed call.
-# Set if the error passed through code that a retry would rerun. Its value is the type of the last agent with such code.
+# This detail is set if a retry would rerun agent code that the error passed through. Its value is the last such agent's type.
 RESTARTS = "restarts"
 PROBED = "is_probe"
 

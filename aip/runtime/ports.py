@@ -56,7 +56,8 @@ class EffectGrant(msgspec.Struct, frozen=True, array_like=True):
     `status` is `go` (the intent is on disk, so perform the effect), `done` (already performed, with this `result`) or `doubt`
     (the outcome is unknown).
 
-    With `go`, `result` is the address of the agent's older version if that version began the effect.
+    With `go`, `result` is None unless the effect was begun before an upgrade. It is then the address that the agent had at that
+    time.
     """
 
     status: str
@@ -67,7 +68,10 @@ class Checkpoints(Protocol):
     """Stores agents' checkpoints, incarnations and effect records, in one or more shards (semantics A2, A3, A5, E1-E3)."""
 
     async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
-        """Grant an incarnation to `cell`, which is at membership `epoch`. `force` takes the agent from any other cell."""
+        """Grant `cell` a new incarnation of `agent`. `force` takes the agent from any other cell.
+
+        `epoch` is the version of the list of live cells that `cell` knows.
+        """
 
     async def save(self, agent: str, incarnation: int, state: bytes) -> None: ...
     async def release(self, agent: str, incarnation: int) -> None: ...
@@ -76,7 +80,9 @@ class Checkpoints(Protocol):
     ) -> EffectGrant: ...
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None: ...
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
-        """Return the count under `key`, after raising it durably to `at_least` (`turns/tries.py`)."""
+        """Return the stored number of failed tries of the effect `key`, first increasing it durably to `at_least` if it is
+        lower.
+        """
 
 
 class RunningTurn(Protocol):
@@ -107,16 +113,20 @@ class Workspaces(Protocol):
     """Stores the objects and steps of a message's workspace (`workspace/steps.py`). Objects are addressed by SHA-256."""
 
     async def open_workspace(self, work: Envelope, key: str) -> tuple[str, str]:
-        """Return the records of the last step before this work and of the step with this key.
+        """Return the digests of two step records in the workspace of the message `work`: its latest step, and the step `key`.
 
-        A missing record is returned as "".
+        The digest of a missing step is "".
         """
 
     async def read_workspace(self, work: Envelope, digests: list[str]) -> list[bytes]:
-        """Return as many of these objects, in order, as fit in one answer. Raises `NotFound`."""
+        """Return the objects with these `digests`, in order, or as many as fit in one answer. Raises `NotFound`."""
 
     async def write_workspace(self, work: Envelope, objects: list[bytes], key: str, base: str) -> bool:
-        """Store objects durably. With a `key`, the last object is a step record, committed only if `base` is still the latest."""
+        """Store `objects` durably in the workspace of the message `work`.
+
+        With a `key`, the last object is the record of a new step. Return False, without adding the step, if `base` is no longer
+        the digest of the latest step.
+        """
 
 
 class Resolver(Protocol):
@@ -138,7 +148,10 @@ class Resolver(Protocol):
         """Return the models of the run's plan as `aip.models.profiles.serving.Served`, or [] if the run has ended."""
 
     async def store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None:
-        """Store a file for the message's person and conversation. With `is_read`, its content must be readable."""
+        """Store a file for the person and conversation of the message `work`.
+
+        With `is_read`, refuse a file whose content cannot be extracted for a model.
+        """
 
     async def read_file(self, work: Envelope, link: str, is_whole: bool) -> tuple[bytes, str, str]:
         """Return a stored file's bytes, its text, and the reason if it has no text. Without `is_whole`, only images get bytes."""
@@ -159,9 +172,9 @@ class Resolver(Protocol):
         """Add a charge to the cost of the chat turn that caused this work."""
 
     async def note_effect(self, work: Envelope, id: str, name: str) -> None:
-        """Durably list an effect in the chat turn that caused this work.
+        """Durably add the effect `name` to the list of effects of the chat turn that caused the message `work`.
 
-        An empty `name` removes an effect that was not performed.
+        An empty `name` removes the entry `id`, for an effect that was not performed after all.
         """
 
     async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
@@ -261,4 +274,4 @@ class Locator(Protocol):
         """Return whether the cell is in this agent's pool, and so may send messages in its name."""
 
     def precedes(self, cell: str, address: str) -> bool:
-        """Return whether the cell runs an older version of this agent, whose messages this version inherits."""
+        """Return whether `cell` runs an older version of the agent at `address`, and so may hand over that version's messages."""

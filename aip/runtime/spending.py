@@ -78,7 +78,7 @@ class Spending:
         return any(any(map(_of_person(person, tenant), rows)) for rows in self.days.values())
 
     def erase(self, person: str, tenant: str | None) -> None:
-        """Remove a person's name, in one project or in all. The amounts stay in the sums."""
+        """Anonymise a person's spending in the project `tenant`, or in all projects if that is None. The totals do not change."""
         for day in self.days:
             self._anonymise(day, _of_person(person, tenant))
 
@@ -92,7 +92,9 @@ class Spending:
     ) -> Json:
         """Return a project's spending over the last `days`: by day, and by person and model with the most expensive first."""
         if not 1 <= days <= DAYS_MAX:
-            raise UsageError(f"spending is kept for 1 to {DAYS_MAX} days, not {days}")
+            raise UsageError(
+                f"invalid number of days: spending can be reported for 1 to {DAYS_MAX} days, not {days}"
+            )
         today = int(now // DAY_S)
         by_day = {day: [0] * len(UNITS) for day in range(today - days + 1, today + 1)}
         by_person: dict[str | None, list[int]] = {}

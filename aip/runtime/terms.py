@@ -124,7 +124,8 @@ def timer_of(
     is_daily = "at" in timer and timer.get("every_s", 1) % 86_400 == 0
     if (cron and timer) or (timezone and not (cron or is_daily)):
         raise UsageError(
-            "send: `cron` stands alone, and `timezone` needs it, or `at` with whole days as `every`"
+            "send: invalid combination: `cron` excludes `at`, `after` and `every`; "
+            "`timezone` requires either `cron`, or `at` with an `every` of whole days"
         )
     tzinfo = getattr(at, "tzinfo", None) if is_daily else None  # pytz stores a zone's name in `zone`.
     if timezone := timezone or getattr(tzinfo, "key", "") or getattr(tzinfo, "zone", "") or (cron and "UTC"):
@@ -136,7 +137,7 @@ def timer_of(
             check_cron(timer["cron"])
     if not timer:
         raise UsageError(
-            "send: `key` names a timer, and no time is given", hint="add `at`, `after` or `every`"
+            "send: the time is missing for the timer that `key` names", hint="add `at`, `after` or `every`"
         )
     return {**timer, "key": key}
 
@@ -186,15 +187,21 @@ PLAIN = Terms()
 
 
 class Function(NamedTuple):
-    """Describes another framework's tool. Its adapter applies an approver's correction, which requires a `schema`."""
+    """Describes a tool of another agent framework.
+
+    An approver can correct the tool's arguments only if it has a `schema`. The framework's adapter applies the correction.
+    """
 
     schema: Any = None
-    correction: str = ""  # The digest of the correction that the tool will run with.
-    problem: str = ""  # The framework's reason for rejecting that correction.
-    group: int = 0  # Identifies the framework run whose model requested the call (`turns/call_order.py`).
+    # The digest of the approver's correction of the arguments, if the tool runs with one.
+    correction: str = ""
+    problem: str = ""  # The framework's reason for rejecting the corrected arguments.
+    # Groups the tool calls from one invocation of the framework's agent (`turns/call_order.py`).
+    group: int = 0
     doc: str = ""  # The tool's description, for approvers.
     only_admits: bool = (
-        # Whether this only admits the tool, which runs later under the same key or inside the framework.
+        # Whether this call only obtains the guard's permission. The tool itself runs later, under the same idempotency key or
+        # inside the framework.
         False
     )
     # Whether the tool acts only through guarded calls with stable idempotency keys. It is then neither an effect nor a data

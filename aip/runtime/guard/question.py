@@ -5,16 +5,16 @@
     that caller    sends the message again, under the same idempotency key and with the answers
     an agent       starts again from the beginning, and gets the answer when it asks again
 
-    asked                        `question`, of a person      `sample`, of a model       `roots`, the folders that are open
-    a run of a plan              opens a gate                 declines                   declines
-    `aip agents call`            asks on its terminal         declines                   has the current folder
-    an MCP client                elicitation                  sampling                   roots
-    a program, also by `/v1`     answers as it likes          the same                   the same
+    the original caller          `question` (for a person)    `sample` (for a model)     `roots` (the open folders)
+    a run of a plan              waits for a person           declines                   declines
+    `aip agents call`            asks on its terminal         declines                   returns the current folder
+    an MCP client                uses MCP elicitation         uses MCP sampling          uses MCP roots
+    a program or REST client     chooses its answer           chooses its answer         chooses its answer
 
-Answers are a map keyed by question id, and travel with every message that the call causes. An id covers the asking agent, the
-message, the question and how often it was asked before. So "Delete it?" about another file is another question. A key may also
-be the name that an agent gives its question, which answers it in advance. The answer None declines, and the agent gets
-`InputDeclined`.
+Answers are a map keyed by question id, and travel with every message that the call causes. An id is a hash of the asking agent,
+the message, the question and how often it was asked before. So "Delete it?" in a message about another file has another id. To
+answer in advance, a caller may use the name that the agent gives its question as the key. The answer None declines, and the
+agent gets `InputDeclined`.
 
 An answer is only data, not an approval (`approval.py`): any caller can write one.
 """
@@ -100,8 +100,11 @@ def check_count(agent: str, asked: int) -> None:
 
 
 def question_id(question: Question, before: int, agent: str, cause: Envelope) -> str:
-    """Return the id of a question that an agent asks while handling `cause`. `before` counts its earlier uses in this turn."""
-    # Ignore the key of a client's direct call: it is optional, and unchanged when the call is repeated.
+    """Return the id of a question that an agent asks while handling the message `cause`.
+
+    `before` is the number of times that this turn has already asked the question.
+    """
+    # Ignore the idempotency key of a client's direct call: it is optional, and unchanged when the call is repeated.
     key = cause.idempotency_key if cause.chain else ""
     about = (asker(agent, cause.run), cause.capability, cause.payload, key, before, question)
     return hashlib.sha256(_encode(about)).hexdigest()[:ID_CHARS]
@@ -110,7 +113,7 @@ def question_id(question: Question, before: int, agent: str, cause: Envelope) ->
 def asker(agent: str, run: str) -> str:
     """Return a name for an agent that is the same for all its replicas, versions, incarnations and spawned agents."""
     key = agent.partition("/")[2]
-    # A replay of a run's attempt addresses other agents by their plan names, as NAME/any.
+    # When a run's attempt is replayed, agents are addressed as NAME/any. Removing `/any` gives the same name as in the run.
     return name_of(key, run) or f"{base_type(agent)}/{_SPAWNED.sub('', key)}".removesuffix("/any")
 
 

@@ -1,12 +1,13 @@
 """The record of the last `aip restore`, used to hold restored work or to warn about it (semantics H3).
 
-The original platform may have continued that work after the backup. So each process holds the unfinished work that it has not
-changed since `held_before_s`, until a person or the newer audit log resolves it:
+The original platform may have continued that work after the backup. So each process puts unfinished work on hold, unless it has
+changed that work since `Restore.held_before_s`. The hold ends when a person resolves the work, or when the original platform's
+audit log shows its outcome:
 
     work                        is held by
     a message, timer or turn    `aip/messaging/restored.py`
     a run with tasks            `aip/orchestration/run.py`
-    a missed firing             `aip/orchestration/schedules.py`
+    a missed schedule           `aip/orchestration/schedules.py`
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from ...storage import stores
 from ...storage.settings import Home
 
 WARNING = "Restored from a backup of"
-# Work is released with a time at least this long after the restore, even if the clock is behind.
+# A release from hold is dated at least this long after the restore, so that it takes effect even if the clock is behind.
 AFTER_S = 0.001
 
 Action = Literal["release", "cancel", "resolve"]
@@ -47,7 +48,10 @@ class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
         return bool(self.held_before_s) and changed_at_s <= self.held_before_s
 
     def holds_run(self, run: Mapping[str, Any]) -> bool:
-        """Return whether the run in this row or view is on hold. A service never is, since it accepts new work."""
+        """Return whether a run, given by its fields, is on hold after a restore.
+
+        A service is never on hold, since it accepts new work.
+        """
         if not self.held_before_s or "serves" in run:
             return False
         is_open = run["accepted_at_s"] is not None and run["finished_at_s"] is None and bool(run["tasks"])

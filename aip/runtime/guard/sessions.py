@@ -2,12 +2,12 @@
 
     work                                     its session
     a run with tasks                         the run
-    a person's call to a service             the agent and key that were called; under the key `any`, also the person
-    a person's call to a standing agent      that agent, in every version of its code
-    their calls, tells, messages, effects    the same, through any number of agents (`Envelope.conversation`)
+    a person's call to a service             one per called agent and key; for the key `any`, also one per person
+    a person's call to an agent of no run    that agent, in every version of its code
+    any work that the above causes           the same session, through any number of agents (`Envelope.conversation`)
 
-Labels of a service's run itself, such as those that a shared agent got at its start, apply to all of its conversations. A
-session whose name begins with a run's id ends when that run ends.
+Labels of a service's run itself, such as those that a shared agent got when it started, apply to all conversations of the
+service. A session whose name begins with a run's id ends when that run ends.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def sessions_of(envelope: Envelope) -> Sessions:
     if first.startswith(_CLIENT):  # One client, such as a gateway, may act for many people.
         return Sessions((conversation or f"{first} {person_of(envelope.credential)}".rstrip(),))
     agent = agent_session(first)
-    # Labels that older releases stored under the full address still apply.
+    # Older releases stored data labels under the full address, `first`, so read that session too.
     return Sessions((conversation, agent) if conversation else (agent,), (first,))
 
 
@@ -86,7 +86,10 @@ def plan_rules(envelope: Envelope) -> str:
 
 
 def plan_setting(envelope: Envelope) -> str:
-    """Return the `untrusted` setting of the message's plan: `approval` with its approvers, `deny`, or ""."""
+    """Return how the message's plan handles untrusted data (its `untrusted` setting).
+
+    The value is `approval` with a list of approvers, `deny`, or "" if the plan has no such setting.
+    """
     for name, value in envelope.labels:
         if name == PLAN_SETTING:
             return value

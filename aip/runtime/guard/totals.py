@@ -1,12 +1,13 @@
-"""Tracks the running totals that rules keep for an approval: their values at the request, at present, and as approved.
+"""Tracks the running totals that policy rules keep, such as money spent per day, while a call waits for approval.
 
-    on request         `Asked.totals` has each sum, including the call's amount
-    in a list          the row shows the current sums, and the pending calls that would add to them (`aip/client/approvals.py`)
-    on approval        the grants record the sums that were shown: those in the decision, or else those in the request
-    on the retry       the call needs a new approval if an approval rule's sum has grown beyond that (`turns/review.py`)
+    on request         `Asked.totals` has each total, including the call's amount
+    in a list          the row shows the current totals, and the pending calls that would add to them (`aip/client/approvals.py`)
+    on approval        the grants record the totals that the approver saw: from the decision, or else from the request
+    on the retry       the call needs a new approval if a total has grown beyond its approved value (`turns/review.py`)
 
-Under `aip/v1`, unless the plan has rules, a decision that names no sums holds for any, since released programs rely on that.
-The last step is part of the call's reservation, so no other call can come between.
+Under `aip/v1`, unless the plan has rules, a decision that names no totals approves the call at any total, since released
+programs rely on that. On the retry, the totals are checked and the call's amount is reserved in one operation, so no other call
+can come between.
 """
 
 from __future__ import annotations
@@ -58,7 +59,10 @@ def seen_totals(totals: Any) -> dict[str, int]:
 
 
 def grown(asked: Asked, seen: Mapping[str, int]) -> dict[str, int]:
-    """Return the totals that the approver saw, except where the request has a binding total that is at least as high."""
+    """Return the approved totals by rule. `seen` has the totals that the approver saw; none counts as less than in the request.
+
+    A total is omitted if the request already limits the approval to it (`is_binding`) and the approver saw no higher value.
+    """
     return {
         counted.rule: max(seen[counted.rule], counted.total)
         for counted in asked.totals
@@ -67,7 +71,10 @@ def grown(asked: Asked, seen: Mapping[str, int]) -> dict[str, int]:
 
 
 def total_grants(asked: Asked, seen: Mapping[str, int]) -> list[Grant]:
-    """Return a grant for each approved total. It excludes the call's own amount, which a correction may change."""
+    """Return a grant for each approved total.
+
+    A grant stores the total minus the call's own amount, since the approver may correct that amount.
+    """
     return [
         Grant(
             asked.digest,
@@ -108,7 +115,11 @@ def total_rows(asked: Asked) -> list[TotalRow]:
 def as_of_now(
     row: ApprovalRow, sums: Mapping[str, int], waiting: Mapping[str, tuple[int, int]]
 ) -> ApprovalRow:
-    """Return the row updated with the current totals. `waiting` maps each total's key to its pending calls' count and amount."""
+    """Return the row updated with the current totals.
+
+    `sums` maps each total's key to its current value, and `waiting` to the count and the amount of the calls that await
+    approval.
+    """
     question, totals = row["question"], list["TotalRow"]()
     for before in row["totals"]:
         asked, amount = in_millionths(before["asked_total"]), in_millionths(before["amount"])

@@ -77,7 +77,10 @@ TRANSITIONS: Mapping[str, Mapping[Verdict, Next]] = {
     "restored": {},
 }
 _OTHER_ENDS = {
-    "restored": ("is restored work, which is", "release, cancel or resolve it: see `aip restored --help`"),
+    "restored": (
+        "is restored work, which is",
+        "release, cancel or resolve it instead: see `aip restored --help`",
+    ),
     "event": ("waits for an event, which is", "deliver it: aip event {event}"),
     "budget": ("waits for budget, which is", "raise it: aip resume {id} --budget UNIT=AMOUNT"),
     **dict.fromkeys(("failed", "stalled"), ("is", "see `aip messages retry --help`")),
@@ -108,7 +111,8 @@ class Ending:
     comment: str = ""
     answer: Any = None
     correction: Correction | None = None
-    totals: Mapping[str, int] = field(default_factory=dict)  # The approved sums, as `grown` returns them.
+    # The running totals that were approved, by rule (`totals.grown`).
+    totals: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,19 +1,19 @@
 """Lists the work that waits for a person or an event: defines the kinds of waits, their rows, and pagination.
 
-    kind       id                     is ended by                             otherwise
-    approval   RUN/TASK               an approval, a correction, a denial     it is denied: in a message after seven days
+    kind       id                     is ended by                             if nothing ends the wait
+    approval   RUN/TASK               an approval, a correction, a denial     it is denied on expiry (messages: seven days)
                MESSAGE/DIGEST
     question   RUN/TASK               an answer, a refusal to answer          a message expires after seven days
     login      MESSAGE/QUESTION       (a login is listed as a question)
     event      RUN/TASK, MESSAGE/…    its delivery                            the work gets `EventTimeout` at its deadline
-    doubt      e-…                    `resolve`, at the checkpoint shard      it stays
-    budget     RUN                    `resume`, with a larger budget          its period ends
-    failed     failed:CAUSE:AGENT     a retry, a dismissal                    it is forgotten after 30 days
-    stalled    stalled:CAUSE:AGENT    the end of its cause                    it fails after seven days
-    restored   WORK/restored          a release, cancellation or resolution   it stays
+    doubt      e-…                    `resolve`, at the checkpoint shard      it waits indefinitely
+    budget     RUN                    `resume`, with a larger budget          it ends with the budget's period
+    failed     failed:CAUSE:AGENT     a retry, a dismissal                    it is deleted after 30 days
+    stalled    stalled:CAUSE:AGENT    the end of its cause                    the work fails after seven days
+    restored   WORK/restored          a release, cancellation or resolution   it waits indefinitely
 
-Runs and the broker read a wait from an attempt's error with `asked_in`, end it by `transitions.py`, and show it with `row_of`.
-The inbox, `aip approve` and the receivers of notifications all read these rows.
+Runs and the broker use `asked_in` to read a wait from an attempt's error, `transitions.py` to end the wait, and `row_of` to
+show it. The inbox, `aip approve` and the receivers of notifications all read these rows.
 
 A list shows the reader's own rows first, and is then sorted oldest first. A page begins after the `cursor` of the previous
 page's last row.
@@ -177,7 +177,7 @@ def asked_in(error: ErrorRecord, run: str | None = None) -> Iterator[Asked]:
 
 
 def shown(asked: Asked) -> dict[str, Any]:
-    """Return the non-empty row fields that come from the wait itself."""
+    """Return the non-empty fields of `asked` that a list of waits shows, such as its call and its rule."""
     try:
         arguments = asked.arguments
     except (ValueError, RecursionError):  # Malformed arguments from one agent must not break the whole list.

@@ -267,7 +267,7 @@ class Cell:
         if (refusal := self._check(envelope, self.clock())) is not None:
             envelope = await self._draw_budget(envelope, refusal)
         self.audit.admitted(envelope)
-        # The call is not registered as open: no reply message ends it, and a probe would mistake it for a deadlock.
+        # Do not add the call to `self.calls`: no reply message ends it, and deadlock detection would mistake it for a cycle.
         call = Call(envelope, asyncio.get_running_loop().create_future(), self.clock())
         error: AIPError | None = None
         try:
@@ -416,7 +416,7 @@ class Cell:
         """Build an envelope for a sender that is not an agent: a run, a client or a gateway."""
         limit_s = self.limits.call_timeout_s if timeout_s is None else timeout_s
         if not capability:
-            raise InvalidPayload("the request names no capability")
+            raise InvalidPayload("invalid request: it names no capability")
         return Envelope(
             id=self.new_id(),
             kind=kind,
@@ -512,7 +512,7 @@ class Cell:
     # Membership, deadlines, kill orders -----------------------------------------------------------------------------
 
     def moved(self, gone: list[str]) -> None:
-        """Apply a new membership epoch. `gone` lists the cells that have left, or whose process was replaced."""
+        """Handle a change in the list of live cells. `gone` lists the cells that have left, or whose process was replaced."""
         self._epochs.changed()
         for cell in gone:
             self.router.cell_ended(cell)
@@ -522,7 +522,10 @@ class Cell:
         self.host.moved(gone)
 
     def postpone(self, message: str, since: float, until: float) -> None:
-        """Extend the default deadlines of a turn, its callers and its queued messages by the wait for a model vendor (D1)."""
+        """Extend default deadlines because the turn of `message` waited for a model vendor from `since` to `until` (D1).
+
+        This applies to the turn itself, to its callers, and to the messages queued behind it.
+        """
         turn = self.host.turns.get(message)
         # Overlapping waits count only once.
         if turn is None or (by_s := until - max(since, turn.waited_until)) <= 0:
@@ -561,8 +564,8 @@ class Cell:
     def sweep(self) -> None:
         """Enforce deadlines and kill orders. This must run every `SWEEP_S`."""
         now = self.clock()
-        # New work is checked when it starts, so running work is re-checked only when the orders change. A fence without a
-        # change counter is checked on every sweep.
+        # New work is checked when it starts, so running work is re-checked only when the kill orders change. If `fence`, which
+        # holds them, has no change counter, running work is checked on every sweep.
         changes = getattr(self.guard.fence, "changes", object)()
         has_new_orders, self._fence_changes = changes != self._fence_changes, changes
         self.host.enforce(now, has_new_orders)

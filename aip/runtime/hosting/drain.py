@@ -3,13 +3,13 @@
 The orchestrator takes all processes through these steps, and polls them until each step is done everywhere:
 
     step      runs and the broker                    cells
-    FINISH    begin no attempt, record outcomes      refuse calls of clients; agents finish their work and may call each other
-    CUT       leave open attempts without outcome    cancel the remaining turns, and answer waiting messages with an error
+    FINISH    only record attempts' outcomes         refuse calls of clients; agents finish their work and may call each other
+    CUT       abandon the running attempts           cancel the remaining turns, and answer waiting messages with an error
     STOP                                             run `on_stop`, which may call other agents; AIP's own agents come last
     FLUSH     sync their journals                    send their last answers
 
-An attempt without an outcome is sent again at the next start and does not count, as after a crash. Runs and the broker are cut
-before the cells, so that they never see the errors that the cut causes.
+An abandoned attempt is sent again at the next start and does not count as a try, as after a crash. Runs and the broker take the
+CUT step before the cells, so that they never see the errors of the cancelled turns.
 
 A message may be in transit from a cell that has not been polled yet to one that has. So a step is done only when two
 consecutive rounds find no work and the same counts of ended turns (F. Mattern, "Algorithms for distributed termination
@@ -53,7 +53,7 @@ class Step(IntEnum):
 
 class Role(IntEnum):
     SENDER = 1  # A run or the broker.
-    AGENTS = 2  # A cell that runs the code of plans.
+    AGENTS = 2  # A cell that runs users' agents.
     OWN_AGENTS = 3  # A cell with models, tools or memories.
 
 

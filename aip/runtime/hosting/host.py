@@ -66,8 +66,8 @@ HAND_OVER_WAIT_S = 10.0  # How long to wait for a hand-over. After that, the old
 PREDECESSOR_WAIT_S = 300.0
 PREDECESSOR_RETRY_S = 0.2
 IMPORT_S_MAX = 600.0  # Some libraries take minutes to import from a cold network disk.
-# The platform's internal clients, whose calls a drain still admits. The broker stops sending by itself, and the sales client's
-# call may be part of an agent's turn.
+# The platform's internal clients, whose calls a drain still admits. The broker stops sending on its own. The sales client
+# relays paid calls between projects, and a running turn may be waiting for such a call.
 INNER_CLIENTS = (BROKER, f"{CLIENT}-sales-")
 COUNTED_PER_S = 500  # The maximum number of mailboxes counted per second, for health checks and metrics.
 # Yield to the loop after this many turns. Turns that never await would otherwise block it until the watchdog kills the cell.
@@ -111,7 +111,8 @@ class Host:
         # Agent type -> its canary's start time and turn statistics.
         self.on_trial: dict[str, tuple[float, Tally]] = {}
         self.ended = 0  # The number of started activations that have ended.
-        # For agents that have moved here but not started: the last sequence of each sender, to detect late messages (O1).
+        # Maps each agent that has moved here but not started to the last sequence number from each of its senders. This detects
+        # messages that arrive out of order (O1).
         self._heard: dict[str, dict[str, int]] = {}
         self._mail: dict[str, int] = {}  # The cached result of `waiting_mail`.
         self._mail_until = 0.0  # The time at which that cached result expires.
@@ -161,7 +162,7 @@ class Host:
         return delivery is not Delivery.FULL
 
     def _cycle(self, envelope: Envelope) -> list[str]:
-        """Return the cycle of agents that this call would deadlock, or [] if its receiver is reentrant (O4)."""
+        """Return the cycle of agents that this call would deadlock, or [] if the recipient is reentrant (O4)."""
         kind = self.types.get(type_of(envelope.recipient))
         if kind is None or (kind.cls is not None and kind.cls.reentrant):
             return []
@@ -180,7 +181,8 @@ class Host:
 
     def _serve(self, activation: Activation) -> None:
         """Start the task that serves this agent's mailbox. For an idle reentrant agent, start its turns directly instead."""
-        # A busy agent must let its mailbox fill, or a sender that never yields could start unlimited turns (O3).
+        # Only an idle agent skips the task. A busy agent's mailbox must fill up, or a sender that never yields to the event
+        # loop could start unlimited turns (O3).
         if activation.reentrant and activation.state is State.ACTIVE and not activation.turns:
             self._start_turns(activation)
             return
@@ -254,7 +256,7 @@ class Host:
     def _first_free(self, activation: Activation) -> Envelope | None:
         """Return the first message that no kill order holds back.
 
-        Messages behind a held one from the same sender wait too (O1).
+        To preserve the order, later messages from the sender of a held message are skipped too (O1).
         """
         fence, queue = self._cell.guard.fence, activation.mailbox.queue
         if not queue or not fence.holds():
@@ -320,7 +322,8 @@ class Host:
             if not self._paying[account]:
                 await cell.services.settle_account(account)
         if envelope.budget and (envelope.origin != cell.name or self._paying[envelope.budget] == 1):
-            # A caller in this cell shares the account, and settles it when its own turn ends.
+            # Settle here only if no caller in this cell shares the budget account. Such a caller settles it when its own turn
+            # ends.
             await cell.services.settle_account(envelope.budget)
         self._router.answer(envelope, payload=payload, error=error)
         if failure is not None:
@@ -457,7 +460,8 @@ class Host:
         while (
             granted := await cell.checkpoints.activate(address, cell.name, cell.locator.epoch, force)
         ).held_by:
-            # An older membership might not list the holder, although it is alive.
+            # Wait until this cell's list of live cells is recent enough, since an older list might omit the cell that holds the
+            # agent.
             await self._epochs.reached(granted.epoch, HAND_OVER_WAIT_S)
             if cell.locator.epoch < granted.epoch:
                 raise PlatformUnavailable(
@@ -469,11 +473,13 @@ class Host:
             await self._claim(activation, granted.held_by)
             owner = cell.locator.locate(address)
             if owner is not None and owner != cell.name:
-                # Its messages are forwarded there, in order.
-                raise Fenced(f"{address} belongs to {owner} by now")
+                # The agent's messages are forwarded to `owner`, in order.
+                raise Fenced(f"cannot start {address} here: it has moved to {owner}")
             force = True
         if granted.successor:
-            raise Upgraded(f"{address} lives on as {granted.successor}", address=granted.successor)
+            raise Upgraded(
+                f"{address} was upgraded, and now runs as {granted.successor}", address=granted.successor
+            )
         activation.incarnation = granted.incarnation
         activation.instance = instance = activation.kind.make()
         activation.reentrant = type(instance).reentrant
@@ -482,7 +488,8 @@ class Host:
         turn = CellTurn(cell, activation, _lifecycle_message(activation, cell.name, cause))
         if granted.state is not None:
             turn.restored = codec.decode(granted.state)
-            if not getattr(instance, "_is_sandboxed", False):  # A sandbox handles its own state marks.
+            # A sandbox extracts the replay bookkeeping from its state itself.
+            if not getattr(instance, "_is_sandboxed", False):
                 from ..durable.state_marks import restored
 
                 turn.restored = restored(instance, turn.restored)
@@ -529,7 +536,8 @@ class Host:
         self.turns[turn.envelope.id] = turn
         try:
             async with asyncio.timeout(self._cell.limits.call_timeout_s):
-                # Set the variable only here, or the timeout's timer would keep this context and the agent in memory.
+                # Set `CURRENT` inside the timeout block. Otherwise the timer would capture the turn, and keep the agent in
+                # memory.
                 CURRENT.set(turn)
                 if written_by:
                     version = written_by.partition("@")[2]
@@ -594,16 +602,22 @@ class Host:
     # Hand-over ------------------------------------------------------------------------------------------------------
 
     async def _wait_for_predecessor(self, predecessor: str, holder: str, until: float) -> None:
-        """Wait briefly for the agent's older version to stop, and fence it after `until`. Claims do not cross pools (B3)."""
+        """Wait briefly for the agent's older version, `predecessor`, to stop. After `until`, revoke its incarnation.
+
+        Its cell, `holder`, cannot be asked for a hand-over, since such requests do not cross pools of cells (B3).
+        """
         cell = self._cell
         if self.closing:
-            # The agent's messages have not started, so they are forwarded to its next owner.
-            raise Fenced(f"{cell.name} is stopping, and {predecessor} is still at work")
+            # No turn has begun, so the agent's messages are forwarded to the next cell that hosts it.
+            raise Fenced(
+                f"cannot start: {cell.name} is stopping, and the older version {predecessor} is busy"
+            )
         if cell.locator.generation(holder) is not None and cell.clock() < until:
             await asyncio.sleep(PREDECESSOR_RETRY_S)
             return
         answer = await cell.checkpoints.activate(predecessor, cell.name, cell.locator.epoch, True)
-        if answer.incarnation:  # The upgrade was just rolled back, so release the older version again.
+        # A grant means that the upgrade was just rolled back. Release the older version, so that it can run again.
+        if answer.incarnation:
             await cell.checkpoints.release(predecessor, answer.incarnation)
 
     async def _claim(self, activation: Activation, holder: str) -> None:
@@ -637,9 +651,10 @@ class Host:
             self._cell.tasks.start(self.stop(activation))
 
     def handed_over(self, given: HandOver) -> None:
-        """Give the previous owner's messages to the activation, if it claimed them or has not started.
+        """Receive an agent's queued messages from the cell that hosted it before.
 
-        Otherwise route them again.
+        They go to the local agent if this cell requested them, or if the agent has not started. Otherwise they are routed
+        again.
         """
         _, future = self.claims.get(given.agent, ("", None))
         if future is not None and not future.done():
@@ -647,7 +662,7 @@ class Host:
             return
         activation = self.agents.get(given.agent)
         if activation is not None and 0 < activation.incarnation < given.incarnation:
-            # The agent ran elsewhere while this cell was not a member, so the local activation is outdated (A2).
+            # The agent ran elsewhere while this cell was not listed as live, so the instance in this cell is outdated (A2).
             newer = f"{given.agent} went on as incarnation {given.incarnation} in another cell"
             self._cell.fence_out(activation, Fenced(newer))
             activation = self.agents.get(given.agent)
@@ -719,8 +734,8 @@ class Host:
                     await turn.load_rules()
                     await instance.on_stop(turn.context)
             if not self._next_owner(activation):
-                # Release the agent only if it has no next owner. A next owner must claim the agent's messages before starting
-                # it (A4).
+                # If the agent is moving to another cell, do not release it. That cell then has to request the agent's queued
+                # messages before starting it (A4).
                 await cell.checkpoints.release(activation.address, activation.incarnation)
         except BaseException as raised:
             if cell.tasks.ends(raised, turn.task):
@@ -838,7 +853,8 @@ def _lifecycle_message(activation: Activation, cell: str, cause: Envelope | None
         origin=cell,
         run=activation.run,
         budget=cause.budget if cause else "",
-        # An agent that is shared by a service's conversations starts in the session of the whole run.
+        # An agent that all conversations of a service share starts in no conversation, so its data labels apply to the whole
+        # run.
         conversation=cause.conversation if cause and is_served_apart(activation.address) else "",
         labels=(*setting, (PLAN_RULES, activation.plan_rules)) if activation.plan_rules else setting,
         tenant=cause.tenant if cause else project_of(activation.address),

@@ -3,10 +3,11 @@
 If such a call went through the mailbox, it would deadlock with the turn that made it. So it passes the same checks as any
 message, and then runs as a separate turn alongside its caller:
 
-    envelope ──► guard ──► audit log ──► a turn with its own key, cost, time limit and kill orders ──► settled, in the trace
+    envelope ──► guard ──► audit log ──► a turn with its own idempotency key, cost, time limit and kill orders ──► trace
 
-The tool is a capability of the agent, or another framework's function that runs under a capability name. Unlike a normal turn,
-it does not count in a canary's statistics and does not trigger `on_failure`, since the caller is the agent itself.
+The call's target is a capability of the agent, or another framework's function that runs under a capability name. Unlike a
+normal turn, this turn does not count in a canary's statistics and does not trigger `on_failure`, since the caller is the agent
+itself.
 """
 
 from __future__ import annotations
@@ -51,10 +52,10 @@ class OwnTurn(CellTurn):
         self._caller = caller
         self._action = action
         self._has_acted = False
-        self._needs = needs  # The approval that is required before the action runs.
+        self._needs = needs  # The approval that the call requires, if any.
         self._function = function or Function()
         self._inner_effects: asyncio.Lock | None = None  # Set once this turn runs an effect capability.
-        # The split-off budgets, shared with the caller and settled when its turn ends.
+        # The budget accounts that `ctx.split` opened. They are shared with the caller, and settled when the caller's turn ends.
         self.parts = caller.parts
 
     @property
@@ -81,7 +82,10 @@ class OwnTurn(CellTurn):
         return self.activation.acting
 
     async def answered(self, host: Host) -> bytes:
-        """Run the call and return the answer's payload. It is registered with the host, so deadlines and kill orders stop it."""
+        """Run the call and return the answer's payload.
+
+        The turn is registered with `host`, so that deadlines and kill orders can stop it.
+        """
         await self._wait_while_held()
         host.turns[self.envelope.id] = self
         host.next_deadline = min(host.next_deadline, self.envelope.deadline)

@@ -5,15 +5,15 @@ difference between the context at its start and at its end: the location (*place
 
     if the changed object                  then a replay
     was built anew                         sets the value, even if a later call was replayed first
-    has outlived the earlier attempt       leaves it alone, since it has the change and perhaps later changes by other work
+    has outlived the earlier attempt       skips it: the object has the change, and perhaps later changes by other work
     got a value that cannot be recorded    stops
-    has lost that field in an update       stops
-    is shared with another person or chat  has no recorded value, and treats it as a global variable (`global_variables.py`)
-    outlasts the turn                      takes its earlier data from its own context, or stops (`lasting_data.py`)
+    lost the field in a code update        stops
+    is shared with another person or chat  treats it as a global variable, with no recorded value (`global_variables.py`)
+    outlasts the turn                      takes the unrecorded older data from the new context, or stops (`lasting_data.py`)
 
 Concurrent calls see each other's changes. If one of them reruns and changes a value that is also in a concurrent call's record,
-the change may be applied twice or lost, so the work stops (`repeated_changes.py`). A record lists as concurrent every call
-whose record may still be unwritten, since calls do not reach the journal in the order in which they end.
+the change may be applied twice or lost, so the work stops (`repeated_changes.py`). Calls do not reach the journal in the order
+in which they end. So a record also lists an ended call as concurrent, if that call's own record may still be unwritten.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ from .lasting_data import (
 from .repeated_changes import Repeated, RepeatedChanges
 
 CHANGED_MAX = 16_384  # The maximum number of changed objects that a process remembers.
-# The maximum number of places that a process checks before warning that data outlasts a turn.
+# The maximum number of context fields that a process checks for data that outlasts a turn (`_warn_if_lasting`).
 CHECKED_MAX = 1_024
 _CHECKED: set[tuple[object, ...]] = set()
 _FRESH = "`aip messages retry --fresh` or `aip retry --fresh` starts the work anew, and repeats its tools"
@@ -73,7 +73,10 @@ _IN_TURN = "make that change after the call's waits and inner agents, or let the
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
 class Call:
-    """A running call. `seen` holds the places that concurrent calls recorded, and `restored` the places that replays have set."""
+    """A running tool, node or callback whose changes to the context are tracked.
+
+    `seen` holds the context locations that concurrent calls have recorded, and `restored` those that were set from records.
+    """
 
     name: str
     parent: Call | None
@@ -82,12 +85,12 @@ class Call:
     progress: Progress
     seen: set[Place] = field(default_factory=set)
     restored: set[Place] = field(default_factory=set)
-    # True once the call has got further than its earlier runs, so that its next changes are in no record.
+    # True once the call has got further than in any earlier attempt, so that no record contains its next changes.
     is_ahead: bool = False
     _ids: set[int] | None = None
 
     def watched_ids(self) -> set[int]:
-        """Return the ids of the objects whose changes this call's record would contain."""
+        """Return the ids of the context objects that are watched for changes during this call."""
         if self._ids is None:
             self._ids = set(paths_in(self.before))
         return self._ids
@@ -100,19 +103,24 @@ class Call:
 
 
 class ContextChanges:
-    """Tracks the context changes of one attempt. `behind` returns `Code.behind`; `party` names the person and chat."""
+    """Tracks the changes that one attempt's calls make to the application's context.
+
+    `behind` returns the number of calls that are still replaying their records. `party` names the person and the chat.
+    """
 
     def __init__(
         self, behind: Callable[[], int] = lambda: 0, party: str = "", lasting: Callable[[], set[int]] = set
     ) -> None:
         self._party, self._lasting = party, lasting
         self.outside = OutsideChanges([])
-        self._settled: list[Any] = []  # Snapshots that contain no change whose record may still be unwritten.
+        # Snapshots of the context that contain only changes whose records are known to be written.
+        self._settled: list[Any] = []
         self._replaced: list[Any] = []  # The values that the restored places held before, as typed trees.
         # The original items of each restored list, for `with_first_items`.
         self._first_items: dict[int, list[Any]] = {}
         self._open: dict[Call, None] = {}
-        # The calls that would rerun after a crash at this point. An ended call is represented by its last position.
+        # The calls that would rerun after a crash, by name. For a call that has ended, the value is its final
+        # `Progress.position` plus 1.
         self._unwritten: dict[str, Call | int] = {}
         self._shown: dict[str, str] = {}  # The display name of each call, for error messages.
         self._number = 0  # The number of the latest record.
@@ -121,7 +129,7 @@ class ContextChanges:
         self._repeated = RepeatedChanges()
         self._added: set[Place] = set()  # Attributes that calls have added, which a new context lacks.
         self._behind_now = behind
-        self._behind = 0  # The peak of `Code.behind`, reset when that reaches 0.
+        self._behind = 0  # The highest number of replaying calls seen since that number was last 0.
         self._looked: tuple[list[Any], list[Any]] = [], []  # The roots of watched calls, and their snapshots.
 
     def begin(
@@ -151,7 +159,7 @@ class ContextChanges:
         return [root for root in call.before if id(Earlier(root).value) not in settled]
 
     def drop(self, call: Call) -> dict[int, Any]:
-        """Stop watching a call. Return the memo of the snapshots taken while doing so."""
+        """Stop watching a call. Return the snapshots taken while doing so, by object id, for reuse."""
         memo: dict[int, Any] = {}
         if call in self._open:
             memo = self._look()
@@ -168,7 +176,10 @@ class ContextChanges:
         self._unwritten.pop(call.name, None)
 
     def end(self, call: Call, is_kept: bool = False) -> dict[str, Any] | None:
-        """Return the record of a call's changes, or None if it made none. `is_kept` records them for the next chat turn."""
+        """Return the record of a call's changes to the context, or None if it made none.
+
+        Set `is_kept` if the record carries the changes over to the next turn of a chat.
+        """
         memo = self.drop(call)
         self._check()
         changed = list(differences(call.before, snapshots(call.roots, memo), call.seen))
@@ -280,7 +291,10 @@ class ContextChanges:
         self._check()
 
     def _given(self, changes: list[dict[str, Any]], roots: Sequence[Any]) -> GivenData:
-        """Return the data that completes partial changes: the places' current values, or else all values replaced so far."""
+        """Return the data needed to restore the `changes` whose records omit what the context already held.
+
+        It comes from the values that these changes overwrite or, if those do not suffice, from all values overwritten so far.
+        """
         self._replaced += (trees := [tree for place in _places(changes, roots) for tree in _trees_at(*place)])
         partial = [change["value"] for change in changes if "is_partial" in change]
         try:
@@ -290,9 +304,9 @@ class ContextChanges:
         return given
 
     def _has_already(self, owner: Any, key: Any, change: dict[str, Any], value: Any, what: str) -> bool:
-        """Return whether long-lived data already includes this addition.
+        """Return whether `owner[key]` has outlived the earlier attempt, and already includes the items that `change` adds.
 
-        Raise `StepsDiverged` if restoring it would drop later additions.
+        Raise `StepsDiverged` if setting it to `value` would drop items that other work has added since.
         """
         current = _value_at(owner, key)
         if "size" not in change or not isinstance(current, Collection) or not isinstance(value, Collection):
@@ -306,12 +320,16 @@ class ContextChanges:
     # Calls that run again -------------------------------------------------------------------------------------------
 
     def _watched(self) -> list[Call]:
-        """Return the calls that may be repeating a change which another call's record also contains or would overwrite."""
+        """Return the running calls that may be repeating a change from an earlier attempt.
+
+        Another call's record may also contain that change, or overwrite it.
+        """
         if self._behind > 1:
             return list(self._open)
         named = [call for call in self._open if call.name in self._repeated.named]
         for call in () if self._behind else named:
-            call.is_ahead |= call.progress.is_waiting  # All records are replayed, so the awaited step is new.
+            # No record is left to replay, so a call that waits is waiting for a new step.
+            call.is_ahead |= call.progress.is_waiting
         return [call for call in named if not call.is_ahead]
 
     def _watch(self, memo: dict[int, Any]) -> None:
@@ -323,7 +341,7 @@ class ContextChanges:
             self._watch(self._look())
 
     def _look(self) -> dict[int, Any]:
-        """Record what the watched calls may have changed since `_watch`. Return the memo of the new snapshots."""
+        """Note the changes that rerun calls may have repeated since `_watch`. Return the new snapshots, by object id."""
         (roots, before), memo = self._looked, dict[int, Any]()
         if watched := roots and self._watched():
             # Untracked code, such as the reader of a stream, may run while its call is waiting.
@@ -386,9 +404,9 @@ def _recorded(
 
 
 def digest_at(change: dict[str, Any], roots: Sequence[Any], removed: RemovedKeys) -> str | None:
-    """Return the digest of the value at a change's place.
+    """Return the digest of the current value at the context location that `change` names.
 
-    Return None if the place is missing, or still holds the object that was changed.
+    Return None if the location is missing, or if its container is the very object that the recorded call changed.
     """
     try:
         owner = _at(roots, value_of(change["path"]))
@@ -400,7 +418,10 @@ def digest_at(change: dict[str, Any], roots: Sequence[Any], removed: RemovedKeys
 
 
 def can_fill(change: dict[str, Any], changes: list[dict[str, Any]], roots: Sequence[Any]) -> bool:
-    """Return whether the places of `changes` still hold all the data that the partial `change` omitted."""
+    """Return whether the data that was omitted from the record of `change` is still in the context.
+
+    Only the locations that `changes` name are searched.
+    """
     try:
         if "is_partial" in change and digest_at(change, roots, RemovedKeys()) is not None:
             GivenData(tree for place in _places(changes, roots) for tree in _trees_at(*place)).filled(
@@ -446,7 +467,7 @@ def _trees_at(owner: Any, key: Any) -> list[Any]:
 
 
 def _without_keys(roots: Sequence[Any], path: list[Any], key: Any) -> str:
-    """Format a shared place only up to the first map within its root, since the map's keys may name other people."""
+    """Format the path to a value that several people share. Cut it at the first dict, whose keys may name other people."""
     first = 2 if len(path) > 1 else 1
     maps = (end for end in range(first, len(path) + 1) if isinstance(_at(roots, path[:end]), dict))
     return shown_place(path[:end], WHOLE) if (end := next(maps, 0)) else shown_place(path, key)

@@ -121,9 +121,9 @@ def _values(container: Any) -> Any:
 
 
 def _as_it_was(value: Any, copy: Any, memo: dict[int, Any], is_known: bool = True) -> Any:
-    """Return the earlier snapshot of `value`, rebuilt from its earlier `copy`.
+    """Return a snapshot of `value` as it was when `copy` was made.
 
-    Unless `is_known` is true, a value that has changed is treated as replaced.
+    `is_known` means that `copy` was made from this very object. Otherwise a value that differs counts as a new object.
     """
     if _is_equal(value, copy):
         return _snapshot(value, memo)
@@ -244,7 +244,10 @@ class Earlier(NamedTuple):
         return len(self.node.mark if form_of(type(self.value)) == "set" else self.node.items or ())
 
     def trees(self, among: Container[int] | None = None) -> Iterator[Any]:
-        """Yield the encoded trees of the data, or only of the parts with ids in `among`. Changed objects yield their parts."""
+        """Yield this snapshot's data in encoded form. With `among`, yield only the objects that have these ids.
+
+        An object that has changed since the snapshot is not yielded itself; its earlier contents are yielded one by one.
+        """
         waiting, seen, memo = [(self.node, among is None)], set[tuple[int, bool]](), dict[int, Any]()
         while waiting:
             node, is_wanted = waiting.pop()

@@ -29,7 +29,8 @@ from ..transcripts.transcript import StepsDiverged
 from ..transcripts.typed_values import BY, ITEM, VALUE
 from .fingerprints import fingerprint, numbers_of, parts_of
 
-# Beyond this many assumed retries, the loop evidently needs the effect to be performed again.
+# The maximum number of times that an equal effect is taken for a retry although no error was raised. Beyond it, the loop
+# probably means to perform the effect again.
 GUESSED_RETRIES_MAX = 100
 
 _log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
@@ -53,7 +54,10 @@ class _Effect:
 
 @dataclass(frozen=True, slots=True)
 class Callers:
-    """The lines that request an effect, innermost first. Equal `rounds` identify tasks that were started together."""
+    """The call stack that requests an effect. `lines` are innermost first, and `tasks` are the tasks that it runs in.
+
+    `rounds` has one value for each task. Tasks that were started together, as by `asyncio.gather`, have equal values.
+    """
 
     lines: Sequence[tuple[FrameType, int]]
     tasks: tuple[object, ...] = ()
@@ -81,7 +85,7 @@ class NumberedEffects:
     def __init__(self, keys: TurnKeys) -> None:
         self._keys = keys
         self._effects: dict[tuple[str, str], _Effects] = {}  # Keyed by scope and name.
-        # Counts the effects whose results were reused for other effects.
+        # Counts, by effect name and code digest, the stored results that were returned for a different effect function.
         self._lent: Counter[tuple[str, bytes]] = Counter()
 
     async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
@@ -114,7 +118,8 @@ class NumberedEffects:
             # Reuse the interrupted effect's key, so that the gateway refuses the request if it differs.
             effect = _Effect(next(iter(before.unsettled.keys)), parts)
         if effect is None or effect.state == "done":
-            before.count += 1  # A retry counts too, since earlier releases performed it under this number.
+            # A retry also uses up a sequence number, since earlier releases performed it as a new effect with that number.
+            before.count += 1
         if effect is None:
             key = f"{self._keys.key}:{scope}" if scope else self._keys.key if before.count > 1 else ""
             effect = _Effect(
@@ -124,7 +129,8 @@ class NumberedEffects:
             if refusal is not None and self._keys.branches is not None:
                 self._keys.branches.refuse(effect.key, refusal)
             if self._keys.code is None and not idempotent:
-                # Durable work makes this check later, if the effect is not replayed.
+                # Refuse while an earlier effect of this name is in doubt. Durable work checks that later, unless it replays the
+                # effect.
                 await before.unsettled.check(perform)
             alike.append(effect)
         elif effect.state == "done":
@@ -178,7 +184,7 @@ class NumberedEffects:
 
         assert done.callers is not None
         between = self._keys.history.since(done.history)
-        # Only durable work tracks the ancestor tasks of these callers.
+        # The two effects come from tasks that were started together. Only durable work detects this for nested tasks too.
         if callers.is_beside(done.callers):
             return "unknown" if between.failures and self._keys.branches is None else "again", None
         verdict, frame = judge(
@@ -193,9 +199,9 @@ class NumberedEffects:
         return "unknown" if verdict == "retry" and is_one_of_several else verdict, frame
 
     async def checked(self, name: str, action: Action, perform: Perform) -> Any:
-        """Perform a keyless effect in non-durable work.
+        """Perform an effect that has no explicit idempotency key, in work that is not durable.
 
-        Check that its sequence number does not yield another loop item's result.
+        Its key comes from its position, so in a loop the stored result may belong to another item. Raise `StepsDiverged` if so.
         """
 
         from .values import values_of
@@ -208,7 +214,7 @@ class NumberedEffects:
         def begin() -> Any:
             if self._lent[name, code_id] > 0:
                 raise StepsDiverged(
-                    f"an earlier attempt has done effect {name!r} with these values, at another place of its order",
+                    f"the order of effects changed: an earlier attempt has done effect {name!r} with these values elsewhere",
                     hint="give each effect its own key=, or mark the capability durable=True",
                     outcome_unknown=False,
                 )

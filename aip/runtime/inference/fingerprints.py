@@ -120,7 +120,10 @@ def _items(value: Any) -> list[Any]:
 
 
 def handled(frame: FrameType) -> list[str]:
-    """Return the `ENDS_THE_ATTEMPT` codes that an `except` or `suppress` around the current line catches without re-raising."""
+    """Return the codes of the errors that should end the attempt (`ENDS_THE_ATTEMPT`) but are swallowed in `frame`.
+
+    An error is swallowed if an `except` or `suppress` around the current line catches it without re-raising.
+    """
     handlers = _handlers(frame.f_code, frame.f_code.co_filename)
     return [code for lines, code in handlers if frame.f_lineno in lines]
 

@@ -1,12 +1,12 @@
-"""Detects changes by a tool, node or callback to global variables, which are missing when another process replays the call.
+"""Detects changes that a tool, node or callback makes to global variables. A replay in another process lacks these changes.
 
 All work in a process shares its global variables. Recording their values would store other people's data, and restoring them
 would overwrite other people's changes. So a call's record holds only the variable names and an id of the process.
 
-    a replay of that call              with `repeat_framework_tools` in the plan    without
+    the call is replayed               the plan has `repeat_framework_tools`        the plan does not
     in the same process                goes on                                      goes on
-    in another, and the call is listed goes on, with a warning in the log           the same
-    in another, and it is not listed   stops                                        goes on, with that warning
+    elsewhere; that setting lists it   goes on, with a warning in the log           goes on, with that warning
+    elsewhere; it is not listed        stops                                        goes on, with that warning
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def this_process() -> str:
 
 
 class WatchedVariables:
-    """Snapshots the globals that some code uses when `call` begins. Skips the objects that the call's record covers."""
+    """Snapshots the globals that `code` uses when `call` begins. Skips objects whose changes are recorded with the context."""
 
     def __init__(self, code: Iterable[Any], call: Call) -> None:
         named = {key: space for holder in code for key, space in reach_of(holder).variables.items()}

@@ -1,10 +1,10 @@
-"""Keeps the changes to the context of an `agent_of` from one turn of a conversation to the next.
+"""Carries changes to the context of an agent built with `agent_of` over from one turn of a conversation to the next.
 
 A kept change applies to the value that the application's context function returned at the time. That function may load the
 value from storage, so it can differ in the next turn.
 
-    the function now returns   the kept change
-    the same value             is made again
+    the function now returns   then the change
+    the original value         is made again
     the changed value          is dropped, since the application has saved it
     any other                  is dropped, and the turn stops: either value may be the right one
 """
@@ -62,8 +62,8 @@ def _still_due(record: dict[str, Any], context: Any, state: dict[str, Any], turn
         state.update(turn=turn, before=record, after=record)
     if contested:
         raise StepsDiverged(
-            f"an earlier turn of this conversation has changed {', '.join(contested[:5])} in the context, "
-            "and the application has changed that value since",
+            f"conflicting changes: an earlier turn of this conversation has changed {', '.join(contested[:5])} in the context, "
+            "and the application has since changed that value too",
             hint="send the message again to use the application's value; under aip/v2 only `aip.Kept` fields are kept",
         )
     return record

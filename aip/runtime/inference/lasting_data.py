@@ -1,8 +1,9 @@
 """Decides which data the records of `aip/v1` omit because it may belong to other people (`turns/given_data.py`).
 
-Records omit the data that a changed place already held, if the application keeps that data beyond the turn
-(`turns/lasting_objects.py`). Data that only the turn holds is recorded in full, so a program may build its context differently
-in each attempt. Data that the same person's calls put there is also recorded in full.
+When a call changes a value in the context, its record omits the data that the value already held, if the application keeps that
+data beyond the turn (`turns/lasting_objects.py`). Data that lives only as long as the turn is recorded in full. A replay
+therefore does not need that data, and a program may build its context differently in each attempt. Data that the same person's
+calls added is also recorded in full.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ Found = tuple[list[Any], Any, Any, Any]  # A change, as `differences` yields it.
 
 
 class Trail(NamedTuple):
-    """The data that the application supplied for a place, and the digests of the values that calls have put there since."""
+    """The history of one context location: the data that the application supplied, and digests of the values set by calls."""
 
     given: list[Any]
     digests: deque[str]
@@ -36,10 +37,14 @@ def given_trees(
     trails_of: Callable[[Any], dict[Any, Trail]],
     lasting: Callable[[], set[int]],
 ) -> list[Any]:
-    """Return the long-lived data that each changed place held earlier, from the first snapshot in `before` that has the place."""
+    """Return, in encoded form, the data that the changed values held earlier and that outlasts the turn.
+
+    Each earlier value is read from the first snapshot in `before` that contains its container.
+    """
     unfold(before)
     paths_of, lasting = functools.cache(lambda root: paths_in([before[root]])), functools.cache(lasting)
-    given: list[Any] = []  # All trails share this list, since a call may move data between places.
+    # Every new `Trail` shares this list, since a call may move data from one location to another.
+    given: list[Any] = []
     sources: dict[int, list[Any]] = {}
     for _, owner, key, value in changes:
         root = next(root for root in range(len(before)) if id(owner) in paths_of(root))
@@ -80,7 +85,7 @@ class OutsideChanges:
     def without(
         self, changes: list[Found], memo: dict[int, Any], lasting: Callable[[], set[int]]
     ) -> list[Found]:
-        """Return the changes, except those that contain data which other work has put into a long-lived object."""
+        """Return `changes`, except those that contain data which other work has stored in an object that outlasts the turn."""
         if changes and self._idle is not None:
             self.pause(memo)
             self.resume(memo)

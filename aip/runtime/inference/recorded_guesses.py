@@ -14,7 +14,10 @@ from .state_notes import Seen, decode
 
 
 def guesses_in(transcript: Transcript, work_key: str, work: str) -> Iterator[Guess]:
-    """Yield each place that relied on inference. `work` (agent and capability) is reported where no source line was recorded."""
+    """Yield a `Guess` for each point in the transcript at which AIP inferred what `aip/v2` requires the author to declare.
+
+    `work` names the agent and capability. It is reported as the location if no source line was recorded.
+    """
     keyless: set[tuple[Any, ...]] = set()
     for step in transcript.steps.values():
         begun, values = step.begun, step.begun.values

@@ -4,10 +4,10 @@ A tool that contains a wait, or that a crash interrupted, reruns from its start 
 concurrent call may contain the same value. That record also stores how far each concurrent call had progressed
 (`Progress.position`).
 
-    when the change was first made          when the replay must restore the other call's record
-    before the other call ended             after that change, which the recorded value includes
-    after the other call ended              before that change
-    at the position that the record names   unknown: neither order is certain to be right
+    if the rerun call first made its change    the concurrent call's record must be restored
+    before the concurrent call ended           after the repeated change, since the recorded value includes that change
+    after the concurrent call ended            before the repeated change
+    at the position stored in that record      in an unknown order: either order may be wrong
 
 Snapshots do not show which call has made a change, so the order must be right for each call that may have made it.
 """
@@ -25,7 +25,7 @@ from .context_snapshots import Place
 
 @dataclass(slots=True)
 class Repeated:
-    """A change that one of the calls in `positions` has made."""
+    """A change to the context that a rerun call has made. `positions` maps each call that may have made it to its progress."""
 
     shown: str
     owner: Any  # Keeps the object alive, so that the id in its place is not reused.
@@ -39,7 +39,7 @@ class RepeatedChanges:
     def __init__(self) -> None:
         self.named: set[str] = set()  # The calls that the restored records list as concurrent.
         self._changes: defaultdict[Place, list[Repeated]] = defaultdict(list)
-        # For each place, how far each concurrent call had progressed according to the records.
+        # Maps each context location to the progress that its records state for each concurrent call, by call name.
         self._reached: dict[Place, dict[str, float]] = {}
 
     def add(self, place: Place, change: Repeated) -> None:
@@ -54,14 +54,20 @@ class RepeatedChanges:
         self.named.update(beside)
 
     def overwritten(self, place: Place, around: Iterable[str]) -> None:
-        """Register that a record has overwritten this place. The record includes the changes of its enclosing calls, `around`."""
+        """Note that restoring a call's record has overwritten the context location `place`.
+
+        `around` names the calls that enclose that call. Their changes are not lost, since the record includes them.
+        """
         for change in self._changes.get(place, ()):
             change.is_overwritten = True
             for name in around:
                 change.positions.pop(name, None)
 
     def fault(self, but: Container[str] = ()) -> tuple[str, str, str] | None:
-        """Return (call, place, reason) if a call may have corrupted a value. Skip the calls in `but`, which are undecided."""
+        """Return (call name, context location, reason) if a rerun call may have lost or doubled a change; otherwise None.
+
+        Skip the calls named in `but`, which cannot be judged yet.
+        """
         for place, changes in self._changes.items():
             for change in changes if place in self._reached else ():
                 for name, position in change.positions.items():

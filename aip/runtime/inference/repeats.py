@@ -1,4 +1,4 @@
-"""Decides whether a keyless effect that equals a finished one is its retry, or is meant to happen again (semantics E2′).
+"""Decides whether an effect without an explicit key that equals a finished effect is a retry, or a new effect (semantics E2′).
 
     for month in range(3):                for attempt in range(3):
         await ctx.effect("pay", pay)          try:
@@ -7,17 +7,18 @@
                                               except AgentFailed: ...
 
 The innermost frame that both effects share contains the code that led from the first to the second. Its source shows whether a
-failure can have caused that: a `try` is a *retry* if its success leaves the loop, or sets a variable that the loop tests.
+failure can have caused the repetition. A `try` is a *retry block* if its success leaves the loop, or sets a variable that the
+loop tests. The second effect is then *performed*, *reuses* the first effect's result, or *stops* the work as ambiguous:
 
-    between the two                                              the second effect
-    no retry                                                     is performed
-    a retry, and a step has failed or nothing else leads back    gets the first one's result
-    a retry, in which only steps can fail, and none has          is performed
-    a retry, in which other code can fail                        stops the work
-    a step whose result can end the loop, and no wait            gets the first one's result
-    the same, with a sleep of less than an hour                  stops the work
-    a retry, and a wait has timed out or was cancelled           stops the work: a subscription looks the same
-    a retry that may not end its loop, and a longer sleep        stops the work, likewise
+    the code between the two effects has                           the second effect
+    no retry block                                                 is performed
+    a retry block; a step failed, or only a failure repeats it     reuses the result
+    a retry block in which only steps can fail; none failed        is performed
+    a retry block in which other code can fail                     stops the work
+    a step whose result can end the loop, and no wait              reuses the result
+    such a step, and a sleep of less than an hour                  stops the work
+    a retry block; a wait timed out or was cancelled               stops the work: it may be a recurring effect
+    a retry block that may not end its loop, and a longer sleep    stops the work: it may be a recurring effect
 """
 
 from __future__ import annotations
@@ -95,9 +96,10 @@ def _judge(
     counted: frozenset[str],
     measured: frozenset[str],
 ) -> Verdict:
-    """Judge two equal effects by their function's source.
+    """Return whether the second of two equal effects is a retry. `before` and `now` are their bytecode offsets in `code`.
 
-    `measured` names the numbers that are tracked, and `counted` those of them that changed between the two effects.
+    `measured` names the integer variables and container lengths that are tracked. `counted` names those that changed between
+    the two effects.
     """
     has_failed = between.failure or between.lapse
     first, second = in_function(path_to(code, before)), in_function(path_to(code, now))
@@ -138,7 +140,7 @@ def _judge(
                 isinstance(node, ast.Continue) and node not in walk(handlers) for node in walk(outer)
             )
             if is_within and (there is not here or start(loops[-1]) > start(block)):
-                # Each try makes several effects, and AIP cannot know which of them is repeated.
+                # Each pass through the `try` block performs several effects, and AIP cannot know which one is being retried.
                 if has_failed:
                     return "unknown"
             elif has_failed or is_certain:
@@ -173,7 +175,10 @@ def _judge(
 def _by_progress(
     loop: ast.AST, tested: set[str], counted: frozenset[str], measured: frozenset[str], is_periodic: bool
 ) -> Verdict:
-    """Judge a loop round in which a step failed. It is a retry if the list that the `while` tests has the same length."""
+    """Return whether the iteration after a failed step is a retry, judging by the loop's progress.
+
+    It is a retry if the list that the `while` condition tests has not changed in length.
+    """
     lengths = {f"len({name})" for name in tested} & measured
     is_stuck = bool(lengths) and not lengths & counted
     if not isinstance(loop, ast.While):
@@ -196,7 +201,7 @@ def _handlers(block: ast.AST) -> list[ast.AST] | None:
 
 
 def _on_success(block: ast.AST, handlers: Sequence[ast.AST], loops: Sequence[ast.AST]) -> list[ast.stmt]:
-    """Return the statements that a failure within the block may skip."""
+    """Return the statements that an exception in the `try` or `with` statement `block` may skip."""
     skipped: list[ast.stmt] = [*getattr(block, "body", ()), *getattr(block, "orelse", ())]
     if any(isinstance(node, ast.Continue) for node in walk(handlers)):
         skipped += [node for node in getattr(loops[-1], "body", ()) if start(node) > start(block)]
@@ -242,7 +247,11 @@ def _may_fail(node: ast.AST) -> bool:
 
 
 def _goes_on_by_result(loop: ast.AST, counted: frozenset[str], after: ast.AST | None = None) -> bool:
-    """Return whether a loop's exit depends on a helper that may have handled the failure, or on an await that follows `after`."""
+    """Return whether the result of an `await` decides when the loop ends.
+
+    With `after`, only awaits after that node count. Without it, only awaits of helper functions count, since a helper may have
+    caught the failure.
+    """
 
     def decides(awaited: ast.Await) -> bool:
         if after is not None:

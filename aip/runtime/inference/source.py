@@ -1,12 +1,12 @@
 """Analyses the source around a line of the agent's code, for facts that frames and values do not show.
 
     `site_of`     whether the line is in a loop, and which variables its step and the rest of its function depend on
-    `reads_map`   whether the line uses the result of its step as a map
-    `tested`      the attributes whose test has led to an exception
-    `stored_names`, `restored_attributes`    what a function puts into the agent, and what `on_start` takes from a checkpoint
-    `ways_of_change`    whether a number of the state is added to, or set
+    `reads_map`   whether the line uses the result of its step as a dict
+    `tested`      the attributes in the conditions that led to a `raise` or a failed `assert`
+    `stored_names`, `restored_attributes`    the variables stored in attributes; the attributes that `on_start` restores
+    `ways_of_change`    whether the code adds to a number in the agent's state, or overwrites it
 
-For code without a source file, the answers are conservative: a replay stops rather than matches a record.
+For code without a source file, the answers are conservative: a replay stops rather than risk using the wrong record.
 """
 
 from __future__ import annotations
@@ -218,7 +218,10 @@ class _Sources:
         return fresh
 
     def of(self, name: str, seen: tuple[str, ...] = ()) -> set[str]:
-        """Return `{name}`, or its other input variables if it is computed from the clock or a fresh id."""
+        """Return the set of variables that identify the value of `name`.
+
+        That is `name` itself or, if it is computed from the clock or a fresh id, the other variables in that computation.
+        """
         values = self._values.get(name, [])
         if name in seen or not values or len(values) != self._stores.count(name):
             return {name}
@@ -367,9 +370,10 @@ def restored_attributes(kind: type) -> frozenset[str] | None:
 
 
 def ways_of_change(nodes: Iterable[ast.AST | None], attribute: str, key: object) -> set[str]:
-    """Return how these nodes change a number in an attribute: `add` to it, `set` it, or otherwise `compute` it from itself.
+    """Return the ways in which `nodes` change a number stored in `attribute`.
 
-    `key` is the last key or name in the path to the number.
+    The ways are "add", "set", and "compute" for any other use of the old value. `key` is the dict key or attribute name that
+    directly holds the number.
     """
     by_name, by_variable = set[str](), set[str]()
     for assignment in (part for node in nodes if node is not None for part in ast.walk(node)):

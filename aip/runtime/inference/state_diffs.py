@@ -180,7 +180,10 @@ class Difference(NamedTuple):
 def differences(
     old: Picture, new: Picture, path: Path = (), owners: tuple[Any, ...] = ()
 ) -> Iterator[Difference]:
-    """Yield the innermost differences between two snapshots. A new object with new opaque parts counts as a single difference."""
+    """Yield the innermost differences between two snapshots.
+
+    A replaced object that contains a new opaque object, such as a lock, counts as a single difference.
+    """
     if old.digest == new.digest:
         return
     if old.value is new.value:
@@ -255,7 +258,7 @@ class Trace:
         }
 
     def repeats(self, old: Picture, new: Picture, is_replayed: Callable[[Position], bool]) -> bool:
-        """Return whether a replay that turned `old` into `new` has repeated one of the traced changes."""
+        """Return whether a replay that changed the attribute from `old` to `new` has repeated an earlier attempt's change."""
         remaining = {type(held) for key, held in self.objects.items() if key in new.opaque}
         added = Counter(map(type, new.opaque.values())) - Counter(map(type, old.opaque.values()))
         if remaining & added.keys():

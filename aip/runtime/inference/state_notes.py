@@ -1,12 +1,12 @@
 """The records (*notes*) that durable work keeps about its agent's attributes, and how its next attempt reads them. Pure.
 
-A *code segment* is the code that runs between two steps. It is identified by its *position*: the place of the latest outcome in
-the work's records, and the number of steps requested since.
+A *code segment* is the code that runs between two steps. It is identified by its *position*: the index of the latest step
+outcome in the work's records, and the number of steps requested since. There are four kinds of note:
 
     Seen      a code segment has read these attributes, and changed some
-    Saved     the checkpoint at the end of a code segment is made, and includes the changes up to that note
-    Failed    an attempt has failed or was cut off; its last changes are to be taken back if a retry makes them again
-    Reset     an attempt has found changes lost with a restart, or has taken those of a `Failed` back
+    Saved     the checkpoint at the end of a code segment was saved, and includes the changes up to a given note
+    Failed    an attempt has failed or was cut off; its last changes must be undone if a retry makes them again
+    Reset     an attempt has found that a restart lost changes, or has undone the changes of a `Failed` note
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ Position = tuple[float, int]
 class Seen(msgspec.Struct, frozen=True, array_like=True, tag="v"):
     """Records the attributes that a code segment read.
 
-    A value is b"" if it is unchanged since its last use, or is unrecordable.
+    `values` maps each name to its encoded value. That is b"" if the value is unchanged since its last use, or cannot be
+    recorded.
     """
 
     number: int
@@ -76,7 +77,10 @@ decode: Callable[[bytes], Note] = msgspec.msgpack.Decoder(Note).decode
 
 @dataclass(slots=True)
 class Read:
-    """One attribute's use in one code segment. If it was changed, `number` and `memory` come from the note of that change."""
+    """One code segment's use of one attribute.
+
+    If the segment changed the attribute, `number` identifies the record of that change, and `memory` the agent instance.
+    """
 
     attempt: int
     value: bytes = b""
@@ -132,10 +136,10 @@ class History:
     def reset(
         self, memory: bytes, places: Container[float], has: Callable[[int, bytes, str], bool]
     ) -> tuple[Reset, list[Change]]:
-        """Void the changes that this attempt will make again. Return the note, and the changes that must be undone first.
+        """Mark as void the changes that this attempt will make again. Return a `Reset` record, and the changes to undo first.
 
-        `places` are the positions of the replayed outcomes. `has` returns whether the agent's state includes a note's change to
-        an attribute.
+        `memory` identifies the agent instance. `places` are the record indexes of the replayed step outcomes. `has(number,
+        memory, name)` returns whether the agent's state includes the change that record `number` made to the attribute `name`.
         """
         void = {pair for reset in self._resets for pair in reset.void}
         lost = {pair for reset in self._resets for pair in reset.lost}
@@ -151,7 +155,7 @@ class History:
             ]
             if not earlier:
                 changes = [change for change in changes if (change.number, change.name) not in void]
-            # After a restart, the state may include a change but not its later undo.
+            # Find the changes that still need undoing. A state restored after a restart may include a change but not its undo.
             left = [
                 change
                 for change in changes

@@ -407,13 +407,14 @@ _UNSHARED = _references([[]])[0][1]
 
 
 class Graft:
-    """Moves the objects that a replay's variables refer to from its copy of an attribute into a newer value.
+    """Reconnects a replay's local variables to the agent's real state, after the replay has worked on a copy of an attribute.
 
     After `row = self.rows["a"]` and a wait, `row` must be that row of the agent's state, including changes by other turns. A
-    variable cannot be rebound from outside, so its object receives the newer object's parts and replaces it in the state.
+    variable cannot be rebound from outside. So the copied row receives the real row's contents, and replaces the real row in
+    the state.
 
-    `own` holds the ids of objects that the work has stored in the state. Other turns may have replaced or edited such an
-    object. If it is unclear which, the work keeps its object, which is listed in `unsure`.
+    `own` holds the ids of objects that this work has stored in the state. If it is unclear whether another turn has replaced or
+    edited such an object, the variable keeps its object unchanged, and the object is listed in `unsure`.
     """
 
     def __init__(self, own: Container[int]) -> None:
@@ -463,7 +464,7 @@ def _names(node: Any) -> dict[str, Any]:
 
 
 def _place_of(item: Any, index: int, before: Any, now: Any, taken: Container[int]) -> int | None:
-    """Return the new index of an item after other turns have changed its list; None if it is gone."""
+    """Return the index in the list `now` of the item that was at `index` in the list `before`; None if it is gone."""
     free = [(at, other) for at, other in enumerate(now) if at not in taken]
     free.sort(key=lambda pair: pair[0] != index)
     names = _names(item)

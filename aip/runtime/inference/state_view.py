@@ -1,21 +1,22 @@
 """Controls how one attempt at durable work sees its agent's attributes, so that each change takes effect once (semantics W21).
 
-    self.balance -= 10                    the first attempt reads 100, notes it, and changes the agent
-    await ctx.checkpoint(self.balance)    a step
+    self.balance -= 10                    the first attempt reads 100, records it, and changes the agent
+    await ctx.checkpoint(self.balance)    this ends the code segment, as every step does
     await ctx.sleep("3d")                 meanwhile another message adds 5
     return self.balance                   the replay has changed a copy of 100; here it reads the agent's 95
 
-Each *code segment* between two steps records the attributes that it reads, unless they are as the work left them
-(`state_notes.py`). A replay of the segment gets copies of these values. From the first segment that is new, or that failed and
-was undone, the code gets the agent's real attributes. A change that a restart has lost is reapplied from the copy.
+A *code segment* is the code between two steps. Each segment records the attributes that it reads, except those that are
+unchanged since this work last used them (`state_notes.py`). A replay of the segment gets copies of these values. From the first
+segment that is new, or that failed and was undone, the code gets the agent's real attributes. A change that a restart has lost
+is reapplied from the copy.
 
 A value that cannot be written, such as a secret, is copied from memory (`state_cache.py`). If a value cannot be copied, as with
 an array, the replay works on the agent's real value, and stops if it repeats a change there (`state_watch.py`).
 
-Only the capability's own tasks see copies. The functions of its steps, other turns, threads and AIP see the agent.
+Only the capability's own tasks see copies. Step functions, other turns, threads and AIP itself see the real attributes.
 
-Source: Restate journals each read and write of an object's state, and replays the reads. Its objects take no other message while
-they wait, and their state has no Python aliases.
+Source: Restate journals each read and write of an object's state, and replays the reads. Unlike agents, its objects handle no
+other message while they wait, and no local variable can refer into their state.
 """
 
 from __future__ import annotations
@@ -105,7 +106,7 @@ class StateView:
         self._memory = state_marks.memory_of(agent)
         self._history = history = History(records.notes)
         if (mark := self._memory.mark_of(records.work)).number > history.number:
-            # Another turn saved the state, and a crash occurred before the notes of these changes were written.
+            # Another turn's checkpoint saved this work's changes, but a crash lost their record. Write a replacement record.
             names = dict.fromkeys(filter(self._is_kept, self._attributes), b"")
             history.apply(lost := Seen(mark.number, b"", 0, (mark.place, mark.steps), names, (*names,)))
             self._write(lost)
@@ -126,7 +127,8 @@ class StateView:
         self._copies: dict[str, Any] = {}
         self._open: dict[str, Snapshot] = {}  # The attribute values at the start of the open code segment.
         self._left: dict[str, Snapshot] = {}  # The attribute values as the work last left them.
-        self._on_record: set[str] = set()  # The attributes whose `_left` value a replay can reproduce.
+        # The attributes for which a replay can reproduce the value that this work last left.
+        self._on_record: set[str] = set()
         self._unwritten: list[tuple[Position, str, Snapshot]] = []
         self._changed: set[str] = set()
         self._changes: deque[tuple[int, bytes, Position, str, Snapshot, Snapshot]] = deque(maxlen=CHANGES_MAX)
@@ -163,7 +165,8 @@ class StateView:
         if changes:
             memory.mark(self._records.work, Mark(note.number, -1))
         elif saved > history.saved:
-            memory.mark(self._records.work, mark._replace(starts_left=0))  # The mark no longer expires.
+            # The checkpoint has changes that the work's records do not list as saved, so keep its marker for them indefinitely.
+            memory.mark(self._records.work, mark._replace(starts_left=0))
 
     def _take_back(self, change: Change) -> bool:
         """Undo a change of a failed attempt. Return False if the values needed for that are unavailable."""
@@ -183,13 +186,14 @@ class StateView:
     def _start_watches(self, standing: set[str]) -> None:
         """Watch the attributes that this work changed but cannot copy.
 
-        `standing` names the attributes whose changes still apply.
+        `standing` names the attributes for which a failed attempt's changes could not be undone.
         """
         for name, reads in self._history.reads.items():
             changes = {at: read for at, read in reads.items() if read.number}
             is_restarted = any(read.memory != self._memory.id for read in changes.values())
             if is_restarted and SECRET.search(name) and not any(read.value for read in reads.values()):
-                self._live.add(name)  # The attribute's earlier values were only in memory.
+                # A restart has lost the secret's earlier values, so it cannot be replayed.
+                self._live.add(name)
                 self._unrecorded.add(name)
             if name in self._unrecorded | standing and name not in self._history.tested:
                 self._watch.expect(name, changes, self._is_kept(name))
@@ -215,7 +219,7 @@ class StateView:
             self._watch.begin(name, self._outside[name])
 
     def values_for(self, name: str, is_set: bool = False) -> dict[str, Any]:
-        """Return the dict that the attribute hooks should use for this attribute: the copies or the agent's own attributes."""
+        """Return the dict in which to read or set the attribute `name`: the replay's copies, or the agent's real attributes."""
         if name not in self._open:
             self._enter(name)
         if name not in self._copies:
@@ -257,7 +261,8 @@ class StateView:
             return False
         is_last = self._at[0] >= self._last_place
         if read is None:
-            # An update may have added a step, which shifts the positions after it.
+            # If the code was edited since the last attempt, an added step may have shifted this position past the recorded
+            # positions.
             is_new = self._at > self._last_noted and (is_last or not self._records.is_edited)
         # This code segment's checkpoint has not been saved yet.
         elif read.is_saving and self._at not in self._history.saved_at:
@@ -269,13 +274,14 @@ class StateView:
         else:
             is_new = read.is_void or (read.is_lost and not self._is_kept(name))
         if is_new:
-            # A checkpoint must not mix this live attribute with copies of the others.
+            # End the replay for all attributes that `on_start` may restore, so that no checkpoint mixes real values with
+            # copies.
             if self._is_kept(name):
                 self.end_replay()
             return False
         is_changed = any(other.number for other in reads.values())
         if is_last and self._records.is_retry and not is_changed:
-            return False  # A person may have fixed the value before the retry.
+            return False  # Use the real value, which a person may have fixed before the retry.
         return is_changed or any(other.value for other in reads.values())
 
     def _reads_here(self) -> list[Read]:
@@ -350,7 +356,10 @@ class StateView:
         return Snapshot.of(self._copies[name] if name in self._copies else self._of_agent(name))
 
     def _redo(self, name: str, before: Snapshot, after: Snapshot) -> bool:
-        """Reapply a change that a restart lost, which the replay has just made to a copy. Return False on a conflict."""
+        """Apply the change from `before` to `after` to the agent's real attribute, since a restart has lost that change.
+
+        Return False if it conflicts with another turn's change.
+        """
 
         def merge(live: Any, old: Any, new: Any, key: object) -> Any:
             # Another turn has created the same list or counter.
@@ -404,8 +413,11 @@ class StateView:
             self._at = self._at[0], self._at[1] + 1
 
     def resumes(self, place: float) -> None:
-        """Resume tracking after the step outcome at `place`, since the code may change the state through its variables."""
-        # Fractional places were inserted by edited code.
+        """Resume tracking attributes after a step returns. `place` is the index of the step's outcome in the work's records.
+
+        Attributes used earlier are tracked again, since the code may change them through local variables.
+        """
+        # A fractional `place` belongs to a step that a code edit inserted between the recorded steps.
         if place and place == int(place) and not self._stopped():
             self.flush()
             self._at = place, 0
@@ -452,7 +464,7 @@ class StateView:
                 is_copied = (
                     before.foreign == after.foreign and not is_uncopied and name not in self._unrecorded
                 )
-                # Keep changes that involve objects such as locks, since a lock has to be released.
+                # Undo only changes to plain data. Other changes must stay, since the `finally` block may have released a lock.
                 if is_changed and is_copied:
                     self._change(name, after.value(), before.value())
                 continue
@@ -508,7 +520,7 @@ class StateView:
         is_shared = self._end_watch(
             name, before, is_changed and (name in self._unrecorded or not after.is_data)
         )
-        # A replay has to store its own objects in the attribute, and to use the real client.
+        # A copy will not do if the code stored or removed an object that is not data, or if the value wraps a live client.
         needs_agent = before.foreign != after.foreign or (after.has_service and not after.is_data)
         return is_shared or (is_changed and needs_agent and not self._is_kept(name))
 
@@ -524,7 +536,8 @@ class StateView:
     def _value(self, name: str, snapshot: Snapshot, is_changed: bool) -> bytes:
         kind = type(self._attributes.get(name))
         if not is_changed and name not in self._changed and is_plain_class(kind) and has_methods(kind):
-            return b""  # Do not record the object: while only steps change it, it is treated as a service.
+            # Treat an object with methods as a client, and do not record it unless code outside a step has changed it.
+            return b""
         self._on_record.add(name)
         if len(snapshot.data) <= SMALL_BYTES and (data := self._recorded(name, snapshot)):
             return data
@@ -576,7 +589,10 @@ class StateView:
         save: Callable[[Any], Awaitable[None]],
         step: Callable[[Callable[[], Awaitable[None]]], Awaitable[Any]],
     ) -> None:
-        """Run a `ctx.checkpoint` call of the work's own code as a step."""
+        """Run a `ctx.checkpoint` call of the agent's code as a recorded step.
+
+        `save` stores the state, and `step` runs the step.
+        """
         if self._stopped() == "waiting":
             raise asyncio.CancelledError
         if self._at[0] < self._records.older_place:
@@ -586,7 +602,8 @@ class StateView:
         self.flush(is_saving=True)
         self._write_large(only_changed=True)
         at, restored = self._at, [name for name in self._copies if self._is_kept(name)]
-        # A checkpoint built from replay copies must not overwrite a newer state.
+        # During a replay, `state` may come from copies of older values. Detect that, so that it does not overwrite a newer
+        # checkpoint.
         is_outdated = (at in self._history.saved_at and at[0] < self._last_place) or any(
             not self._snapshot(name).equals(Snapshot.of(self._of_agent(name))) for name in restored
         )
@@ -607,7 +624,10 @@ class StateView:
             memory.forget(work)
 
     def _undo_older(self) -> None:
-        """Undo the changes that precede a checkpoint made by an earlier release, which recorded no state notes."""
+        """Undo the changes that this replay has repeated, since a checkpoint from an earlier AIP release already includes them.
+
+        That release did not record attribute values, so the replay has changed the real attributes.
+        """
         self.flush()
         at = self._at
         while self._changes:
@@ -680,7 +700,7 @@ class StateView:
                     twin.swap_back(parent)
 
     def forget(self) -> None:
-        """Drop the work's marks and cached values, once its recorded success shows that the agent has all its changes."""
+        """Drop the in-memory data kept for replaying this work, which is no longer needed once its success is recorded."""
         self._memory.forget(self._records.work)
         self._watch.forget()
 

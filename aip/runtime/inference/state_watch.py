@@ -30,8 +30,8 @@ from .state_notes import Position, Read
 from .state_values import ABSENT, IMMUTABLE, Snapshot, of_class
 from .values import SECRET
 
-# A value up to this weight is compared after each step, since the code may change it through a variable. A heavier value is
-# compared only in the code segments that access its attribute.
+# A value whose comparison costs at most this much (`Picture.weight`) is compared after each step, since the code may change it
+# through a local variable. A larger value is compared only when the code accesses its attribute.
 LIGHT_WEIGHT_MAX = 1_024
 _CURE = (
     "make the change in the function of a `ctx.step`; or keep the value as lists, dicts, numbers and dataclasses, in an "
@@ -52,7 +52,7 @@ def is_outside(kind: type, name: str) -> bool:
 
 @dataclass(slots=True, eq=False)
 class _Replay:
-    """The replay of an attribute whose value already includes the work's earlier changes, up to the position `until`."""
+    """Tracks the replay of one attribute whose real value already includes the work's changes up to the position `until`."""
 
     until: Position
     earlier: Trace
@@ -61,7 +61,7 @@ class _Replay:
 
 
 class Watch:
-    """Tracks one attempt's changes to the agent's real values. `places` are the positions of the replayed outcomes."""
+    """Tracks one attempt's changes to attributes that cannot be copied. `places` are the record indexes of replayed steps."""
 
     def __init__(self, agent: object, work: str, places: Container[float]) -> None:
         self.refusal: StepsDiverged | None = None
@@ -78,7 +78,10 @@ class Watch:
         self._pictures: dict[str, Picture] = {}  # The values at the start of the open code segment.
 
     def expect(self, name: str, changes: Mapping[Position, Read], is_kept: bool) -> None:
-        """Watch the replay of the earlier changes that the attribute's value still includes."""
+        """Prepare to detect whether the replay repeats any of the earlier `changes` that the attribute `name` still includes.
+
+        `is_kept` means that `on_start` may restore the attribute from a checkpoint.
+        """
         trace = self._cache_of(name).trace(name)
         positions = [
             at
@@ -90,7 +93,7 @@ class Watch:
             self._replays[name] = _Replay(max(positions), trace.copy() if trace else Trace())
 
     def value_of(self, name: str) -> Any:
-        """Return the value that the code gets for this attribute when there is no copy."""
+        """Return the agent's real value of the attribute `name`, from the instance or its class."""
         if name in self._attributes:
             return self._attributes[name]
         value = of_class(self._kind, name)
@@ -108,10 +111,11 @@ class Watch:
             (self.light.add if is_light else self.light.discard)(name)
 
     def end(self, name: str, before: Snapshot, at: Position | None, is_followed: bool, undoes: bool) -> bool:
-        """End a code segment's use of an attribute. Return whether it changed an object that a copy would share with the agent.
+        """Stop watching the attribute `name` at the end of the code between two steps.
 
-        `at` is None if the attempt was stopped. `is_followed` forces a comparison although the value was data. With `undoes`,
-        such a change is reverted.
+        Return whether that code changed an object that cannot be copied for a replay. With `undoes`, such a change is reverted.
+        `at` is the code's position, or None if the attempt was stopped. `is_followed` forces a comparison even if the value was
+        plain data at the start.
         """
         old = self._pictures.pop(name, None)
         if old is None and not is_followed:
@@ -134,7 +138,8 @@ class Watch:
             trace.add([] if replay else changes, at)
         if replay:
             if replay.latest is not None and replay.latest.digest != old.digest:
-                self._judge(name, replay)  # Another turn has changed the value between two code segments.
+                # Another turn has changed the value since the last step, so check the replay's changes so far separately.
+                self._judge(name, replay)
             replay.start, replay.latest = replay.start or old, new
         return is_shared
 

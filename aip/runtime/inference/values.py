@@ -82,7 +82,8 @@ def values_of(
     live = _of([*((frame, site.live) for frame, site in sites), *arguments]) if sites else b""
     code = b"".join(_code_digest(frame.f_code) for frame, _ in lines[:CALLERS_MAX])
     if action is not None and not (sites and sites[0][1].names_step):
-        code = b""  # The requesting function has already returned, or belongs to another task.
+        # Omit the code digest, since the innermost remaining frame does not request the step itself.
+        code = b""
     if action is None:
         return Values(where(lines), code, live=live, is_in_loop=is_repeated)
     bound = [*parts_of(action)[1]]
@@ -123,7 +124,7 @@ def _parameters(frame: FrameType) -> tuple[str, ...]:
 
 
 def _stable(sites: Sequence[tuple[FrameType, Site]]) -> tuple[bytes, bool]:
-    """Return `Values.stable`, and whether other lines may use the timestamps and ids that it omits."""
+    """Return a digest of a step's input variables without timestamps and fresh ids, and whether other lines may use those."""
     (frame, site), (caller, call) = sites[0], sites[:2][-1]
     named = dict(enumerate(_parameters(frame)))
     passed = {

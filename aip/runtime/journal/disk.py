@@ -218,7 +218,8 @@ def convert_journals(home: Home) -> int:
             storage = DiskStorage(folder, _SEALING)
         except JournalHeld:
             if not sealed_journal.is_wanted(folder):
-                raise  # The key is gone after decryption, so skipping this journal would leave it unreadable.
+                # The directory is being decrypted and its key will be deleted, so a skipped journal would become unreadable.
+                raise
             continue
         count += storage.converted
         storage.close()

@@ -4,14 +4,14 @@ Deleting data needs space too, for its records in the journal and the audit log.
 `reserve/`, and releases it in steps:
 
     state    free space                            the reserve
-    room     at least an eighth of the reserve     whole
-    full     has fallen below that                 half is removed: work in progress ends, and processes can start
-    full     less, when cleanup is requested        more is removed (`make_room`): `aip gc`, `aip run rm`, `aip up`, `aip down`
+    room     at least an eighth of the reserve     complete
+    full     has fallen below that                 half is removed, so that running work can finish and processes can start
+    full     too little for a cleanup              `make_room` removes more, for `aip gc`, `aip run rm`, `aip up`, `aip down`
     room     the removed part plus a quarter       refilled
 
-New work is refused from the first step until the last (`actors/root/readiness.py`), so it cannot use up the reserve; another
-program that keeps writing can. The reserve consists of many files, since a disk may run out of inodes first. It holds no space
-on a file system that compresses zeros, such as ZFS.
+New work is refused for as long as the state is `full` (`actors/root/readiness.py`), so it cannot use up the released space.
+Another program that keeps writing can. The reserve consists of many files, since a disk may run out of inodes first. It holds
+no space on a file system that compresses zeros, such as ZFS.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ class Reserve:
         return 0 if is_out_of_inodes else disk.f_bavail * disk.f_frsize
 
     def _has_room(self, size_bytes: int, tried_bytes: int = 0) -> bool:
-        """Check the reported free space, then try an allocation, since the report ignores a user's quota."""
+        """Return whether `size_bytes` are free. Also try an allocation, since the reported free space ignores a user's quota."""
         if self._free_bytes() < size_bytes:
             return False
         try:

@@ -55,7 +55,7 @@ def sealed(folder: Path, data: bytes) -> bytes:
 
 
 def continued(folder: Path, name: str) -> SealedFile | None:
-    """Return an encryptor for appending to an encrypted file; None for an unencrypted file."""
+    """Return an encryptor for appending to the existing file `name`; None if that file is not encrypted."""
     with (folder / name).open("rb") as file:
         head = file.read(HEAD_BYTES)
     return SealedFile(opener_at(_place(folder, _salt(head))), head) if is_sealed(head) else None

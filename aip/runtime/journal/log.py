@@ -203,7 +203,10 @@ class Journal:
     def advance_term(self, term: int) -> None:
         """Set the term for new records, after a change of owner or leader. Raise `UsageError` if the term would decrease."""
         if not self.term <= term <= INDEX_MAX:
-            raise UsageError(f"term {term} is behind {self.term}", hint="a newer owner has written here")
+            raise UsageError(
+                f"outdated term: {term} is behind the journal's term {self.term}",
+                hint="a newer owner has written to this journal",
+            )
         self.term = term
 
     def newest_snapshot(self) -> Snapshot | None:
@@ -269,7 +272,7 @@ class Journal:
         at = at or self.position
         if not self.snapshot_index <= at.index <= self._end.index:
             raise UsageError(
-                f"cannot take a snapshot at {at.index}: the journal holds {self.snapshot_index} to {self._end.index}"
+                f"cannot take a snapshot at index {at.index}: the valid indexes are {self.snapshot_index} to {self._end.index}"
             )
         # Sync first, since a snapshot that is ahead of the log would hide the loss of the log's last records.
         self.sync()
@@ -362,7 +365,7 @@ class Journal:
             self._size_bytes = self._storage.open(last_name)
             self._sync_locked()  # Replay must return only records that a power cut can no longer lose.
         elif snapshot:
-            # The log ends before the snapshot, so continue it in a new segment after the snapshot.
+            # The snapshot is newer than the last record on disk, so start a new segment at the snapshot's index.
             self._begin_segment(Chain(snapshot.term, snapshot.index, crc32(snapshot.state)))
         else:
             self._begin_segment(self._end)

@@ -1,14 +1,14 @@
 """A sorted map of bytes in the pages of a journal (`pages.py`): a B-tree of two levels, copied on write.
 
     page        magic 8s | number u64 | zero 8 | checksum u32 | the entries of a range of keys, as a map of MessagePack
-    snapshot    the first key and the number of each page, and the changes that are not yet in one
+    snapshot    the first key and the number of each page, and the changes that are not yet in a page
 
-Memory holds the snapshot's part and a few pages. No key is in two pages, so a compaction erases what was removed. The cost is
-that a changed page is rewritten in full at each snapshot. `passivated_agents.py` writes less, but keeps an index line in memory
-for each key.
+Memory holds the data listed for the snapshot, and a few cached pages. No key is in two pages, so compacting the journal erases
+removed entries from disk. The cost is that a changed page is rewritten in full at each snapshot. `passivated_agents.py` writes
+less, but keeps an index line in memory for each key.
 
-With a buffer, a page is rewritten only when a key is removed from it, or when its changes fill its share of the buffer. Other
-changes stay in the snapshot, and the old values stay in their pages.
+If the map has a write buffer, a page is rewritten only when a key is removed from it, or when its pending changes fill its
+share of the buffer. Other changes stay in the snapshot, and the old values stay in their pages.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class PagedMap:
         self._page.cache_clear()
 
     def check_cleared(self) -> None:
-        """Raise `Corrupt` if a damaged page would keep cleared entries on disk."""
+        """Raise `Corrupt` if entries removed by `clear` cannot be erased from disk because their page is damaged."""
         for number in self.root.cleared.keys() & self.root.numbers:
             self._page(number)
 

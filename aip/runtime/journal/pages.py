@@ -23,7 +23,8 @@ class Pages:
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        # Start above the last record's index too, so that a restart does not reuse the number of a removed page.
+        # The existing pages do not show which numbers removed pages had. Start above the last record's index too, to avoid
+        # reusing those numbers after a restart.
         self.next_number = 1 + max([journal.last_index, *journal.pages()])
         self.named: frozenset[int] = frozenset()  # The pages that the newest snapshot on disk refers to.
         self._unwritten: dict[int, bytes] = {}
@@ -41,9 +42,10 @@ class Pages:
     def storing(
         self, named: frozenset[int], write_snapshot: Callable[[], None], *, is_alone: bool
     ) -> Callable[[], None]:
-        """Return a function that writes the new pages and their snapshot, then removes old pages. It may raise `DiskFull`.
+        """Return a function that writes the new pages, calls `write_snapshot`, and then removes unused pages.
 
-        The pages of the previous snapshot are kept, unless `is_alone` is set.
+        `named` has the numbers of the pages that the new snapshot uses. The previous snapshot's pages are kept too, unless
+        `is_alone` is set. The function may raise `DiskFull`.
         """
         new = {number: page for number, page in self._unwritten.copy().items() if number in named}
         self._unwritten = dict(new)

@@ -31,8 +31,8 @@ import msgspec
 from ...errors import Corrupt, FromLater
 
 INDEX_MAX = 2**63 - 1
-# The maximum number of bytes to checksum when searching a bad tail. Only data crafted to look like records needs more, and is
-# refused.
+# The maximum number of bytes to checksum when searching for a valid record after a corrupt one. Only data crafted to look like
+# records needs more, and such a file is refused.
 SEARCH_BYTES_MAX = 2**30
 
 # The version's digits overwrite the end of the magic string, of which five letters must remain to identify the file type.

@@ -1,9 +1,9 @@
-"""Replicated journals (`aip/consensus`), which are written as usual and become durable once a majority of replicas has the
-data.
+"""Replicated journals (`aip/consensus`): a record becomes durable once a majority of the replicas has it.
 
-The replicator reads the appended bytes from the files, so a writer only waits for it. Without a majority, `durable` waits as it
-does for a slow disk, and returns when the majority is back. An error at that point would leave work half done, since the record
-is already written. Instead the client's *request* times out (`within_patience`), with an unknown outcome.
+The replicator reads the appended bytes from the files, so a writer appends as usual and then waits for the replicator. Without
+a majority, `durable` waits as it does for a slow disk, and returns when the majority is back. Raising an error instead would
+leave work half done, since the record is already written. Only the client's *request* times out (`within_patience`), with an
+unknown outcome.
 """
 
 from __future__ import annotations
@@ -40,7 +40,10 @@ class Replicas:
         self._flushes: Batcher[None, None] = Batcher(flush_for, lambda _: 0)
 
     async def majority(self, meanwhile: Awaitable[None] | None = None) -> None:
-        """Wait for a majority, however long that takes. Callers that wait together share one flush."""
+        """Wait, with no time limit, until a majority of replicas has all writes. Await `meanwhile` during that wait.
+
+        Concurrent callers share one flush.
+        """
         overdue, flushed = _overdue.get(), self._flushes.submit(None)
         timer = None if overdue is None else self._loop.call_later(PATIENCE_S, overdue.cancel)
         try:
@@ -96,7 +99,9 @@ class ReplicatedJournal(Journal):
         self._touch(self._storage)
 
     def _touch(self, storage: Storage) -> None:
-        """Touch the folder, so that the replicator resumes watching it if it was idle (`aip/consensus/watcher.py`)."""
+        """Update the folder's modification time, so that the replicator resumes watching an idle folder
+        (`consensus/watcher.py`).
+        """
         if isinstance(storage, DiskStorage) and abs(time.time() - self._touched_at) > TOUCH_EVERY_S:
             self._touched_at = time.time()
             storage.touch()

@@ -2,23 +2,24 @@
 
     journal = StateJournal(DiskStorage(folder, holder), table)     the table as it was when the last process ended
     journal.append((SAVED, payload)); table.save(…)                survives kill -9
-    await journal.durable()                                        survives a power cut; with replicas, the loss of the disk
+    await journal.durable()                                        survives a power cut; with replicas, also a lost disk
 
 Change the state right after `append`, before awaiting anything: a snapshot is taken between two iterations of the event loop,
 and must include all records up to then.
 
 What it guarantees, beside the journal's own promises (`log.py`)
   - Every fsync and every write of a snapshot runs in an executor; the event loop waits only when a segment is full, or
-    where it `may_block` and the disk is fast (`GroupCommit`).
-  - A record that no caller waits for is durable `SYNC_EVERY_S` and one fsync later at most. One that `can_wait` shares
-    the fsync of a later record, and gets its own after `SYNC_LATE_S`.
-  - A snapshot is taken after `snapshot_records` records or `SNAPSHOT_BYTES`, whichever comes first, where the disk has room for
-    it. That bounds the folder, and what a start replays. It waits for half as many bytes as the last one had, so a state that
-    grows large does not spend its time on snapshots.
-  - A snapshot leaves older files in place. After `purge` the folder has no byte that the state has dropped. With
+    if `may_block` is set and the disk is fast (`GroupCommit`).
+  - A record that no caller waits for is durable within `SYNC_EVERY_S` plus one fsync. With `can_wait`, a record shares
+    the fsync of a later record, or gets its own after `SYNC_LATE_S`.
+  - A snapshot is taken after `snapshot_records` records or `SNAPSHOT_BYTES`, whichever comes first, if the disk has room.
+    That bounds the folder's size and the replay at startup. The new records must also reach half the last snapshot's size, so
+    that a large state is not rewritten constantly.
+  - A snapshot leaves older files in place. After `purge` no file contains data that the state has dropped. With
     `keep_purging` that happens `FIRST_PURGE_S` after a start and every `PURGE_EVERY_S`, however few records come.
 
-A journal without a state takes no snapshots and keeps every record. A run with tasks uses that, since people read its history.
+A journal without a state takes no snapshots and keeps every record. A run with tasks uses such a journal, since people read the
+run's history.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ from .records import FIRST, Form, Record
 from .replicated import commit_of, open_journal
 
 SNAPSHOT_RECORDS = 10_000
-SNAPSHOT_BYTES = 16 * 2**20  # A folder holds up to three times this many bytes of records.
+# The size of the new records that triggers a snapshot. A folder holds up to three times as many bytes of records.
+SNAPSHOT_BYTES = 16 * 2**20
 SYNC_EVERY_S = 0.05
 SYNC_LATE_S = 1.0
 # The delay before the first purge. One is needed soon, since the previous process may have exited before its own purge, but
@@ -207,7 +209,8 @@ class StateJournal:
         async with self._is_taking_snapshot:
             at = self.journal.position
             if self._paged is not None and at.index == self.journal.snapshot_index:
-                # Skip this snapshot: it would replace the newest one, and the fallback snapshot would lose its pages.
+                # No record was added since the newest snapshot. Rewriting it would remove the pages that the older, fallback
+                # snapshot needs.
                 return
             store, size_bytes = self._prepare(
                 state, lambda data: self.journal.snapshot(data, at), is_alone=False

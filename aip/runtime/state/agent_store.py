@@ -41,7 +41,8 @@ class StoredAgent(msgspec.Struct, array_like=True):
     written_by: str = ""  # The older type that wrote the state; empty once this type has saved a state.
     # The state that the last upgrade took over, and the type that wrote it.
     before: tuple[bytes, str] | None = None
-    forgets: bool = False  # True if its upgrade was rolled back during a turn, so further saves are ignored.
+    # True if the running agent's saves are ignored, since a rollback or an erasure has replaced its state.
+    forgets: bool = False
 
     @property
     def flags(self) -> int:
@@ -127,7 +128,10 @@ class AgentStore:
         return [*awake, *self._sleepers.held()] if sleepers_too else awake
 
     def of_lineages(self, lineages: Set[str], flag: int = 0) -> Iterator[str]:
-        """Yield the agents of these lineages that have `flag`. Do not load an agent while iterating."""
+        """Yield the addresses of the agents that have `flag` and belong to one of `lineages`, each a `TYPE` or `TYPE/RUN`.
+
+        Do not load an agent while iterating.
+        """
         sources: list[Iterable[tuple[str, int]]] = [
             ((address, agent.flags) for address, agent in self._awake())
         ]
@@ -140,7 +144,7 @@ class AgentStore:
                 yield address
 
     def marked(self, pattern: re.Pattern[str], marks: Set[str]) -> Iterator[tuple[str, str, int]]:
-        """Yield (mark, address, flags) for each agent in whose address `pattern` finds one of `marks`."""
+        """Yield (matched text, address, flags) for each match of `pattern` in an agent's address, if the text is in `marks`."""
         awake = ((address, agent.flags) for address, agent in self._awake())
         for address, flags in chain(awake, self._sleepers.marked(pattern, marks)):
             yield from ((mark, address, flags) for mark in pattern.findall(address) if mark in marks)
@@ -173,9 +177,12 @@ class AgentStore:
                 yield address, incarnation
 
     def take_from_disk(self, is_meant: Callable[[str], bool], containing: str) -> list[str]:
-        """Load the agents that match `is_meant`, and discard every page with a copy of one. Return their addresses.
+        """Load the agents whose address satisfies `is_meant`, and discard every page with a copy of them.
 
-        This includes the copies of agents that were already forgotten.
+        Return their addresses.
+
+        Pages with copies of matching agents that were already deleted are discarded too. `containing` is a substring of every
+        matching key.
         """
         for address in [address for address, _ in self._sleepers.containing(containing) if is_meant(address)]:
             self.get(address)

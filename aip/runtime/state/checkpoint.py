@@ -6,33 +6,33 @@ journals between the two, so a restarted shard agrees with every answer that a c
 
     activate   free, or held by the asking cell → incarnation + 1, held by the asking cell
                held by another cell             → nothing changes, the answer names the holder and its epoch
-               the same, forced                 → as if free, unless the holder was granted it under a newer membership
-                                                  than the asking cell knows: that cell may take a living holder for dead
+               held by another cell, forced     → as if free, unless the holder's grant is newer than the asking cell's list of
+                                                  live cells: an outdated list may omit a holder that is alive
     save, release, begin, end
                with the current incarnation → done;   with a lower one → Fenced
 
     effect     unknown → begun → done (result kept);   begun → failed (as if unknown)
-               begun again while begun: `doubt`, or begun anew where its author calls it idempotent
-               made: after a restore, the newer audit log has it as done. It counts as begun, since its result is lost
-               one in doubt is listed for people (`doubt.py`) until its next record
-               an agent's record has the newest done ones; older ones are kept on disk for 90 days (`effect_archive.py`)
+               beginning a begun effect answers `doubt`, unless its author has declared it idempotent
+               made: done after the restored backup, as the audit log shows. It counts as begun, since its result is lost
+               an effect in doubt is listed for people to resolve (`doubt.py`) until its status is next recorded
+               an agent's record has its newest done effects; older ones stay on disk for 90 days (`effect_archive.py`)
 
 An upgrade (`version_routing.py`) is one record, and moves no state: it names the successor of older versions, and each agent
 moves when it is next activated.
 
-    activate   an older version, held by its cell        → as above: it finishes its work there
-               the same, free (or taken by force)        → refused, the answer names the successor
-               the successor, an older one is held       → nothing changes, the answer names the older one and its holder
-               the successor, the older ones are free    → the newest state that they left, under an incarnation above all of
-                                                           theirs; they are gone, and all that still runs of them is Fenced
-               the successor, which has a state already  → its own
-    save       the successor, active since before the upgrade and without a state: Fenced, so that it starts again with the
+    activate   an older version, held by its cell        → as above: the agent finishes its work in that cell
+               an older version, free or forced          → refused, the answer names the successor
+               the successor, an older one is held       → nothing changes, the answer names the older version and its holder
+               the successor, the older ones are free    → it gets their newest state, and a higher incarnation than theirs;
+                                                           they are removed, and any instance that still runs is Fenced
+               the successor, which has a state already  → it keeps its own state
+    save       by a successor that started before the upgrade and has no state: Fenced, so that it restarts with the
                inherited state
 
-An upgrade can be rolled back until a day after all agents have moved. Meanwhile each agent keeps the state that it inherited.
-After a rollback it continues as the older version, with its current state or with the state from `before`. Incarnations and
-effects are never rolled back, so a completed effect is not repeated. A busy agent finishes its turn; if the earlier state is
-restored, its further saves are accepted and discarded.
+An upgrade can be rolled back until a day after all agents have moved. Meanwhile each agent keeps a copy of the state that it
+inherited. After a rollback the agent continues as the older version, with either its current state or that copy. Incarnations
+and effects are never rolled back, so a completed effect is not repeated. A busy agent finishes its turn; if the copy is
+restored, the agent's further saves are accepted and discarded.
 
 An agent can be *forgotten* (deleted) with its run or its conversation. Any instance that still runs is Fenced, and a new agent
 at the same address gets a higher incarnation than the forgotten one.
@@ -106,7 +106,10 @@ class ReleaseRecord(msgspec.Struct, frozen=True, array_like=True, tag="r"):
 
 
 class EffectRecord(msgspec.Struct, frozen=True, array_like=True, tag="e"):
-    """Records the status of an agent's effect: begun, done, failed or made."""
+    """Records the status of an agent's effect: `begun`, `done`, `failed` or `made`.
+
+    `made` means that the effect was performed after the backup that was restored, so its result is lost.
+    """
 
     agent: str
     key: str
@@ -115,9 +118,10 @@ class EffectRecord(msgspec.Struct, frozen=True, array_like=True, tag="e"):
 
 
 class SuccessionRecord(msgspec.Struct, frozen=True, array_like=True, tag="u"):
-    """Records an upgrade: the type `successor` takes over the long-lived agents of the `older` types, listed newest first.
+    """Records an upgrade: the type `successor` takes over the agents of the `older` types, which are listed newest first.
 
-    Types of the form `TYPE/RUN` refer to the agents of that run. `share` is the percentage of the agents that move.
+    A plain type refers to the agents that belong to no run, and `TYPE/RUN` to the agents of that run. `share` is the percentage
+    of the agents that move.
     """
 
     successor: str
@@ -126,7 +130,10 @@ class SuccessionRecord(msgspec.Struct, frozen=True, array_like=True, tag="u"):
 
 
 class ReturnRecord(msgspec.Struct, frozen=True, array_like=True, tag="b"):
-    """Records the rollback of the last upgrade to `successor`. With `before`, agents get their states from before the upgrade."""
+    """Records that the last upgrade to `successor` is rolled back.
+
+    If `before` is true, agents also get back the states that they had before the upgrade.
+    """
 
     successor: str
     before: bool
@@ -189,9 +196,11 @@ decode_record: Callable[[bytes], Record] = msgspec.msgpack.Decoder(Record).decod
 class _Forgotten(msgspec.Struct, array_like=True):
     """Upper bounds on the incarnations of deleted agents, stored in a size that does not grow with the number of agents."""
 
-    by_type: dict[str, int] = {}  # The bound for each type's agents that belong to no run.
+    # The highest incarnation of a deleted agent that belonged to no run, by type.
+    by_type: dict[str, int] = {}
     of_runs: int = 0
-    last_run: str = ""  # Run ids sort by time, so no agent of a later run has been deleted.
+    # The highest run id of any deleted agent. Run ids sort by time, so later runs need no bound.
+    last_run: str = ""
 
     def add(self, agent: str, incarnation: int) -> None:
         kind, _, run = lineage(agent).partition("/")
@@ -269,7 +278,8 @@ class CheckpointTable:
             if self._succession.successor(agent):
                 return None
             raise Fenced(
-                f"{agent} was rolled back, and continues with its state from before", current=incarnation
+                f"cannot save: {agent} was rolled back, and must restart with its earlier state",
+                current=incarnation,
             )
         if stored.state is not None and len(state) > WHOLE_BYTES:
             before, after = _kept(stored.state, state)
@@ -288,7 +298,9 @@ class CheckpointTable:
         """Decide whether an effect may begin. If `cell` is given, it must hold the agent."""
         stored = self._check(agent, incarnation)
         if cell and stored.cell != cell:
-            raise Fenced(f"{agent} is not held by {cell}", current=stored.incarnation)
+            raise Fenced(
+                f"cannot begin the effect: {agent} is not held by {cell}", current=stored.incarnation
+            )
         status, result = stored.effects.get(key) or self.archive.find(agent, key) or ("", None)
         if status == "done":
             return EffectGrant("done", result), None
@@ -314,7 +326,10 @@ class CheckpointTable:
     def decide_count(
         self, agent: str, incarnation: int, key: str, at_least: int
     ) -> tuple[int, EffectRecord | None]:
-        """Implement `Checkpoints.count_tries`. The count is stored like an effect's result, and kept for as long."""
+        """Return the number of failed tries of the effect `key`, raised to `at_least`, and the record to journal if it changed.
+
+        The count is stored like an effect's result, and is kept for as long.
+        """
         current = self._check(agent, incarnation)
         _, stored = current.effects.get(key) or self.archive.find(agent, key) or ("", None)
         count = msgspec.msgpack.decode(stored, type=int) if stored else 0
@@ -330,7 +345,8 @@ class CheckpointTable:
     ) -> tuple[list[ForgetRecord], list[str]]:
         """Return the records that delete the agents of these runs and conversations, and the skipped conversations.
 
-        A conversation is identified by the mark in its agents' keys. It is skipped if a cell holds one of its agents.
+        Each of `conversations` is the 32-digit id that appears in its agents' keys. A conversation is skipped if a cell holds
+        one of its agents.
         """
         matches = list(self._agents.marked(_MARK, set(conversations))) if conversations else []
         held = {mark for mark, _, flags in matches if flags & HELD}
@@ -351,7 +367,7 @@ class CheckpointTable:
             )
         if stored.state is None and self._predecessors(agent):
             raise Fenced(
-                f"{agent} must restart, since it continues with what its older version left",
+                f"{agent} must restart to load the state of the version that it replaces",
                 current=incarnation,
             )
         return stored
@@ -413,7 +429,7 @@ class CheckpointTable:
             del self._doubted[doubt.key]
 
     def _blank_doubts(self, is_meant: Callable[[str], bool]) -> None:
-        """Erase possibly personal data from the doubts of the matching agents. The doubts stay listed."""
+        """Erase possibly personal data from the effects in doubt of each agent that satisfies `is_meant`. They stay listed."""
         for doubt in [doubt for doubt in self.doubts.values() if is_meant(doubt.agent)]:
             self._list(msgspec.structs.replace(doubt, why="its details were erased", says="", person=""))
 
@@ -436,8 +452,8 @@ class CheckpointTable:
     ) -> SuccessionRecord | ReturnRecord | None:
         """Return the record that upgrades the agents of the `older` types to `successor`; None if that is already done.
 
-        `seen` is the result of `in_charge(older)` when the upgrade began. Raises `UsageError` if another upgrade came first, or
-        is still a canary.
+        `seen` is the result of `in_charge(older)` when the upgrade began. Raise `UsageError` if another upgrade has taken
+        effect since, or if an earlier upgrade is still in its canary phase.
         """
         versions = self._succession
         upgrade = versions.upgrades.get(successor)
@@ -464,11 +480,11 @@ class CheckpointTable:
                 )
         if seen is not None and seen != in_charge:
             raise UsageError(
-                f"another upgrade of {base_type(successor)} came first",
+                f"conflicting upgrades: another upgrade of {base_type(successor)} came first",
                 hint="check which code the agents should run, and upgrade again",
             )
-        # Include the versions that currently run the agents: if a class moved back from another module, `older` lacks its
-        # version.
+        # Add the versions that currently run the agents. `older` can lack such a version if the agent's class was moved to
+        # another module and back.
         every = [kind for kind in dict.fromkeys((*in_charge.values(), *older)) if kind != successor]
         return SuccessionRecord(successor, every, share)
 
@@ -516,9 +532,10 @@ class CheckpointTable:
         return "" if share == ALL or is_whole else self.version_before(successor, older)
 
     def version_before(self, successor: str, older: Sequence[str]) -> str:
-        """Return the version that a rollback would restore: of the versions in charge, the one with the most agents.
+        """Return the version that rolling back the upgrade to `successor` would restore.
 
-        A type that was deployed without an upgrade is in charge of its own agents, perhaps only of one.
+        Several versions may currently run agents of the `older` types, since a version that was deployed without an upgrade
+        runs its own agents. The version with the most agents is chosen.
         """
         if "/" in successor:
             return ""  # The upgrade of a run's agents cannot be rolled back.
@@ -551,7 +568,8 @@ class CheckpointTable:
         effects: dict[str, tuple[str, bytes | None]] = {}
         for address, stored in reversed(family.items()):
             effects |= {
-                # The receiver of an open effect identifies it by the agent that began it, so keep that address.
+                # The external system knows an unfinished effect by the address of the agent that began it, so keep that
+                # address.
                 key: (status, result or address.encode())
                 if status == "begun" and address != agent
                 else (status, result)
@@ -577,7 +595,7 @@ class CheckpointTable:
             successor, last = self._inherited(agent, predecessors), self._last(predecessors)
             self.archive.inherit(agent, predecessors)
             for predecessor in predecessors:
-                # Keep an even older state, in case of a rollback to that code.
+                # Keep a version whose state was not inherited, in case of a rollback to that version.
                 if predecessor == last or self._agents[predecessor].state is None:
                     del self._agents[predecessor]
                     self.archive.forget(predecessor)
@@ -623,7 +641,8 @@ class CheckpointTable:
         """
         by_cell: dict[str, dict[str, int]] = {}
         if among is None:
-            # Without an upgrade, only agents with `forgets` set can be outdated, and they are never paged out.
+            # Without an upgrade, an agent is outdated only if its saves are ignored (`StoredAgent.forgets`). Such agents are
+            # never paged out, so the search can skip those on disk.
             among = self._agents.held(sleepers_too=bool(self._succession.successors))
         for agent in among:
             if self._agents.forgets(agent) or self._succession.successor(agent) or self._predecessors(agent):
@@ -688,7 +707,9 @@ class CheckpointTable:
             case EditRecord():
                 state = stored.state or b""
                 if record.before + record.after > len(state):
-                    raise Corrupt(f"{record.agent}: the journal has an edit of a state that is not there")
+                    raise Corrupt(
+                        f"{record.agent}: a state delta in the journal does not fit the stored state"
+                    )
                 stored.state = state[: record.before] + record.middle + state[len(state) - record.after :]
                 stored.written_by = ""
             case ReleaseRecord():
@@ -720,12 +741,13 @@ class CheckpointTable:
                 self._succession.watch(record.successor, record.watch)
 
     def erase(self, is_meant: Callable[[str], bool], containing: str = "") -> list[str]:
-        """Erase the states and effect results of the matching agents. This is not journaled: only a snapshot persists it.
+        """Erase the states and effect results of the agents whose address satisfies `is_meant`. Return their addresses.
 
-        `containing` is a substring of all their keys, which speeds up the search.
+        The erasure is not journaled: only a snapshot persists it. `containing` is a substring of every matching key, which
+        speeds up the search.
 
-        An agent that a cell holds can save nothing more, and is `outdated` until it has stopped. Its effects still count as
-        done.
+        If an erased agent is running, its further saves are ignored, and `outdated` lists it until it has stopped. Completed
+        effects still count as done.
         """
         self._blank_doubts(is_meant)
         erased = self._agents.take_from_disk(is_meant, containing)
@@ -788,10 +810,10 @@ def _with_successors(state: bytes) -> bytes:
     return _encoder.encode((decoded, {})) if isinstance(decoded, dict) else state
 
 
-# Version 3 adds the shares of canary upgrades, which an earlier AIP would mistake for full upgrades. Version 4 adds forgotten
-# and paged-out agents. Version 5 lists effects in doubt, and 6 may compress the directory of paged-out agents. Version 7 adds
-# the archive of effects, and the marks of durable work in saved states (`durable/state_marks.py`). Version 8 adds effects that
-# were `made` after a backup.
+# The format versions of the shard's journal. Version 3 adds the shares of canary upgrades, which an earlier AIP would mistake
+# for full upgrades. Version 4 adds deleted and paged-out agents. Version 5 lists effects in doubt, and 6 may compress the
+# directory of paged-out agents. Version 7 adds the archive of effects, and stores with each state which changes of durable work
+# it includes (`durable/state_marks.py`). Version 8 adds the effect status `made`.
 FORM = Form((Lift(state=_with_successors), *(Lift(),) * 6))
 
 

@@ -1,20 +1,20 @@
 """Archives on disk, for at least `KEPT_DAYS`, the completed effects that no longer fit their agent's record (semantics E2).
 
-An agent's record permanently holds its open effects and its newest completed effects (`checkpoint.py`). Older effects move into
-a *generation*, which is a key range of one `PagedMap`:
+An agent's record permanently holds its unfinished effects and its newest completed effects (`checkpoint.py`). Older effects
+move into a *generation*, which is a key range of one `PagedMap`. Each effect has two entries there:
 
-    GENERATION k KEY        the number of the effect's result
-    GENERATION r NUMBER     that result
+    GENERATION k KEY        maps the effect's key to the number of its result
+    GENERATION r NUMBER     maps that number to the result
 
-A generation receives an agent's effects for `GENERATION_DAYS`, and is removed as a whole `KEPT_DAYS` later. An upgrade passes
-on the names of generations, and moves no entry. Results are stored apart from keys and in order, so looking up a new key reads
-no result, adding keys rewrites none, and an erasure removes one range.
+A generation receives an agent's effects for `GENERATION_DAYS`, and is removed as a whole `KEPT_DAYS` later. An upgrade gives
+the new version the names of the old version's generations, and moves no entry. Results are stored in order, apart from the
+keys. So looking up an unknown key reads no result, adding keys rewrites no result, and an erasure removes one key range.
 
 Days are counted rather than read from the clock, so a pause of the platform or a clock jump counts as one day, however long it
 is.
 
-Memory holds the names of the generations, `BUFFER_BYTES` of entries, and the map's cache. A lookup reads one page for each
-generation of its agent: five, unless the agent has inherited from several versions that ran side by side.
+Memory holds the names of the generations, `BUFFER_BYTES` of entries, and the map's cache. A lookup reads one page for each of
+the agent's generations. There are at most five, unless the agent has inherited from several versions that ran side by side.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class EffectArchive:
                 self.map.clear(generation)
 
     def erase(self, agents: Iterable[str]) -> None:
-        """Remove the results of these agents' effects. Raise `Corrupt` if a damaged page keeps any removed entry on disk."""
+        """Remove the results of these agents' effects. Raise `Corrupt` if a damaged page prevents erasing them from disk."""
         for generation in {name for agent in agents for name in self._generations.get(agent, ())}:
             self.map.clear(generation + _RESULTS)
         self.map.check_cleared()
@@ -105,7 +105,7 @@ class EffectArchive:
         return bool(self._generations) and abs(now - self._contents.day_began_s) >= DAY_S
 
     def begin_day(self, now: float) -> None:
-        """Count a day, and remove the generations whose newest effects have been kept for long enough."""
+        """Advance the archive's day counter, and remove each group of effects whose newest effect is older than `KEPT_DAYS`."""
         self._contents.day += 1
         self._contents.day_began_s = now
         every = (name for names in self._generations.values() for name in names)

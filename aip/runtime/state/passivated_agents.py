@@ -1,15 +1,15 @@
 """Stores idle agents on disk: pages hold their bytes, and an in-memory directory holds the location of each agent.
 
     page        magic 8s | number u64 | count u64 | a record (`journal/records.py`) for each agent: ADDRESS \\n BYTES
-    directory   a line for each copy of an agent in a page, in chunks that divide the names among them
+    directory   a line for each copy of an agent in a page, split into chunks by ranges of the name `KEY/TYPE`
 
         KEY/TYPE FLAGS INCARNATION PAGE OFFSET      the agent is stored there
         KEY/TYPE<tab>PAGE                           the page has an outdated copy, which an erasure must find
 
-The directory is part of the shard's snapshot. It takes about 20 bytes per agent plus the address, and is loaded at a start
-without being parsed. Names begin with the key, so the agents of a run are adjacent. A page never changes: when less than half
-of it is live, or it contains a forgotten agent, it is *dissolved*, and its agents move to new pages. Source: Sheehy and Smith,
-"Bitcask: A Log-Structured Hash Table for Fast Key/Value Data" (2010).
+The directory is part of the shard's snapshot. It takes about 20 bytes per agent plus the address, and is loaded at startup
+without being parsed. Each line begins with the agent's key, so the agents of a run are adjacent. A page never changes. When
+less than half of it is live, or it contains a deleted agent, it is *dissolved*: its agents move to new pages. Source: Sheehy
+and Smith, "Bitcask: A Log-Structured Hash Table for Fast Key/Value Data" (2010).
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 
 PAGE_BYTES = 256 * 2**10  # Loading an agent reads its whole page; a million agents of 2 KB make 8,000 files.
 CHUNK_BYTES_MAX = 8 * 2**10  # A look-up searches one chunk, and a change copies it.
-# Above this many agents, chunks are compressed to about a third, since a snapshot briefly doubles the directory's memory.
+# Above this many agents, the directory (the index of agents on disk) is compressed to about a third. That saves memory, since
+# each snapshot briefly holds a second copy.
 PLAIN_AGENTS_MAX = 100_000
 
 # The flags of an agent: a cell holds it; it has a state; it has a state from before an upgrade.
@@ -214,7 +215,8 @@ class Sleepers:
     def _files(self) -> Pages:
         if self._pages is None:
             raise UsageError(
-                "cannot read sleeping agents without the journal's pages", hint="read it with `replay`"
+                "cannot read paged-out agents without the journal's pages",
+                hint="load the snapshot with `replay`, which attaches the pages",
             )
         return self._pages
 
@@ -227,7 +229,10 @@ class Sleepers:
         return _plain(self.directory.chunks[place])
 
     def _change(self, place: int, *chunks: bytes) -> None:
-        """Replace a chunk. It is compressed only once a different chunk changes, since names mostly arrive in order."""
+        """Replace the directory chunk at index `place` with `chunks`.
+
+        Compression waits until a different chunk changes, since consecutive changes mostly hit the same chunk.
+        """
         stored, last = self.directory.chunks, self._last_changed
         stored[place : place + 1], self._last_changed = chunks, self.directory.firsts[place]
         if self.directory.count > PLAIN_AGENTS_MAX:
@@ -265,7 +270,7 @@ class Sleepers:
             return
         lines = sorted(chunk.split(b"\n")[1:])
         first = _NAME.findall(lines[len(lines) // 2])[0]
-        if middle := bisect_right(lines, first):  # Lines of one name stay together.
+        if middle := bisect_right(lines, first):  # Keep all lines of one agent in the same chunk.
             self.directory.firsts.insert(place + 1, first)
             self._change(place, *(b"\n".join([b"", *half]) for half in (lines[:middle], lines[middle:])))
 

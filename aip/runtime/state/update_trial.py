@@ -1,14 +1,14 @@
 """Judges whether the update of a service has made it fail more often (semantics R14). Pure.
 
-A canary runs two versions side by side (`canary.py`). An update replaces all agents at once, so its turns are compared with
-earlier turns, and the environment may have changed meanwhile. So only errors that point at the code count against it:
+A canary runs two versions side by side (`canary.py`). An update replaces all agents at once, so its turns can be compared only
+with earlier turns, and the environment may have changed meanwhile. So only errors that point at the code count as failures:
 
     counts                                                      does not count
-    an exception that ends a turn                               an exception about a connection, a timeout or a server's status,
-    a programming error in a tool, even if its model goes on    even as a cause; any `OSError` except a missing file
-    a misuse of AIP, or an answer of the wrong type             a denial, a budget, a wait, a model's outage
-    a request that a model rejects, if the models were changed  a key that a model rejects
-    a message that has lost its process in each attempt         a single lost process
+    an exception that ends a turn                               an exception caused by a connection, a timeout or an HTTP status
+    a programming error in a tool, even if its model goes on    any `OSError` except a missing file
+    a misuse of AIP, or an answer of the wrong type             a denial, an exhausted budget, a wait, a model's outage
+    a request that a model rejects, if the models were changed  an API key that a model rejects
+    a message whose process died in every attempt               a single lost process
 
 All attempts of one piece of work count as one, so a single bad input cannot decide the verdict.
 """
@@ -28,8 +28,8 @@ from ..unknown_outcome import UNKNOWN
 from .canary import FALSE_ALARM, LOOKS, MEASURES, TURNS_MIN, chance
 
 FAILURES_MIN = 3
-# The lowest failure rate that counts against an update. A lower rate may just be new input validation, or chance over an hour
-# of evaluations.
+# The lowest failure rate that counts against a service's update. A lower rate may just mean that the new code validates its
+# input more strictly, or may occur by chance in an hour of repeated checks.
 FAILED_SHARE_MIN = 0.25
 WORSE_FACTOR_MIN = 2
 TYPES_MAX = 1_000  # The maximum number of types counted in one cell. The oldest is dropped.
@@ -45,7 +45,10 @@ _REJECTED, _BAD_REQUESTS = "model.rejected", (400, 404, 422)
 
 
 class Outcomes(msgspec.Struct, array_like=True):
-    """Counts the work of one version. `turns` includes `failures`; `rejected` is counted separately from both."""
+    """Counts the turns of one version of an agent type.
+
+    `turns` includes `failures`. `rejected` counts the requests that a model rejected, which are in neither.
+    """
 
     turns: int = 0
     failures: int = 0
@@ -58,7 +61,7 @@ class Outcomes(msgspec.Struct, array_like=True):
         return Outcomes(self.turns + self.rejected, self.failures + self.rejected, 0, cause)
 
     def with_lost(self, count: int) -> Outcomes:
-        """Return the counts with `count` more failures: messages whose processes were lost, which no cell can count."""
+        """Return the counts with `count` more failed turns, for messages whose processes died before they could count them."""
         cause = self.cause or AgentLost.code * bool(count)
         return Outcomes(self.turns + count, self.failures + count, self.rejected, cause)
 

@@ -65,7 +65,8 @@ class Succession:
     def __init__(
         self, successors: Mapping[str, str] | None = None, upgrades: Mapping[str, Upgrade] | None = None
     ) -> None:
-        # Maps each older lineage to its successor. Entries with the same successor are ordered newest first.
+        # Maps each older `TYPE` or `TYPE/RUN` to the version that replaces it. Entries with the same successor are ordered
+        # newest first.
         self.successors = dict(successors or {})
         self.upgrades = dict(upgrades or {})  # Keyed by successor.
         self._index()

@@ -275,7 +275,7 @@ class SupervisorRunner(Generic[C]):
         if exit_ is Exit.ABNORMAL:
             self.restarts[name] = self.restarts.get(name, 0) + 1
         self._note("process.ended", name, {"exit": str(exit_), "reason": reason})
-        # `on_change` has to finish before a successor can start.
+        # Await `on_change` before reporting the exit, since that report may restart the child.
         await self._on_change(name, None, reason)
         self._step(ChildExited(name, generation, exit_, reason))
 

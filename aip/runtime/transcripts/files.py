@@ -1,12 +1,12 @@
 """Stores transcripts as files in `state/transcripts` of the data directory, encrypted if that directory is.
 
-    ab/w-ab…             the `Log` of a piece of work, after the format version; replaced in full after each attempt
-    ab/w-ab….DIGEST      an entry of more than `INLINE_BYTES_MAX`, for which log and journal have a reference
+    ab/w-ab…             the format version and the `Log` of one piece of work; replaced in full after each attempt
+    ab/w-ab….DIGEST      an entry of more than `INLINE_BYTES_MAX`, to which the log and the journal only refer
     due/                 the index (`index.py`)
-    runs/RUN             empty: the end of this run shortens the life of some transcripts
+    runs/RUN             an empty marker file: some transcripts expire sooner once this run ends
 
-Large entries are not in the artifact store, where runs share objects by content, because they must be deleted with their
-transcript.
+Large entries must be deleted with their transcript. So they are not in the artifact store, where runs share objects with equal
+content.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class TranscriptFiles:
     def _place(self, id: str) -> str:
         """Return the path of a work's log as a string, since building a `Path` costs more than the file system call."""
         if not WORK.match(id):
-            raise UsageError(f"not the id of a piece of work: {id[:80]!r}")
+            raise UsageError(f"invalid transcript id: {id[:80]!r}")
         return f"{self.folder}/{id[2:4]}/{id}"
 
     def has(self, id: str) -> bool:
@@ -153,7 +153,10 @@ class TranscriptFiles:
         return sorted(path.name for path in self.folder.glob("??/w-*") if WORK.match(path.name))
 
     def remove(self, ids: Sequence[str]) -> None:
-        """Remove logs durably. Remove their parts first, so that a retry after a crash still finds what is left."""
+        """Remove these logs durably.
+
+        The caller must remove their large entries first, so that a retry after a crash can still find the remaining entries.
+        """
         for id in ids:
             _remove(self.path(id))
         self._sync(ids)
