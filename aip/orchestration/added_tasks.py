@@ -40,8 +40,8 @@ def not_yet_added(run: GrowingRun, adder: TaskRun, source: bytes) -> bytes | Non
             new[name] = entry
         elif json.loads(added[name].source) != entry:
             raise UsageError(
-                f"{adder.name} has added a task {name!r} before, with different content",
-                hint="derive what an attempt adds from its arguments only, or give the new task another name",
+                f"{adder.name} cannot add the task {name!r}: it has added a task of that name with different content",
+                hint="make every attempt with the same arguments add the same tasks, or give the new task another name",
             )
     if not new:
         return None
@@ -69,7 +69,7 @@ def added_specs(run: GrowingRun, adder: TaskRun, source: bytes) -> dict[str, Tas
         for need in spec.needs:
             if need in waiting:
                 raise UsageError(
-                    f"{spec.name} cannot wait for {need}: {need} waits for {adder.name}, and so for every task that it adds",
+                    f"{spec.name} cannot wait for {need}: {need} waits for {adder.name} and its added tasks, which makes a cycle",
                     hint=f"remove {need} from the needs and expressions of {spec.name}",
                 )
     return specs

@@ -1,12 +1,12 @@
 """The alarms of a run: the times at which its state machine must check a task again. All alarms share one timer.
 
-    alarms.set(at_s, task, unit)    check this task, or this delayed unit of it, at that time
-    alarms.want(at_s)               wake the machine at that time; the run's state shows what is due
-    alarms.timer()                  the new time for the timer, if it must fire earlier than it is set to
-    alarms.due(now_s)               the tasks to check now
-    alarms.rang()                   the timer has fired; callers that still need it call `want` again
+    alarms.set(at_s, task, unit)    check the task at that time; `unit` may name one of its delayed items
+    alarms.want(at_s)               wake the machine at that time, without naming a task
+    alarms.timer()                  return the new time for the timer, if it must fire earlier than it is set to
+    alarms.due(now_s)               yield the tasks to check now
+    alarms.rang()                   record that the timer has fired; later wake-ups must call `want` again
 
-An extra wake-up is harmless. An alarm is dropped if its task has left the run or has a newer generation.
+An extra wake-up is harmless. An alarm is dropped if its task has left the run, or if a person has retried the task since.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from ..errors import ErrorRecord, Sleeping
 from .run_tasks import TaskRun
 
 NO_UNIT = -1
-# The minimum sleep time. If the agent's clock is behind, its sleep may not be over yet when the alarm fires here.
+# The minimum delay before a sleeping agent is woken. An agent whose clock is behind would otherwise be woken too early, again
+# and again.
 SLEEP_S_MIN = 1.0
 SLEEP_S_MAX = 367 * 86_400.0  # A day more than `ctx.sleep` allows, in case the agent's clock is ahead.
 
@@ -30,7 +31,8 @@ class Alarms:
     def __init__(self, order: Sequence[TaskRun]) -> None:
         """`order` lists the run's tasks by task number. The caller may add and remove tasks later."""
         self._order = order
-        self._heap: list[tuple[float, int, int, int]] = []  # (when, task, generation, unit)
+        # Each entry is (due time, task number, the task's retry generation, unit of work).
+        self._heap: list[tuple[float, int, int, int]] = []
         self._timer_at_s = inf
         self._wanted_at_s = inf
 

@@ -178,7 +178,10 @@ class ArtifactStore:
         self._append(run, "+", refs, note)
 
     def notes_of(self, run: str) -> list[str]:
-        """Return the complete notes in a run's refs file. Sync the file too, since the writer may have died before syncing."""
+        """Return the notes that `hold` has stored for `run`, skipping torn lines.
+
+        The file with the notes is synced too, since its writer may have died before syncing.
+        """
         lines = (line.removesuffix("\n") for line in self._lines(run))
         if notes := [line[2:-1] for line in lines if line.startswith("= ") and line.endswith(";")]:
             with self._refs_file(run).open("rb") as file:
@@ -240,7 +243,10 @@ class ArtifactStore:
                 yield StoredObject(folder.name + path.name, status.st_size, status.st_mtime)
 
     def collect(self, now_s: float, grace_s: float = GRACE_S) -> Collected:
-        """Delete objects that no run needs. The refs are read after the listing, so that new objects count as needed."""
+        """Delete the objects that no run needs and that are older than `grace_s`.
+
+        The objects are listed before the runs' references are read, so an object that a run has just added is never missed.
+        """
         listed = list(self.objects())
         holds = list(map(self.held_by, self.holders()))
         gone = [

@@ -42,7 +42,8 @@ if TYPE_CHECKING:
 WINDOW_CALLS_MAX = 10_000  # Each call takes one byte. A larger window would react too late.
 
 GROWTH_MAX = 10.0
-# The maximum open time if only the recipient's model is down. Test calls are then cheap, and stalled messages depend on them.
+# The longest that a circuit stays open after a failure with an outside cause, such as a model outage. Test calls are cheap in
+# that case, and waiting messages resume only after a test call succeeds.
 OUTAGE_OPEN_S_MAX = 20.0
 # The tolerance for rounding errors when a call's start is computed as `now - duration_s`.
 STRAGGLER_SLACK_S = 0.001
@@ -126,7 +127,7 @@ class BreakerConfig:
         own_code = error.details.get("code")
         if isinstance(own_code, str):
             families |= _prefixes(own_code)
-        # `waited` marks a call that failed while it waited for a vendor.
+        # `waited` marks a timeout of a call whose recipient had to wait for a vendor, which is not the recipient's fault.
         if not families.isdisjoint(self.ignore) or error.details.get("waited") is True:
             return Judgement.IGNORED
         return Judgement.SUCCESS if families.isdisjoint(self.record) else Judgement.FAILURE
@@ -139,7 +140,7 @@ class BreakerConfig:
 
 def within(name: str, value: float, least: float, most: float) -> None:
     if not least <= value <= most:
-        raise UsageError(f"{name} is {value}; it must be {least} to {most}")
+        raise UsageError(f"{name} is {value}; it must be from {least} to {most}")
 
 
 def _prefixes(code: str) -> frozenset[str]:
@@ -148,7 +149,7 @@ def _prefixes(code: str) -> frozenset[str]:
 
 
 def _families(kind: type[AIPError]) -> frozenset[str]:
-    """Return the code prefixes of an error class and its bases, so that platform.unavailable is also `undelivered`."""
+    """Return the prefixes of the error codes of the class `kind` and of its base classes."""
     codes = (base.code for base in kind.__mro__ if issubclass(base, AIPError) and base is not AIPError)
     return frozenset().union(*map(_prefixes, codes))
 
@@ -255,7 +256,7 @@ class CircuitBreaker:
     # Internals
 
     def _record_rest(self, now: float, duration_s: float, outcome: int) -> None:
-        """Record any outcome other than a fast success in the CLOSED state."""
+        """Record an outcome on the slow path, which handles everything except a fast success while the circuit is closed."""
         self._pass_time(now, asked=False)
         state = self.state
         if self._is_straggler(now, duration_s):

@@ -51,11 +51,11 @@ AMOUNT_MAX = 2**53 - 1  # Amounts are sent as JSON numbers, and some readers rou
 DRAW_SHARE = 4  # Beyond what it needs at once, a draw gets at most 1/4 of what is left.
 
 
-LEASES_MAX = 10_000  # The maximum number of accounts that one cell may spend from at a time.
+LEASES_MAX = 10_000  # The maximum number of budget accounts from which one cell may spend at a time.
 LOW_WATER = 4  # A lease is enlarged when less than 1/4 of a chunk is left.
 SPENT_SHARE = 4  # A lease's chunk grows to 1/4 of what the lease has spent.
 GROWTH_MAX = 64  # A chunk grows to at most this many times its initial size.
-# A chunk grows to at most 1/64 of what the ledger has left, so that unused leases do not starve other cells.
+# A lease requests at most 1/64 of the ledger's remaining budget in advance, so that unused leases do not starve other cells.
 LEFT_SHARE = 64
 # For a unit that is not in `CHUNKS`, a lease requests this multiple of the amount currently needed.
 CHUNK_OF_NEED = 4
@@ -63,7 +63,7 @@ CHUNK_OF_NEED = 4
 Amounts = Mapping[str, int]
 
 MESSAGE_COST: Amounts = {"messages": 1}
-CHUNKS: Amounts = {  # The first chunk of a lease: enough for an agent to work for some seconds.
+CHUNKS: Amounts = {  # The amounts that a new lease requests in advance: enough for some seconds of work.
     "messages": 64,
     "tool_calls": 8,
     "tokens": 20_000,
@@ -94,7 +94,8 @@ def check_amounts(amounts: Amounts) -> None:
     for unit, amount in amounts.items():
         if not isinstance(amount, int) or isinstance(amount, bool) or not 0 <= amount <= AMOUNT_MAX:
             raise UsageError(
-                f"{unit}: {amount!r} is not an amount", hint="use a whole number that is not negative"
+                f"{unit}: {amount!r} is not an amount that a budget can count",
+                hint="use a whole number that is not negative",
             )
 
 
@@ -109,7 +110,7 @@ def positive(amounts: Amounts) -> dict[str, int]:
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """Budget set aside for one holder. `amounts` is the total drawn so far, `spent` the total reported as spent."""
+    """Budget set aside for the spender `holder`. `amounts` is the total reserved so far, `spent` the total reported as spent."""
 
     id: str
     account: str
@@ -217,7 +218,7 @@ class Ledger:
     def part(self, account: str, part: str, limits: Amounts) -> None:
         """Open the sub-account `part` of `account`. Raise `UsageError` if it is already open with different limits."""
         if parent_of(part) != account:
-            raise UsageError(f"{part} is not a part of {account}")
+            raise UsageError(f"{part} is not a part (a direct sub-account) of {account}")
         existing = self._accounts.get(part)
         if existing is None:
             self.open(part, limits)
@@ -369,13 +370,19 @@ class Ledger:
                 add(reserved[parent], reserved[name])
         for name, node in self._accounts.items():
             if positive(node.spent) != positive(spent[name]):
-                raise Corrupt(f"{name} has spent {node.spent}, but its parts sum to {spent[name]}")
+                raise Corrupt(
+                    f"{name} has spent {node.spent}, but its own spending and that of its sub-accounts sum to {spent[name]}"
+                )
             if positive(node.reserved) != positive(reserved[name]):
-                raise Corrupt(f"{name} holds {node.reserved}, but its parts sum to {reserved[name]}")
+                raise Corrupt(
+                    f"{name} has reserved {node.reserved}, but its open reservations sum to {reserved[name]}"
+                )
             for unit, limit in node.limits.items():
                 used = node.spent.get(unit, 0) + node.reserved.get(unit, 0)
                 if used > limit + node.overrun.get(unit, 0):
-                    raise Corrupt(f"{name} has used {used} {unit} of {limit} and no overrun explains it")
+                    raise Corrupt(
+                        f"{name} has used {used} {unit}, more than its limit of {limit} plus its recorded overrun"
+                    )
 
     # Internals
 
@@ -505,12 +512,12 @@ class BudgetLease:
 
         EMPTY ──request, granted──► OPEN ──request, granted──► OPEN ──close──► CLOSING ──closed──► EMPTY
 
-    One request is under way at a time: until its answer arrives `request` returns None. If the answer is lost, `request_failed`
-    allows the next one. The ledger then enlarges the reservation that the holder already has and answers with totals, so that
-    nothing is counted twice and nothing leaks. While CLOSING the lease spends nothing, and `close` repeats the same report until
-    `closed`.
+    Only one request to the ledger is in flight at a time: until its answer arrives, `request` returns None. If the answer is
+    lost, `request_failed` allows a new request. The ledger then enlarges the existing reservation and answers with totals, so
+    nothing is counted twice or leaks. While CLOSING, the lease spends nothing, and `close` returns the same final report until
+    `closed` is called.
 
-    `holder` names one incarnation of one cell: if that crashes, the ledger's `lost(holder)` counts all that its leases held as
+    `holder` identifies the cell's current process. If that process crashes, `Ledger.lost(holder)` counts all its leases as
     spent.
     """
 
@@ -553,19 +560,19 @@ class BudgetLease:
         self._granted: dict[str, int] = {}
         self._spent: dict[str, int] = {}
         self._reported: dict[str, int] = {}
-        self._beside: Amounts = {}  # The amounts left at the ledger after the last grant.
+        self._beside: Amounts = {}  # The budget that the ledger had left when it last answered this lease.
         self._low: dict[str, int] = {}  # The lease calls `runs_low` when it falls below these amounts.
         # Units that the ledger has run out of; they are requested only on demand.
         self._dry: set[str] = set()
 
     @property
     def has_unreported(self) -> bool:
-        """Whether the lease has unreported spending that no reservation covers, because it was charged while the lease closed."""
+        """Whether the lease has no reservation, but has spending to report to the ledger or a request without an answer."""
         return not self._reservation and bool(self._asked or self._spent)
 
     @property
     def idle(self) -> bool:
-        """Whether the lease has neither reserved nor spent anything, and has no request in flight."""
+        """Whether the lease has not requested, spent or set aside any budget."""
         return not (self._asked or self._spent or self._held)
 
     def left(self, unit: str) -> int:
@@ -602,7 +609,9 @@ class BudgetLease:
         """Undo a `spend` immediately, because the paid action did not happen. Reported spending cannot be undone."""
         for unit, amount in amounts.items():
             if self._spent.get(unit, 0) - amount < self._reported.get(unit, 0):
-                raise UsageError(f"{amount} {unit} of {self.account} were not spent since the last report")
+                raise UsageError(
+                    f"{amount} {unit} of {self.account} cannot be refunded: less was spent since the last report"
+                )
         for unit, amount in amounts.items():
             self._spent[unit] -= amount
 
@@ -624,11 +633,13 @@ class BudgetLease:
         return None
 
     def unhold(self, amounts: Amounts) -> None:
-        """Free amounts that `hold` set aside. The caller must `charge` the actual price immediately afterwards."""
+        """Free amounts that `hold` set aside for some work. The caller must then `charge` that work's actual price at once."""
         for unit, amount in amounts.items():
             left = self._held.get(unit, 0) - amount
             if left < 0:
-                raise UsageError(f"{amount} {unit} of {self.account} were not reserved")
+                raise UsageError(
+                    f"{amount} {unit} of {self.account} were not reserved, so they cannot be freed"
+                )
             if left:
                 self._held[unit] = left
             else:
@@ -640,7 +651,10 @@ class BudgetLease:
         add(self._spent, amounts)
 
     def request(self, need: Amounts | None = None) -> LeaseRequest | None:
-        """Return a ledger request for `need` plus the next chunk, or None if none is needed or one is in flight."""
+        """Return a request to the ledger for the amounts in `need`, plus some budget in advance.
+
+        Return None if no request is needed, or if another request is in flight.
+        """
         if self._drawing or self._closing:
             return None
         need = need or {}
@@ -674,7 +688,7 @@ class BudgetLease:
         for unit, amount in grant.reservation.amounts.items():
             (self._dry.discard if amount > self._granted.get(unit, 0) else self._dry.add)(unit)
             self._granted[unit] = amount
-        # The ledger may have recorded spending that this lease has lost track of.
+        # The ledger's total may be higher than this lease's own count of its spending, so keep the higher figure.
         for unit, amount in grant.reservation.spent.items():
             self._spent[unit] = max(self._spent.get(unit, 0), amount)
         self._low = {unit: self._chunk(unit) // LOW_WATER for unit in self._granted if unit not in self._dry}
@@ -747,12 +761,12 @@ class BudgetLeases:
 
 
 class BudgetCheck:
-    """The guard's budget check. It charges `cost` to the account named in each message.
+    """The guard's budget check. It charges the fixed `cost` of a message to the account that the message names.
 
-    If the lease does not cover the cost, the check returns `BudgetNotDrawn`. The cell then sends
-    `leases.of(account).request(cost)` to the ledger, and runs the guard again. If the ledger refuses, the message fails with
-    `BudgetExceeded`. A sent message is never refunded, whatever its outcome. The agent's context charges the turn's other costs
-    (tokens, money) to the lease.
+    Each cell spends from a lease, a part of the account that it has reserved at the ledger. If the lease does not cover the
+    cost, the check returns `BudgetNotDrawn`. The cell then requests more from the ledger, and runs the guard again. If the
+    ledger refuses, the message fails with `BudgetExceeded`. A sent message is never refunded, whatever its outcome. The agent's
+    context charges the turn's other costs (tokens, money) to the lease.
     """
 
     name = "budget"

@@ -124,17 +124,17 @@ class SyntaxProblem(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A node of the syntax tree. `start` is the offset of its text, `at` that of its own operator or name.
+    """A node of the syntax tree. `start` is the offset where it begins, and `at` the offset of its operator or name.
 
-    kind                    name            children
-    name, text, number      as written      -
-    field                   of the field    base
-    index                   -               base, key
-    list, map               -               members; keys and values in turn
-    call, method            of the function arguments; target, arguments
-    macro                   of the macro    list, bodies (`variable` is bound in them)
-    has                     -               the tested field
-    unary, binary, choice   the sign        operands
+    `kind`                  `name`               `children`
+    name, text, number      the token's text     none
+    field                   the field's name     the value before the dot
+    index                   -                    the indexed value, then the key
+    list, map               -                    the members; for a map, keys and values alternate
+    call, method            the function's name  the arguments; for a method, the receiver comes first
+    macro                   the macro's name     the list, then the bodies, in which `variable` is bound
+    has                     -                    the tested field
+    unary, binary, choice   the operator         the operands
     """
 
     kind: str
@@ -308,7 +308,11 @@ class _Parser:
     def _name(self, wanted: str) -> tuple[str, int]:
         kind, text, at = self._tokens[self._next]
         if kind != "name" or text in NOT_NAMES:
-            raise SyntaxProblem(f"expected {wanted}", at, f"write ['{text}']" if kind == "name" else "")
+            raise SyntaxProblem(
+                f"expected {wanted}",
+                at,
+                f"this is a reserved word: write ['{text}']" if kind == "name" else "",
+            )
         self._next += 1
         return text, at
 
@@ -370,9 +374,9 @@ def _called(target: Node | None, name: str, arguments: tuple[Node, ...], at: int
         )
     if name == "matches" and not (len(arguments) == 1 and arguments[0].kind == "text"):
         raise SyntaxProblem(
-            "the pattern of `matches` must be written out",
+            "the pattern of `matches` must be written out as a string literal",
             at,
-            "the cost of the search depends on the pattern: write r'…'",
+            "write the pattern as r'…', so that the cost of the search can be estimated",
         )
     return _node("method", name, (target, *arguments), at, target.start)
 

@@ -1,7 +1,7 @@
-"""Additions to the CEL library, and the rewriting of an expression that makes it call them. Pure.
+"""Python functions that extend the CEL library, and the code that rewrites an expression to call them. Pure.
 
-All expressions have `lowerAscii` and `upperAscii`, of CEL's extension for strings. A condition on a call's arguments also departs
-from CEL in two points, because its caller chooses how a value is written:
+Every expression can use `lowerAscii` and `upperAscii`, from CEL's string extension. A condition on a call's arguments also
+departs from standard CEL in two ways, so that a caller cannot change the result by writing the same value differently:
 
     all numbers are exact decimals          `3 * 0.1 == 0.3`, `5 / 2 == 2.5`
     null counts as missing                  `has(args.cc)` is false if `cc` is null, unless the condition compares `cc` with null
@@ -19,7 +19,7 @@ from typing import Any
 
 from .cel import CASES, TOKEN, Node, path_of
 
-# The key under which each function returns its value, and the error to report if that key is missing.
+# Maps the key under which a function returns its result to the error message for a missing result.
 FAULTS = {
     "aip_number": "an operand has the wrong type, a divisor is zero, or the result is too large",
     "aip_text": "lowerAscii and upperAscii need a text",
@@ -41,7 +41,8 @@ def _compute(left: Any, sign: str, right: Any) -> dict[str, Any]:
             result = _OPERATORS[sign](Decimal(repr(left)), Decimal(repr(right)))
             whole = int(result)
             return {"aip_number": whole if whole == result and abs(whole) < 2**63 else float(result)}
-        if sign in "+-" and bool not in (type(left), type(right)):  # This handles strings, lists and times.
+        # `+` and `-` also apply to strings, lists and times.
+        if sign in "+-" and bool not in (type(left), type(right)):
             return {"aip_number": left + right if sign == "+" else left - right}
     return {}
 
@@ -66,7 +67,8 @@ def rewritten(text: str, tree: Node, *, is_condition: bool) -> str:
     }
 
     def is_changed(node: Node) -> bool:
-        if node.kind == "has" and is_condition:  # The rewrite repeats the operand, so it must be cheap.
+        # The rewritten `has` evaluates its operand twice, so only a cheap operand is rewritten.
+        if node.kind == "has" and is_condition:
             (place,) = node.children
             is_cheap = all(part.kind in ("field", "index") or not part.children for part in _nodes(place))
             return is_cheap and path_of(place, frozenset()) not in with_null - {()}
@@ -86,7 +88,8 @@ def rewritten(text: str, tree: Node, *, is_condition: bool) -> str:
                 "binary": f"aip_compute({first}, '{name}', {rest}).aip_number",
             }[node.kind]
         if node.kind == "binary" and (node.children[0].kind, node.children[0].name) == ("binary", name):
-            first = first[1:-1]  # The library limits the depth of brackets, but not the length of a chain.
+            # Drop the left operand's parentheses, since the library limits how deeply they nest.
+            first = first[1:-1]
         return {
             "field": f"{first}.{name}",
             "index": f"{first}[{rest}]",

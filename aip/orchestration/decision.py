@@ -1,12 +1,12 @@
-"""The waits of a run: the input that an attempt needs from people or outside systems, and how decisions reach its next attempt.
+"""What an attempt waits for from people or outside systems, and how their decisions reach the next attempt.
 
-`aip.runtime.guard.transitions` defines how a wait ends and what follows. Each wait is a gate. A gate is either declared in the
-plan, where its task succeeds or fails with `GateDenied`, or added to the run for an approval, a question, an effect in doubt or
-an outside event (`run_state.Run.approvals`). A unit fails with `GateDenied` if the decision stops its work, or if its gate ends
-undecided.
+`aip.runtime.guard.transitions` defines how a wait ends and what follows. Each wait is a gate: a task that waits for a decision.
+A gate that the plan declares either succeeds or fails with `GateDenied`. Other gates are added to the run
+(`run_state.Run.approvals`), for an approval, a question, an effect with an unknown outcome, or an outside event.
 
-A unit may wait for several gates, and continues after the first. The others stay open, and are withdrawn if its next attempt no
-longer asks for them.
+An added gate blocks one unit of work, such as an item of a `for_each`. The unit fails with `GateDenied` if the decision stops
+its work, or if the gate ends undecided. A unit may wait for several gates, and continues once the first is decided. The other
+gates stay open, and are withdrawn if the unit's next attempt no longer needs them.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from .run_tasks import (
 
 TOTALS = "totals"  # The key in `GateDecided.answer` for the totals that the approver saw.
 BY_EXPIRY = "aip"  # The name recorded as the decider when a gate expires.
-# The maximum number of approvals per unit of a task, since each attempt carries all of them.
+# The maximum number of approvals for one task or `for_each` item, since each attempt carries all earlier approvals.
 APPROVALS_MAX = 256
 # The maximum size of an answer, since the journal and every message of the attempt carry it.
 ANSWER_BYTES_MAX = 64 * 2**10
@@ -73,10 +73,11 @@ class TooManyGates(Refused):
 
 
 def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str, Asked]:
-    """Return the requests that block this attempt, by gate name. The result is empty if the attempt has simply failed.
+    """Return the approval requests and questions in `error` that block the attempt, by the name of the gate for each.
 
-    Compensation and `finally` tasks never wait for a person, but a clean-up may. Requests beyond the limits are deferred to a
-    later attempt. Raises `TooManyGates` if every request is beyond the limit.
+    The result is empty if the attempt has simply failed. Compensation and `finally` tasks never wait for a person, but a task
+    that cleans up cancelled work may. Requests above the limits on their number and size are deferred to a later attempt.
+    Raises `TooManyGates` if the limit on their number blocks every request.
     """
     may_wait = run.phase is Role.WORK or attempt.task.cleans is not None
     if run.ending is not None or not may_wait or attempt.task.is_lost:
@@ -89,9 +90,12 @@ def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str
         if gate and (not gate.state.terminal or (gate.gate and gate.gate.lease_last >= attempt.lease)):
             needed[gate.name] = request
         elif request.is_doubt and (attempt.task.spec.plan or (gate and gate.state is TaskState.SUCCEEDED)):
-            continue  # Another attempt would end in the same way.
+            # Do not wait for this effect's outcome, since the next attempt would fail with the same error.
+            continue
         elif count >= APPROVALS_MAX and not request.event:
-            limit = f"this work has asked people {APPROVALS_MAX} times, the limit"
+            limit = (
+                f"this work has already asked people {APPROVALS_MAX} times, the limit for one task or item"
+            )
         elif needed and sum(wait.size_chars for wait in (request, *waiting)) > CALLS_CHARS_MAX:
             continue
         else:
@@ -104,21 +108,21 @@ def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str
 
 
 def _gates_of(run: Run, task: TaskRun, unit: int) -> list[TaskRun]:
-    """Return the gates that a unit has opened since the last retry of its task."""
+    """Return the gates that the task's unit of work number `unit` has opened since a person last retried the task."""
     gates = (run.order[number] for number in run.unit_gates.get((task.number, unit), ()))
     return [gate for gate in gates if gate.state is not TaskState.SKIPPED]
 
 
 def _asked_in(error: ErrorRecord, run: str) -> Iterator[Asked]:
-    """Yield the requests in an error.
+    """Yield the approval requests, questions and other waits that `error` carries.
 
-    Requests for a model sample or for folders have an empty schema, and are skipped because a run declines them.
+    A tool server's requests for a model completion or for folders have an empty schema. They are skipped: a run declines them.
     """
     return (request for request in asked_in(error, run) if request.schema != {} and _can_be_shown(request))
 
 
 def _last_gate(run: Run, gates: list[TaskRun], found: Asked) -> TaskRun | None:
-    """Return the last of `gates` that was opened for the same request, or None."""
+    """Return the last of `gates` whose request has the same digest and approvers as `found`, or None."""
     for gate in reversed(gates):
         request = run.approvals[gate.number].asked
         if (request.digest, request.approvers) == (found.digest, found.approvers):
@@ -168,7 +172,10 @@ def approval_record(run: Run, name: str) -> dict[str, Any]:
 
 
 def decided_units(run: Run, task: TaskRun) -> Iterator[tuple[int, GateDenied | None]]:
-    """Yield (unit, error) for each waiting unit of the task whose gate has ended. The error is None if the unit continues."""
+    """Yield (unit number, error) for each of the task's units of work that waited for a gate which has now ended.
+
+    The error is None if the work may continue.
+    """
     for (number, unit), repeat in sorted(run.repeats.items()):
         if number == task.number and (
             ended := [name for name in repeat.gates if run.tasks[name].state.terminal]
@@ -185,7 +192,7 @@ def _denial(run: Run, task: TaskRun, name: str) -> GateDenied | None:
 
 
 def withdrawn_gates(run: Run, task: TaskRun) -> Iterator[TaskRun]:
-    """Yield the open gates that are obsolete, because their unit has ended or waits for something else."""
+    """Yield the task's open gates that are obsolete, because the work that opened them has ended or waits for something else."""
     for number in list(run.open_gates.get(task.number, ())):
         gate, approval = run.order[number], run.approvals[number]
         if task.units is None or gate.state.terminal or (gate.gate and gate.gate.decision):
@@ -197,7 +204,7 @@ def withdrawn_gates(run: Run, task: TaskRun) -> Iterator[TaskRun]:
 
 
 def awaited(run: Run) -> dict[str, Asked]:
-    """Return the open waits that no person decides (effects in doubt and outside events), by gate name."""
+    """Return, by gate name, the open waits that need no approver: for an effect's unknown outcome, or for an outside event."""
     gates = (run.order[number] for numbers in run.open_gates.values() for number in numbers)
     waits = (
         (gate.name, run.approvals[gate.number].asked) for gate in gates if gate.state is TaskState.WAITING
@@ -206,7 +213,7 @@ def awaited(run: Run) -> dict[str, Asked]:
 
 
 def wait_of(run: Run, task: TaskRun) -> Asked:
-    """Return the request that a gate waits on. For a gate declared in the plan, build a request without a call."""
+    """Return the request that the gate `task` waits on. For a gate that the plan declares, build one from its settings."""
     if (asked := run.asked_by(task.name)) is not None:
         return asked
     gate = task.spec.gate
@@ -222,9 +229,10 @@ def wait_of(run: Run, task: TaskRun) -> Asked:
 
 
 def check_decision(run: Run, task: TaskRun, act: msg.Decide, now_s: float) -> tuple[str, bytes | None]:
-    """Validate a person's decision on a gate. Return the role used, and the encoded answer, correction or totals.
+    """Validate a person's decision `act` on the gate `task`. Return (the role that entitled the person, encoded data or None).
 
-    Raises the errors of `transitions.decide`.
+    The data is the answer to a question, or else the approver's corrections to the call and the running totals that the
+    approver was shown. Raises the errors of `transitions.decide`.
     """
     if act.decision not in ("approve", "deny"):
         raise UsageError(f"the decision must be approve or deny, not {act.decision!r}")
@@ -245,11 +253,12 @@ def check_decision(run: Run, task: TaskRun, act: msg.Decide, now_s: float) -> tu
 
 def _encoded_answer(schema: dict[str, Any], answer: Any) -> bytes:
     if problems := UntrustedSchema(schema, patterns=True).problems(with_defaults(schema, answer)):
-        raise InvalidPayload(f"the answer does not fit the schema: {'; '.join(problems)}")
+        raise InvalidPayload(f"the answer does not fit the schema of the question: {'; '.join(problems)}")
     data = codec.encode(answer)
     if len(data) > ANSWER_BYTES_MAX:
         raise InvalidPayload(
-            f"the answer is too large: the limit is {ANSWER_BYTES_MAX} bytes", hint="answer with a reference"
+            f"the answer is too large: the limit is {ANSWER_BYTES_MAX} bytes",
+            hint="answer with a path or URL of the data instead",
         )
     return data
 
@@ -260,7 +269,7 @@ def _correction(gate: GateState) -> Correction | None:
 
 
 def _terms(gate: GateState) -> dict[str, Any]:
-    """Decode an approval's stored answer: the fields of its correction, and the totals that the approver saw."""
+    """Decode the data stored with an approval: the approver's corrections to the call, and the running totals shown to them."""
     return msgspec.json.decode(gate.answer, type=dict) if gate.answer else {}
 
 
@@ -291,7 +300,10 @@ def _sequel(asked: Asked, gate: GateState) -> Sequel:
 
 
 def _sequels(run: Run, task: TaskRun, unit: int, *more: tuple[int, int]) -> Iterator[Sequel]:
-    """Yield the consequences of the decisions on a unit's gates. For a clean-up, include those of the original unit."""
+    """Yield the outcome (grants and answers) of each decided gate of the task's unit of work `unit`.
+
+    `more` holds further (task number, unit) keys. A task that cleans up cancelled work also gets that work's outcomes.
+    """
     cleaned = [] if task.cleans is None else [(run.tasks[task.cleans.task].number, task.cleans.unit)]
     units = (task.number, unit), *cleaned, *more
     for number in sorted({number for key in units for number in run.unit_gates.get(key, ())}):
@@ -300,11 +312,17 @@ def _sequels(run: Run, task: TaskRun, unit: int, *more: tuple[int, int]) -> Iter
 
 
 def grants_for(run: Run, task: TaskRun, unit: int) -> list[Grant]:
-    """Return the approvals that an attempt of this unit may use. Each is granted for the decider and for their role."""
+    """Return the approvals that an attempt of the task's unit of work `unit` may use.
+
+    Each approval is granted both in the approver's name and in the approver's role.
+    """
     return [grant for sequel in _sequels(run, task, unit, RUN_WIDE) for grant in sequel.grants]
 
 
 def answers_for(run: Run, task: TaskRun, unit: int) -> dict[str, Any]:
-    """Return, by request id, the answers to this unit's questions and the denials that let its work continue."""
+    """Return, by request id, the answers that people gave to the task's unit of work `unit`.
+
+    A denial is included if the work continues after it.
+    """
     sequels = (sequel for sequel in _sequels(run, task, unit) if sequel.goes_on)
     return {id: answer for sequel in sequels for id, answer in sequel.answers.items()}

@@ -1,13 +1,13 @@
 """Lays out a run's task graph as boxes and lines with coordinates. `graph.py` draws a plan as text instead.
 
-    fold      in a run of `FOLDED_FROM` or more tasks, similar tasks share one box: a chain of equal tasks, or tasks
-              that colour refinement does not tell apart
-    layer     a box is placed one column after the last of its dependencies
-    order     within a column, by the mean place of the neighbours (Sugiyama, Tagawa and Toda, 1981)
-    place     as near to that mean as the distance to the next box allows (isotonic regression, by pooling adjacent violators)
+    1. Fold.   In a run of `FOLDED_FROM` or more tasks, similar tasks share one box. Tasks are similar if they form a chain
+               of the same kind, or if they and their neighbours are alike (colour refinement).
+    2. Layer.  Each box goes one column after the last of its dependencies.
+    3. Order.  The boxes of a column are sorted by the mean row of their neighbours (Sugiyama, Tagawa and Toda, 1981).
+    4. Place.  Each box goes as near to that mean row as it can without overlapping another (isotonic regression).
 
-A place is a column and a row: `x` is a whole number, `y` is not. A line has a point in each column that it crosses; lines from
-the same box share these points.
+A position is a column `x`, which is a whole number, and a row `y`, which need not be. A line has a point in each column that it
+crosses; lines from the same box share these points.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ def label(names: Sequence[str]) -> str:
 
 
 def fold(needs: Edges, kinds: Mapping[str, Hashable]) -> tuple[dict[str, list[str]], dict[str, list[str]]]:
-    """Group similar tasks. Return the graph of groups and each group's members; a group is named after its first member."""
+    """Group similar tasks. Return (the dependencies of each group, the members of each group), keyed by its first member."""
     first, needs = _without_chains(needs, kinds)
     members: dict[str, list[str]] = defaultdict(list)
     for name, of in first.items():
@@ -117,7 +117,10 @@ def fold(needs: Edges, kinds: Mapping[str, Hashable]) -> tuple[dict[str, list[st
 def _without_chains(
     needs: Edges, kinds: Mapping[str, Hashable]
 ) -> tuple[dict[str, str], dict[str, list[str]]]:
-    """Collapse each chain of equal tasks into one node. Return a map from task to chain head, and the collapsed graph."""
+    """Collapse each chain of tasks with equal `kinds` into one node.
+
+    Return (the first task of each task's chain, the dependencies between those first tasks).
+    """
     dependants: dict[str, int] = defaultdict(int)
     for wanted in needs.values():
         for need in wanted:
@@ -135,9 +138,10 @@ def _without_chains(
 
 
 def _colours(needs: Edges, kinds: Mapping[str, Hashable]) -> dict[str, int]:
-    """Number the nodes so that nodes of the same kind and depth, whose neighbours have the same numbers, share a number.
+    """Return a colour (a number) for each task, by colour refinement.
 
-    Edges between colours lead to a greater depth only, so they form no cycle.
+    Tasks share a colour if they have the same kind and depth, and their neighbours have the same colours. Every edge leads to a
+    greater depth, so the graph of colours has no cycle.
     """
     depth = levels(needs)
     after: dict[str, list[str]] = defaultdict(list)
@@ -200,7 +204,10 @@ def layout(needs: Edges) -> tuple[dict[str, Point], dict[tuple[str, str], list[P
 
 
 def _rows(columns: Mapping[int, list[Hashable]], chains: Any) -> dict[Hashable, float]:
-    """Return the row of each node, found by sweeping forwards and backwards. Sorts each of `columns` by row in place."""
+    """Return the row of each node, placed near its neighbours in `chains`, which lists the nodes along each edge.
+
+    Also sorts each of `columns` by row, in place.
+    """
     before: dict[Hashable, dict[Hashable, None]] = defaultdict(dict)
     after: dict[Hashable, dict[Hashable, None]] = defaultdict(dict)
     for chain in chains:
@@ -223,7 +230,8 @@ def _rows(columns: Mapping[int, list[Hashable]], chains: Any) -> dict[Hashable, 
 
 def apart(wanted: Sequence[float]) -> list[float]:
     """Return the positions nearest to `wanted` (least squares) that keep their order and are at least 1 apart."""
-    blocks: list[tuple[float, int]] = []  # For each block, the sum of its positions and their count.
+    # Each run of adjacent positions that move together, as (sum of positions, count).
+    blocks: list[tuple[float, int]] = []
     for index, place in enumerate(wanted):
         total, count = place - index, 1
         while blocks and blocks[-1][0] / blocks[-1][1] > total / count:

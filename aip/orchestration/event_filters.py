@@ -80,7 +80,7 @@ def why_unwanted(trigger: Filter, event: Mapping[str, Any]) -> str:
         subtype, place = post.get("subtype") or None, str(post.get("channel_type"))
         if subtype in SLACK_POSTS:
             names = [f"message.{part}" for part in (SLACK_SUBSCRIPTIONS.get(place, place), subtype) if part]
-        # `message.*` must not match here, since users read it as "all kinds of channels".
+        # Require the exact name: users take `message.*` to mean posts in all kinds of channels, not edits or notices.
         elif f"message.{subtype}" in patterns:
             return ""
         else:
@@ -97,7 +97,10 @@ def why_unwanted(trigger: Filter, event: Mapping[str, Any]) -> str:
 
 
 def occurrence_of(sender: str, event: Mapping[str, Any]) -> str:
-    """Return a key for the change that an event reports: the event's id, unless Stripe may report the change under two ids."""
+    """Return the key for recognising duplicates of an event.
+
+    This is the event's id, or a hash of its content for Stripe events that may arrive twice with different ids.
+    """
     body = event.get("data")
     if sender == "stripe" and event["type"].endswith(STRIPE_ONCE) and isinstance(body, dict):
         changed = body["data"].get("object") if isinstance(body.get("data"), dict) else None

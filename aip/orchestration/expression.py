@@ -216,7 +216,7 @@ class Expression:
             raise ExpressionFailed(fault, self.text) from None
         for reference in self.references:
             if not reference.tested and isinstance(error, KeyError):
-                # This raises an error that names the missing path, if the path is literal.
+                # If this reference is the missing one, `_look_up` raises a more precise error that names its path.
                 self._look_up(scope, reference)
         text, hint = str(error).strip("'\""), ""
         match error:
@@ -301,11 +301,11 @@ def _check_reference(reference: Reference, text: str, roots: tuple[str, ...] | N
     for name, known, place in ((rest[1:2], TASK_FIELDS, "tasks"), (rest[:1], RUN_FIELDS, "run")):
         if root == place and name and name[0] not in known:
             hint = nearest(name[0], known) or f"known are {', '.join(known)}"
-            raise ExpressionInvalid(f"`{root}` has no `{name[0]}`", text, at, hint=hint)
+            raise ExpressionInvalid(f"`{root}` has no `{name[0]}` field", text, at, hint=hint)
 
 
 def _projected(path: FieldPath) -> FieldPath:
-    """Return the prefix of a path whose value is passed to the CEL library, which looks up the rest."""
+    """Return the leading part of `path`, such as `tasks.NAME.output`, whose whole value is passed to the CEL library."""
     return path[: {"tasks": 3, "inputs": 2, "run": 2}.get(path[0], 1)]
 
 
@@ -410,7 +410,7 @@ class Template:
         return _evaluate(self._tree, scope)
 
     def known(self, unknown: Any) -> Any:
-        """Return the value as far as it is known before the run: each string with an expression becomes `unknown`."""
+        """Return the template's value, with the placeholder `unknown` in place of each string that contains an expression."""
         self._read()
         return _known(self._tree, unknown)
 

@@ -117,7 +117,7 @@ class AgentSpec:
     effects: tuple[str, ...] = ()  # The connectors of effects.yaml that the agent may use.
     image: str = ""  # The container image, by digest; "" for a sandbox that uses the host's Python.
     node: str = ""  # The kind of node that the agent runs on; "" for ordinary nodes.
-    data: str = ""  # The name of the agent's data folder on the control node.
+    data: str = ""  # The name of the agent's data folder (`ctx.data_dir`), or "" if it has none.
     # If set, all runs share the agent with this key. If None, each run has its own agent.
     key: Template | None = None
 
@@ -260,7 +260,7 @@ class TaskSpec:
         return unit % self.voter_count
 
     def agent_of(self, unit: int) -> str | None:
-        """Return the plan's name for the agent that does this unit, or None if the registry or an auction chooses it."""
+        """Return the name of the agent for this task's unit of work `unit`, or None if the registry or an auction chooses it."""
         return self.vote.voters[self.voter_of(unit)] if self.vote else self.agent
 
 
@@ -282,7 +282,7 @@ class PlanLimits:
     # The maximum number of concurrent attempts for each `label=value`.
     concurrency_by_label: Mapping[str, int] = field(default_factory=dict)
     dynamic_tasks: int = 0  # How many tasks agents may add to a run.
-    # The highest bid per slot and hour in micro-dollars, for at most one kind of node.
+    # The most that the run pays per hour for room for one agent, in micro-dollars, by kind of node. It has at most one entry.
     slot_price: Mapping[str, int] = field(default_factory=dict)
 
 
@@ -329,7 +329,8 @@ class Plan:
     trigger_positions: Mapping[str, Position] = field(default_factory=dict)
     is_explicit: bool = False  # True for `apiVersion: aip/v2`.
     refuses_ungoverned: bool = False
-    repeated_tools: tuple[str, ...] | None = None  # The value of `repeat_framework_tools`.
+    # The tools of agent frameworks that are safe to repeat after a crash or an error (`repeat_framework_tools`).
+    repeated_tools: tuple[str, ...] | None = None
     shows_approvers_steps: bool = False  # True for `approvers_see: steps`.
     environment: EnvironmentSpec | None = None
     chat_approvals: str = "blocking"

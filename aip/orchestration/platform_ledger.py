@@ -1,17 +1,17 @@
 """The platform's ledger: all budgets except those of single runs, and the totals for the spending report. Pure.
 
     limit                        counts the spending of                    resets (UTC)
-    usd_micro                    a key, or a guarded program               never
-    per_day.usd_micro            all runs of a plan; a project's calls     each day; `per_month.…` each month
-    per_person.per_day.tokens    one person in those runs                  the same
-    triggers.NAME.per_day.tokens one trigger of those runs                 the same
+    usd_micro                    an API key or a guarded program           never
+    per_day.usd_micro            all runs of a plan, or a project's calls  daily (`per_month.…`: monthly)
+    per_person.per_day.tokens    one person, in all runs of a plan         daily
+    triggers.NAME.per_day.tokens one trigger, in all runs of a plan        daily
 
-Each hold carries its limits, so a budget is raised by sending a hold with a higher limit. A hold either fits all its limits or
-is refused. It counts in full until it is settled, and always in the period in which it was granted, so the start of a new
-period frees nothing twice. Sums are kept per period and are dropped with it. A hold touches only its own sums, however many
-people and days there are.
+A *hold* reserves budget before a call. Each hold carries the limits that apply to it, so a budget is raised by sending a hold
+with a higher limit. A hold that exceeds any of its limits is refused. It counts in full until it is settled, and always in the
+period in which it was granted, so the start of a new period frees nothing twice. Spending totals are kept per period, and are
+dropped with the period. A hold updates only its own totals, so its cost does not grow with the number of people or days.
 
-A run's own budget is in its own journal, from which its scheduler replays (`budget.py`). It is only reported here (`Terms`).
+A single run's own budget is recorded in that run's journal (`budget.py`). This ledger only receives reports of it (`Terms`).
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ SUMS_MAX = 1_000_000
 
 
 class Account(msgspec.Struct, frozen=True, array_like=True):
-    """A named set of limits.
+    """A named set of budget limits.
 
-    `payer` is the account of a project whose quota also applies. The spending is forgotten after `kept_until_s`, unless that is
-    0.
+    `payer` names a project account whose quota also applies. If `kept_until_s` is not 0, the account's recorded spending is
+    deleted after that time.
     """
 
     name: str
@@ -73,7 +73,7 @@ class Forget(msgspec.Struct, frozen=True, array_like=True, tag="f"):
 
 
 class Used(msgspec.Struct, frozen=True, array_like=True, tag="c"):
-    """A cost for the spending report, whether or not a budget applies. Cells number their costs, so duplicates are ignored."""
+    """A cost for the spending report, whether or not a budget applies. `name` is `cell+number`, which reveals duplicates."""
 
     name: str
     tenant: str
@@ -83,7 +83,11 @@ class Used(msgspec.Struct, frozen=True, array_like=True, tag="c"):
 
 
 class Terms(msgspec.Struct, frozen=True, array_like=True, tag="t"):
-    """A run's budget status: its limits, its spending against those that run low, and the limits that refused its last call."""
+    """A run's budget status.
+
+    `account` has its limits, `spent` its spending on nearly exhausted limits, and `refused` the limits that blocked its last
+    call.
+    """
 
     account: Account
     spent: dict[str, int] = {}
@@ -100,12 +104,12 @@ Change = Hold | Settle | Forget | Used | Terms | Refused
 
 class Period(msgspec.Struct, array_like=True):
     spent: dict[str, int] = {}  # The amount spent, by `Meter.name`.
-    # For each `Meter.mark`: the people who are near that limit, and whether their last call was refused.
+    # For each run's limit (`Meter.mark`): maps each person who is near the limit to whether their last call was refused.
     low: dict[str, dict[str, bool]] = {}
     runs: dict[str, int] = {}  # The money that each run has spent on this day.
     # The money spent on this day by runs that had limits by period and have ended.
     ended: dict[str, int] = {}
-    counted: dict[str, int] = {}  # The number of the last `Used` from each cell.
+    counted: dict[str, int] = {}  # The sequence number of the last cost report (`Used`) from each cell.
 
 
 class Meter(NamedTuple):
@@ -145,12 +149,12 @@ _snapshot = msgspec.msgpack.Decoder(
 
 
 def pseudonym(person: str) -> str:
-    """Return the hash that identifies a person in budgets. It survives the person's erasure, so that the budget is not reset."""
+    """Return the hash that identifies a person in budgets. It is kept if their data is erased, so erasure resets no budget."""
     return _digest(folded(person))
 
 
 def former_pseudonym(person: str) -> str:
-    """Return the hash that older ledgers used for an address with capital letters, or "" for any other person."""
+    """Return the hash that older ledgers used, before they normalised the case of email addresses, or "" if it is the same."""
     return _digest(person) if folded(person) != person else ""
 
 
@@ -167,9 +171,10 @@ def is_low(spent: int, limit: int) -> bool:
 
 
 def meters(account: Account, person: str, at_s: float, quota: int = AMOUNT_MAX) -> Iterator[Meter]:
-    """Yield the account's limits that apply to the pseudonym `person` (all if ""), and its project's daily `quota`.
+    """Yield a `Meter` for each of the account's limits that applies to `person`, a hashed identity ("" selects all limits).
 
-    A trigger's own limits apply only to that trigger, and replace the per-person limits of the same unit.
+    If a project pays for the account, also yield its daily `quota`. A trigger's own limits apply only to that trigger, and
+    replace the per-person limits of the same unit.
     """
     trigger_limits = [
         limit
@@ -192,33 +197,46 @@ def meters(account: Account, person: str, at_s: float, quota: int = AMOUNT_MAX) 
 
 
 def _is_trigger(account: Account, limit: str, person: str) -> bool:
-    """Return whether `person` is the pseudonym of the trigger that this limit belongs to."""
+    """Return whether `person` is the hashed identity of the trigger that `limit` (`triggers.NAME.…`) belongs to."""
     service, name = account.name.partition("/")[2], limit.split(".")[1]
     return any(pseudonym(trigger_id(kind, service, name)) == person for kind in TRIGGERS)
 
 
 class PlatformLedger:
-    """The ledger's `JournaledState`. Its owner checks `refusal`, journals a change with its time, then calls `change`."""
+    """The state of the platform's budget ledger, which is rebuilt from a journal.
+
+    To make a change, its owner first checks `refusal`, then journals the change with its time, then calls `change`.
+    """
 
     def __init__(self) -> None:
-        self.accounts: dict[str, Account] = {}  # The accounts of keys and guarded programs.
-        self._totals: dict[str, dict[str, int]] = {}  # The spending of each of those accounts.
+        # The accounts of API keys and of outside programs that use the guard.
+        self.accounts: dict[str, Account] = {}
+        # The total spending of each entry of `accounts`, by budget unit.
+        self._totals: dict[str, dict[str, int]] = {}
         self._periods: dict[int, Period] = {}  # The periods, keyed by their end time.
         self.runs: dict[str, Terms] = {}
         self.holds: dict[str, tuple[Hold, float]] = {}
         self.spending = Spending()
-        self._holders: dict[tuple[int, str], dict[str, int]] = {}  # The held amounts, by (period end, meter).
+        # Maps (period end, `Meter.name`) to the amount that each open hold reserves, by the hold's id.
+        self._holders: dict[tuple[int, str], dict[str, int]] = {}
         self._reserved = Counter[tuple[int, str]]()
-        self._grown: set[tuple[int, str]] = set()  # The sums that `take_grown` has not returned yet.
+        # The (period end, name) of each spending total that has grown since `take_grown` last ran.
+        self._grown: set[tuple[int, str]] = set()
 
     def take_grown(self) -> list[tuple[int, str, int]]:
-        """Return the sums that have grown since the last call: the end of the period or 0, the name, and the amount."""
+        """Return (period end, name, amount) for each spending total that has grown since the last call.
+
+        The period end is 0 for a total that never resets.
+        """
         grown, self._grown = sorted(self._grown), set()
         places = ((ends_s, name, *self._place_of(ends_s, name)) for ends_s, name in grown)
         return [(ends_s, name, sums[key]) for ends_s, name, sums, key in places if key in sums]
 
     def raise_to(self, ends_s: int, name: str, amount: int) -> None:
-        """Raise a sum named by `take_grown` to at least `amount`. The change is not journaled: only a snapshot keeps it."""
+        """Raise the spending total `name` of the period that ends at `ends_s` to at least `amount`.
+
+        The change is not journaled, so it survives a restart only if a snapshot follows.
+        """
         sums, key = self._place_of(ends_s, name)
         sums[key] = max(sums.get(key, 0), min(amount, AMOUNT_MAX))
 
@@ -245,7 +263,7 @@ class PlatformLedger:
         return self.spent(meter), self.reserved(meter)
 
     def of_run(self, run: str, now: float, whole: int) -> int:
-        """Return what a run with limits by period has spent today. For any other run return `whole`, its total spending."""
+        """Return the money that `run` has spent today, if it has daily or monthly limits. Otherwise return `whole`, its total."""
         today, terms = self.today(now), self.runs.get(run)
         if terms is not None and any("." in limit for limit in terms.account.limits):
             return today.runs.get(run, 0)
@@ -269,9 +287,10 @@ class PlatformLedger:
         return self._periods.get(ends_s) or self._periods.setdefault(ends_s, Period())
 
     def refusal(self, hold: Hold, now: float, quota: int = AMOUNT_MAX) -> BudgetExceeded | None:
-        """Return the error if a hold does not fit, else None.
+        """Return the error if the reservation `hold` would exceed a budget limit, else None.
 
-        A limit that is spent is reported before one that is only reserved.
+        A limit that is exceeded by actual spending is reported in preference to a limit that is exceeded only by open
+        reservations.
         """
         error = None
         for meter in meters(hold.account, hold.person, now, quota):
@@ -279,7 +298,9 @@ class PlatformLedger:
             if meter.person and hold.former:
                 spent += self.spent(meter._replace(person=hold.former))
             if meter.person and not spent and len(self._period(meter.ends_s).spent) >= SUMS_MAX:
-                raise BulkheadFull(f"this period has reached the limit of {SUMS_MAX:,} per-person budgets")
+                raise BulkheadFull(
+                    f"cannot track another person: this period has reached the limit of {SUMS_MAX:,} per-person budgets"
+                )
             if spent + wanted > meter.most:
                 return _exceeded(meter, spent, reserved, wanted)
             if wanted and spent + reserved + wanted > meter.most and (error is None or meter.person):
@@ -335,9 +356,9 @@ class PlatformLedger:
                 self.today(now).runs.pop(run, None)
 
     def _held(self, hold: Hold, at_s: float) -> Iterator[tuple[tuple[int, str], int]]:
-        """Yield each sum that a hold reserves, with its amount.
+        """Yield ((period end, `Meter.name`), amount) for each limit against which `hold` reserves budget.
 
-        For a key's account, units without a limit are included too, since a later hold may limit them.
+        For an API key's account, budget units without a limit are included too, since a later hold may set a limit for them.
         """
         account = hold.account
         if account.name in self.accounts:

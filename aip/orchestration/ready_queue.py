@@ -47,10 +47,10 @@ def release(when: When, *, ok: int, failed: int, skipped: int, waiting: int) -> 
 
 
 class ReadyQueue:
-    """A queue of the tasks that have work to start, as task numbers. It is ordered by priority, then rank, then plan order.
+    """A queue of the numbers of tasks that are ready to start, ordered by priority, then critical path, then plan order.
 
-    A task is in the queue once, however many units it can start, until none is left. Tasks with a label whose concurrency limit
-    is reached are set aside under that label, so that a thousand of them do not delay one that may start.
+    A task has one entry, however many items it has, and stays queued until all have started. If a label's concurrency limit is
+    reached, tasks with that label are set aside, so that a thousand blocked tasks do not delay a task that may start.
     """
 
     __slots__ = ("_heap", "_keys", "_queued", "aside")
@@ -77,14 +77,14 @@ class ReadyQueue:
         return len(self._keys)
 
     def add_task(self, rank: float, priority: int = 0) -> None:
-        """Register the next task by number, without queueing it."""
+        """Register a new task under the next free task number, without queueing it. A higher `rank` starts earlier."""
         self._keys.append((-priority, -rank, len(self._keys)))
 
     def rank(self, number: int) -> float:
         return -self._keys[number][1]
 
     def remove_tasks(self, task_count: int) -> None:
-        """Keep the first `task_count` tasks; the numbers of all later ones become free."""
+        """Forget all tasks whose number is `task_count` or higher, so that their numbers can be reused."""
         del self._keys[task_count:]
         for heap in (self._heap, *self.aside.values()):
             heap[:] = [key for key in heap if key[2] < task_count]

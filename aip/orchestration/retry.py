@@ -5,16 +5,16 @@
     undelivered.agent_lost, undelivered.fenced              agent_lost    agent_lost, any
     any other retryable error                               transient     transient, any
     an agent's own error that is not retryable              other         any
-    the caller's mistake (UserError), final refusals        -             never
-    (killed, denied, budget), a cancelled or deadlocked
-    call, an effect with an unknown outcome, lost state
+    the caller's mistake (UserError)                        -             never
+    a final refusal (killed, denied, budget)                -             never
+    cancellation, deadlock, unknown outcome, lost state     -             never
 
-Errors of the last row are never retried, not even with `any`: the same input would fail again, a person has refused, or a second
-attempt could do harm.
+Errors of the last three rows are never retried, not even with `any`: the same input would fail again, a person has refused, or
+a second attempt could do harm, such as repeating an effect whose outcome is unknown.
 
-An error may request a wait (`retry_after_s` in its details), as a model's endpoint does when it refuses requests for a while.
-The next attempt then starts no earlier, plus some jitter, since all callers were given the same time. If the requested wait
-exceeds `RETRY_AFTER_S_MAX`, there is no further attempt: a run that sleeps for days looks stuck, and the error shows the
+An error may request a wait (`retry_after_s` in its details), as a rate-limited model endpoint does. The next attempt starts
+after that wait plus some jitter, so that the callers do not all return at once. If the requested wait exceeds
+`RETRY_AFTER_S_MAX`, the attempt is not retried, because a run that sleeps for days looks stuck. The error then shows the
 requested wait.
 """
 

@@ -1,22 +1,25 @@
 """The state machine that executes a plan. It is deterministic and does no I/O: inputs go in, events and commands come out.
 
-    shell:  step = machine.handle(input, now_s)
+    caller: step = machine.handle(input, now_s)
             append step.events to the journal
             perform step.commands                      (dispatch, cancel, ask a person, set the timer, finish)
 
 Each step emits events (`run_events`), applies them to the state (`run_state`), and then derives every consequence of the new
-state: dependants are released or skipped, ready tasks start while slots are free, gates open, votes are counted, the run ends.
-Consequences follow from the state alone. So a crash between any two events is harmless: `recover` applies the events that were
-written and derives the rest again. `run_step.py` holds the current step, which `run_starts.py`, `run_gates.py` and `run_end.py`
-also work on.
+state: dependants start or are skipped, gates (tasks that wait for a person) open, votes are counted, the run ends. Consequences
+follow from the state alone. So a crash between any two events is harmless: `recover` applies the events that were written and
+derives the rest again. `run_step.py` holds the current step, which `run_starts.py`, `run_gates.py` and `run_end.py` also work
+on.
+
+A *unit* is one piece of a task's work: a plain task, one item of a `for_each`, or one voter's answer. A *lease* is the number
+that identifies an attempt in flight. A task begins a new *generation* each time a person retries it.
 
 Guarantees
 - Every unit that has to run gets at least one attempt. A unit that has a result never starts again within the same
   generation.
 - Fencing: a report counts only under the lease of an attempt in flight. Late, repeated and abandoned ones change nothing.
-- One terminal state for each task and generation. A failed dependency releases nothing unless `when` says so.
+- A task ends only once per generation. A task whose dependency has failed does not start, unless its `when` allows that.
 - At most `limits.concurrency` attempts are in flight, and nothing starts that the budget has no room for.
-- A crash of the platform costs no attempt: the lease is void, but the attempt keeps its number, its idempotency key and its
+- A crash of the platform uses up no retry: the lease is void, but the attempt keeps its number, its idempotency key and its
   agent.
 - Equal journals give equal states; no user code, clock or random draw takes part in a replay.
 
@@ -37,39 +40,42 @@ Not guaranteed
     Decide                the gate's task succeeds, or fails with gate.denied; only its approvers may decide
     Resolved              the units that have waited for this effect's outcome continue
     Pause / Resume        stops / resumes starting new attempts; attempts in flight continue
-    Cancel                attempts in flight are cancelled and after `CANCEL_GRACE_S` fenced; the run ends as CANCELLED
+    Cancel                attempts in flight are cancelled, and ignored after `CANCEL_GRACE_S`; the run ends as CANCELLED
     Kill                  the same without the grace period; the run ends as KILLED
-    Release               a run that is held after a restore continues; until then time stops, and only Cancel and Kill apply
-    AddTasks              an attempt in flight adds tasks; tasks that wait for its task wait for them too
+    Release               a run restored from a backup continues; until then its clock stops, and only Cancel and Kill apply
+    AddTasks              an attempt in flight adds tasks; the dependants of the adding task also wait for the new tasks
     Reserve               a paid call is in flight; if the run ends before its Charge, the full reservation is charged
     Charge                calls of a task, or from outside, have spent from the plan's budget
-    RetryFrom             a new generation of the task, of all that was undone, and of all tasks that depend on those; with
+    RetryFrom             the task, all compensated tasks, and all their dependants begin a new generation; with
                           `only_failed` finished items of the task keep their results
 
-    due                   consequence
+    what is due           consequence
     an attempt's timeout  it fails with undelivered.deadline
     its heartbeat         it has reported no progress for too long: it fails with undelivered.agent_lost
     a vote's deadline     voters that have not answered have no vote
     a task's deadline     its attempts are abandoned, and the task fails
-    the plan's deadline   the run ends as FAILED; it counts for the work only, not for compensation and `finally`
+    the plan's deadline   the run ends as FAILED; the deadline does not apply to compensations and `finally`
     a retry, a sleep      the unit may start again
     a gate's expiry       the gate's default decision applies
     a result's ttl        its artifacts are released, once every task that depends on it has ended
 
-A plan without tasks is a service: its run is SERVING from its first step on, until a person, its deadline or a kill order
-ends it. Meanwhile `update` gives it another plan.
+A plan without tasks is a service: its run is SERVING from its first step on, until a person, its deadline or a kill order ends
+it. While it serves, `update` can switch it to another plan.
 
-The end of a run. Once no task of the plan is open, the work is over. If it has failed or was cancelled, every task that had
-succeeded and has a `compensate` is undone, the latest first, one after the other, each with its retries; a compensation that
-fails is recorded, and the others continue. Then the tasks of `finally` run, whatever happened before. A run that was killed does
-neither. The run ends with the state of its cancellation or kill, if there was one; as FAILED with the error of the first task
-that failed; as CANCELLED if a task was; else as SUCCEEDED, the only state with outputs. Compensations do not change it; a failed
-task of `finally` turns a success into a failure.
+The end of a run. The main work is over once all tasks under `tasks:` have ended. If that work has failed or was cancelled,
+every succeeded task that has a `compensate` is undone, one at a time, the latest first, each with its retries. A compensation
+that fails is recorded, and the others continue. Then the tasks of `finally` run, whatever happened before. A killed run has
+neither compensations nor `finally`.
 
-Clean-ups come before the compensations. If a cancellation, the plan's deadline or its budget has ended the work, each unit whose
-durable work had begun gets the task `TASK.clean-up`. It sends the unit's message again with the label `aip.cancel`, so that the
-work's `finally` blocks run, and succeeds when that ends in `Cancelled`. It may wait for people, a time, or the lift of a kill
-order on its agent. A service that is cancelled gets `messages.clean-up`, for the messages that wait for it.
+A cancelled or killed run ends as CANCELLED or KILLED. Otherwise it ends as FAILED with the error of the first task that failed,
+or as CANCELLED if a task was cancelled, or else as SUCCEEDED, the only state with outputs. Compensations do not change the
+final state, but a failed task of `finally` turns a success into a failure.
+
+Clean-ups come before the compensations. If a cancellation, the plan's deadline or its budget has ended the work, each unit
+whose durable work had begun gets the task `TASK.clean-up`. That task sends the unit's message again with the label
+`aip.cancel`, so that the agent's `finally` blocks run, and it succeeds when the agent raises `Cancelled`. It may wait for
+people, for a sleep to end, or until a kill order on its agent is lifted. A cancelled service gets the task `messages.clean-up`
+for its pending messages.
 """
 
 from __future__ import annotations
@@ -152,7 +158,7 @@ class RunMachine:
         self.run = Run(plan)
         self.progress: dict[str, msg.Progress] = {}  # Each task's latest progress report, for display only.
         self.stale_reports = 0
-        self.is_draining = False  # Set during shutdown: this machine then starts no more attempts.
+        self.is_draining = False  # True during shutdown, when no further attempt may start.
         self.restore = restore
         self._load = load
         self._rng = rng
@@ -241,7 +247,7 @@ class RunMachine:
         self._continue()
 
     def record(self, input: msg.Reserve | msg.Charge, now_s: float) -> msg.Step:
-        """Record spending and return a step with events but no commands. The consequences follow in the next step."""
+        """Record the spending in `input`, and return a step that has only its events. Any commands follow in the next step."""
         self._step.begin(now_s)
         _HANDLERS[type(input)](self, input)
         return self._step.result
@@ -336,7 +342,7 @@ class RunMachine:
         return self._step.result
 
     def _continue(self) -> None:
-        """Resume after a crash: fence the attempts in flight, reissue open gates, and re-examine every open task."""
+        """Resume after a crash: void the attempts in flight, ask for pending decisions again, and recheck unfinished tasks."""
         run = self.run
         if self.run.has_ended:
             for task in run.order if self._step.expiry.is_used else ():
@@ -459,14 +465,14 @@ class RunMachine:
         if isinstance(value, bytes) and len(value) > self._step.limits.inline_bytes_max:
             raise InvalidPayload(
                 f"an inline value of {len(value)} bytes exceeds the limit of {self._step.limits.inline_bytes_max}",
-                hint="the shell has to store it as an artifact first",
+                hint="store the value as an artifact, and pass its reference instead",
             )
         return value
 
     def _fail(
         self, attempt: Attempt, error: ErrorRecord, spent: Mapping[str, int], *, final: bool = False
     ) -> None:
-        """End a failed attempt. Its unit either fails for good, or waits for a retry, budget, an approval or a wake-up time."""
+        """End a failed attempt. Its work either fails for good, or waits for a retry, budget, an approval or a wake-up time."""
         try:
             needed = {} if final else needed_of_people(self.run, attempt, error)
         except TooManyGates as refused:
@@ -475,7 +481,8 @@ class RunMachine:
             run_gates.ask_people(self._step, attempt, error, needed, spent)
             return
         task, again, counted = attempt.task, None, True
-        # The plan's budget ran out while the agent worked. This does not apply to a task that has its own budget.
+        # True if the plan's budget ran out while the agent worked. If a task's own budget runs out, that is an ordinary
+        # failure.
         out_of_budget = (
             error.code == BudgetExceeded.code
             and not task.spec.budget
@@ -485,7 +492,8 @@ class RunMachine:
             if out_of_budget and self.plan.limits.on_exceeded is OnExceeded.PAUSE:
                 again, counted = self._step.now_s, False
             elif task.spec.plan is None and (again := wakes_at_s(error, self._step.now_s)) is not None:
-                counted = False  # Sleeping does not count as an attempt. Sub-plans handle their own sleeps.
+                # An agent's sleep does not use up a retry. A sub-plan is excluded, since its own run handles its sleeps.
+                counted = False
             elif task.cleans is not None and error.code == Killed.code:
                 waited_s = self._step.now_s - (task.started_at_s or self._step.now_s)
                 again, counted = (
@@ -530,7 +538,9 @@ class RunMachine:
         for unit, amount in act.budget.items():
             if not limits.get(unit, AMOUNT_MAX + 1) <= amount <= AMOUNT_MAX:
                 present = figure(unit, limits[unit]) if unit in limits else "not limited"
-                raise UsageError(f"the budget of {unit_name(unit)} can only be raised; it is {present}")
+                raise UsageError(
+                    f"the budget of {unit_name(unit)} can only be raised; it is currently {present}"
+                )
         if act.budget:
             self._step.emit(ev.BudgetRaised(self._step.now_s, act.budget, act.by))
         if self.run.state is RunState.PAUSED:
@@ -542,7 +552,7 @@ class RunMachine:
             return
         if self.run.phase is not Role.WORK and not self.run.has_ended:
             raise UsageError(
-                f"run {self.run.id} is {self.run.state}: its work is over",
+                f"run {self.run.id} is {self.run.state} and cannot be cancelled, since its main tasks have ended",
                 hint=f"wait for its end, or stop it at once with `aip kill run/{self.run.id}`",
             )
         if self.run.ending is None and not self.run.has_ended:
@@ -572,14 +582,17 @@ class RunMachine:
             raise UsageError(f"run {self.run.id} is ending", hint="retry when it has ended")
         only_failed = act.only_failed and self.run.can_keep_items(act.task)
         if act.keep and (reason := self.run.why_not_continued(act.task, only_failed)):
-            raise UsageError(f"the retry cannot keep the records: {reason}")
+            raise UsageError(
+                f"the retry cannot keep the records, so it cannot skip completed steps and effects: {reason}"
+            )
         again = self.run.again_from(act.task)
         numbers = {other.number for other in again}
         for attempt in self.run.in_flight.values():
             if attempt.task.number in numbers:
                 self._step.command(msg.CancelAttempt(attempt.id, attempt.lease, "retried by a person"))
         held = set(self.run.refs)
-        for other in again:  # Do this before the retry event is applied, since that renames added tasks.
+        # Clear progress by name now, since the retry event renames tasks that agents added.
+        for other in again:
             self.progress.pop(other.name, None)
         continued = () if act.fresh else self.run.diverged_from(act.task)
         if act.keep and act.task not in continued:
@@ -649,7 +662,7 @@ class RunMachine:
             self._fail(attempt, to_record(late), {})
 
     def _check_task(self, task: TaskRun, unit: int) -> None:
-        """Handle an alarm of an open task: a retry, a gate's expiry, or a deadline of the task or of its vote."""
+        """Handle an alarm of an unfinished task: the retry of its item `unit`, a gate's expiry, or a task or vote deadline."""
         now_s, gate = self._step.now_s, task.gate
         if unit != NO_UNIT:
             is_due = task.units is not None and task.units.delays.get(unit, inf) <= now_s
@@ -675,7 +688,9 @@ class RunMachine:
             self._step.end(task, TaskState.FAILED, record)
 
     def _close_vote(self, task: TaskRun) -> None:
-        """Fail the voters that have not answered; the votes that have arrived are counted."""
+        """Close the task's vote at its deadline: fail the voters that have not answered, so that the other votes can be
+        counted.
+        """
         rule = task.spec.vote
         assert rule is not None
         late = DeadlineExceeded(
@@ -836,7 +851,7 @@ class RunMachine:
             and run.delayed_count == run.unapproved_count
             and not self.is_draining
         ):
-            # Nothing runs, nothing is due and nothing can start: only people's decisions are awaited.
+            # No attempt is running or scheduled, so the run must be waiting for a person's decision.
             assert run.waiting_count, f"run {run.id} is stuck"
             assert not self._step.queue, f"run {run.id} has a task that could start"
             waiting = (task.name for task in run.order if task.state is TaskState.WAITING)
@@ -854,7 +869,8 @@ _HANDLERS: dict[type, Any] = {
     msg.Waiting: RunMachine._on_waiting,
     msg.Decide: RunMachine._on_decide,
     msg.Resolved: lambda machine, news: run_gates.resolve(machine._step, news),
-    msg.Release: lambda *_: None,  # The run has already been released.
+    # Only a restored run waits for a `Release`, and `_handle_restored` handles that case.
+    msg.Release: lambda *_: None,
     msg.Pause: RunMachine._on_pause,
     msg.Resume: RunMachine._on_resume,
     msg.Cancel: RunMachine._on_cancel,

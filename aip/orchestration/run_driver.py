@@ -36,7 +36,7 @@ from .plan import Plan
 from .run import IsDurable, RunMachine
 from .vote import NO_REPUTATION
 
-# The number of records between two snapshots. A service that wakes up reads at most twice as many, which takes milliseconds.
+# A service's journal gets a snapshot after this many records. Recovery then reads at most twice as many, in milliseconds.
 SERVICE_RECORDS = 1_000
 ROOM_AGAIN_S = 0.5
 
@@ -46,9 +46,9 @@ Attempt = msg.Dispatch | msg.StartRun
 class RunDriver:
     """Connects a `RunMachine` to its journal, its timer and its attempts. An instance belongs to one event loop.
 
-    `attempt` does the work of an attempt and submits its outcome; `perform` gets all commands that are not the driver's own;
-    `on_events` gets the events of a step when they are in the journal, `on_step` is called after each step. The machine
-    handles inputs within `stepping`.
+    The callback `attempt` does the work of an attempt and submits its outcome. `perform` executes the commands that the driver
+    does not handle itself. `on_events` receives a step's events once they are in the journal, and `on_step` is called after
+    each step. The context manager `stepping` is entered while the machine handles inputs.
     """
 
     machine: RunMachine
@@ -87,7 +87,7 @@ class RunDriver:
         self.attempts: dict[int, asyncio.Task[None]] = {}  # The running attempts, by lease.
         self.inbox: list[msg.Input] = []
         self.due_s = inf  # The time of the machine's next wake-up.
-        # The run has ended or is passivated; inputs are dropped until a person continues it.
+        # If true, submitted inputs are dropped instead of being handled.
         self.over = False
         self.closed = False  # The process is ending; its successor continues from the journal.
         self._timer: asyncio.TimerHandle | None = None
@@ -139,7 +139,7 @@ class RunDriver:
         self._on_events(events)
         plan = self._plan
         if plan.serves and (last := ev.last_plan(events)) and last.plan_digest != plan.digest:
-            # The service's update is not in the journal yet.
+            # The service was given a new plan that is not journaled yet, so replay the journal with its last recorded plan.
             plan = parse(last.plan_source.encode(), "plan.yaml")
         self.machine, step = RunMachine.recover(
             plan,
@@ -161,7 +161,7 @@ class RunDriver:
             asyncio.get_running_loop().call_soon(self.flush)
 
     def record(self, input: msg.Reserve | msg.Charge) -> None:
-        """Write spending to the journal at once, even while the process is passivating or ending."""
+        """Write the spending in `input` to the journal at once, even while the run's process is shutting down."""
         step = self.machine.record(input, self._clock())
         if self._gathered is not None:
             self._gathered.events.extend(step.events)
@@ -242,7 +242,7 @@ class RunDriver:
         task.add_done_callback(lambda _: self.attempts.pop(command.lease, None))
 
     def hold(self) -> None:
-        """Start no further attempt, and record the outcomes of those in progress."""
+        """Stop starting attempts. The outcomes of attempts in progress are still recorded."""
         self.machine.is_draining = True
 
     def cut(self) -> None:

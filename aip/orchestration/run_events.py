@@ -4,19 +4,20 @@ An event states a fact that is already true. Applying the events in order (`run_
 without any clock, user code or random draw. Any value that came from one of those (the time of a retry, the expiry of a gate,
 the number of items) is stored in the event.
 
-    first       RunAccepted        has the plan's text, so that the journal can be read without any other file
-    run         RunMoved RunEnding CompensationBegan ClosingBegan RunFinished RunRetried RunReleased BudgetRaised
+    first event RunAccepted        has the plan's text, so that the journal can be read without any other file
+    of the run  RunMoved RunEnding CompensationBegan ClosingBegan RunFinished RunRetried RunReleased BudgetRaised
                 BudgetReserved CallsCharged ServiceUpdated
-    task        TaskReady MapExpanded TaskSkipped GateOpened GateDecided VoteTallied TaskEnded OutputExpired TasksAdded
-    unit        UnitFailed         no attempt could be made, for example because its arguments could not be evaluated
-                ApprovalAsked      an attempt needs a person's approval, or its agent an answer: a gate asks for it
-    attempt     AttemptStarted AttemptSucceeded AttemptFailed AttemptFenced
+    of a task   TaskReady MapExpanded TaskSkipped GateOpened GateDecided VoteTallied TaskEnded OutputExpired TasksAdded
+    of a unit   UnitFailed         no attempt could be made, for example because its arguments could not be evaluated
+                ApprovalAsked      an attempt needs a person's approval, or an answer to its agent's question
+    of attempts AttemptStarted AttemptSucceeded AttemptFailed AttemptFenced
 
-`MapExpanded` counts items, `TaskReady` units (`run_tasks`). An attempt is identified by its *lease*, a number that only grows
-within a run: a report under any other lease is stale.
+A *unit* is one piece of a task's work, such as an item of a `for_each` (`run_tasks`). `MapExpanded` holds a number of items,
+and `TaskReady` a number of units. An attempt is identified by its *lease*, a number that only grows within a run. A report that
+carries an outdated lease is ignored.
 
-Payloads are not journaled. A result above `Limits.inline_bytes_max` is an `ArtifactRef`. Arguments are only a hash, since they
-can be computed again from recorded outputs. Questions of gates are cut to the same limit.
+Large payloads are not journaled. A result above `Limits.inline_bytes_max` is stored as an `ArtifactRef`, and a gate's question
+is cut to that size. Arguments are stored only as a hash, since they can be computed again from recorded outputs.
 
 Journals on disk hold these structs as arrays: tags and the order of fields are fixed, and new fields go to the end, with a
 default.
@@ -79,13 +80,13 @@ class RunEnding(Event, frozen=True, array_like=True, tag="run_ending"):
 
 
 class CompensationBegan(Event, frozen=True, array_like=True, tag="compensation_began"):
-    """The work has ended, and these tasks will be undone in this order. The run will end with `state` and `error`."""
+    """The plan's main tasks have ended, and `tasks` will be undone in that order. The run will end with `state` and `error`."""
 
     tasks: list[str]
     state: RunState
     error: ErrorRecord | None
-    # The clean-ups that run before the compensations: one for each (task, unit) whose durable work was interrupted, and one for
-    # a service's pending messages.
+    # The (task name, unit number) of each piece of interrupted durable work, which is cleaned up before the compensations. With
+    # `has_messages`, a service's pending messages are cleaned up too.
     clean_ups: tuple[tuple[str, int], ...] = ()
     has_messages: bool = False
 
@@ -104,18 +105,18 @@ class RunFinished(Event, frozen=True, array_like=True, tag="run_finished"):
 
 
 class RunRetried(Event, frozen=True, array_like=True, tag="run_retried"):
-    """A person retries from `task`: that task and all that depend on it begin a new generation.
+    """A person retries the run from `task`: that task and all its dependants are reset and run again.
 
-    With `only_failed`, the task is ready at once, and its finished items keep their results. The MapExpanded event is
-    deliberately omitted, so that an older AIP that does not know this field rejects the journal at the next attempt, instead of
-    running all items again.
+    With `only_failed`, the task is ready at once, and its finished items keep their results. No MapExpanded event follows, on
+    purpose. An older AIP that does not know `only_failed` expects that event, so it rejects the journal instead of running all
+    items again.
     """
 
     task: str
     by: str
     only_failed: bool = False
-    # The tasks that keep their generation, and so their idempotency keys, approvals and answers. Either their replay had
-    # diverged from the recorded steps, or the person requested it.
+    # The retried tasks that keep their idempotency keys, approvals and answers. A task is listed if the person requested that,
+    # or if it failed because its replay diverged from its recorded steps.
     continued: tuple[str, ...] = ()
 
 
@@ -162,7 +163,7 @@ class CallsCharged(Event, frozen=True, array_like=True, tag="calls_charged"):
     since_s: float | None = None
     task: str = ""
     reservation: str = ""
-    in_report: bool = False  # True if an attempt in flight will report these amounts again.
+    in_report: bool = False  # True if a running attempt will include these amounts again in its final report.
 
 
 class TaskReady(Event, frozen=True, array_like=True, tag="task_ready"):
@@ -194,7 +195,8 @@ class GateDecided(Event, frozen=True, array_like=True, tag="gate_decided"):
     # The role that entitled the person to decide, such as role:editor. Empty if the gate names the person.
     role: str = ""
     answer: bytes | None = (
-        None  # An answer to an agent's question (MessagePack), or a `Correction` and totals (JSON).
+        # An answer to a question (MessagePack), or an approver's corrections and the running totals shown (JSON).
+        None
     )
 
 
@@ -233,9 +235,10 @@ class UnitFailed(Event, frozen=True, array_like=True, tag="unit_failed"):
 
 
 class ApprovalAsked(Event, frozen=True, array_like=True, tag="approval_asked"):
-    """A unit waits for the task `gate`, which is new unless an earlier attempt has made the same request.
+    """The unit of work number `unit` of `task` waits for a decision on the request `asked`.
 
-    Once the first of its gates is decided, the unit continues at the same replica, with the same arguments.
+    `gate` names the task that waits for the decision. It is new, unless an earlier attempt has made the same request. Once any
+    of the unit's gates is decided, the unit continues at the same replica, with the same arguments.
     """
 
     task: str
@@ -266,7 +269,7 @@ class AttemptSucceeded(Event, frozen=True, array_like=True, tag="attempt_succeed
 
 
 class AttemptFailed(Event, frozen=True, array_like=True, tag="attempt_failed"):
-    """An attempt ended without a result. Its unit may start again at `again_at_s`; None means that it failed permanently.
+    """An attempt ended without a result. Its work may start again at `again_at_s`; None means that it failed permanently.
 
     `counted` says whether the attempt counts towards `retry.attempts`. An attempt that waits for a person, for budget or for
     the end of a sleep also ends with this event, uncounted.
@@ -321,9 +324,9 @@ AnyEvent = (
     | AttemptFenced
 )
 
-# The format of the journal, by version. Version 2 has `CallsCharged`, version 3 `BudgetReserved` and version 4 `ServiceUpdated`,
-# unknown to an earlier AIP. In version 5 a unit may wait for several gates. Version 6 has clean-ups. Version 7 has the
-# totals that an approver saw, and `RunReleased`.
+# The journal format has seven versions. Each adds something that an earlier AIP cannot read. Version 2: `CallsCharged`. 3:
+# `BudgetReserved`. 4: `ServiceUpdated`. 5: work that waits for several gates. 6: clean-up tasks. 7: `RunReleased`, and the
+# running totals shown to an approver.
 FORM = Form((Lift(),) * 6)
 RECORD = 1  # The journal record kind that holds an event.
 DAY_S = 86_400.0  # Days are counted in UTC.
@@ -379,12 +382,13 @@ def recorded(journal: Journal, after: int = 0) -> Iterator[tuple[int, AnyEvent]]
 class ServiceHistory:
     """The compacted events of a service, as stored in its journal's snapshots. A day's spending is merged into one event.
 
-    A service answers calls for months, and each paid call adds events. Only open reservations and the last update are kept. All
-    other events result from people's actions.
+    A service answers calls for months, and each paid call adds events. So settled budget reservations are dropped, as are all
+    plan updates but the last. The remaining events result from people's actions, and are all kept.
     """
 
     def __init__(self) -> None:
-        self.events: list[tuple[int, AnyEvent]] = []  # Each event with the index of its last record.
+        # (journal index, event) pairs. A merged event has the index of its last record.
+        self.events: list[tuple[int, AnyEvent]] = []
 
     def add(self, index: int, event: AnyEvent) -> None:
         if isinstance(event, CallsCharged) and not event.task:

@@ -1,4 +1,4 @@
-"""Opens and decides the gates of a run (`run.py`), and resumes the units that wait for them. `decision.py` has the rules."""
+"""Opens and closes a run's gates (tasks that wait for a decision), and resumes the waiting work. `decision.py` has the rules."""
 
 from __future__ import annotations
 
@@ -87,7 +87,10 @@ def resolve(step: RunStep, news: msg.Resolved) -> None:
 def ask_people(
     step: RunStep, attempt: Attempt, error: ErrorRecord, needed: Mapping[str, Asked], spent: Mapping[str, int]
 ) -> None:
-    """End the attempt without counting it as a try, and make its unit wait for the `needed` gates or the end of its sleep."""
+    """End the attempt without using up a retry, and make its work wait for a decision on the requests in `needed`.
+
+    If `error` also carries a wake-up time, the work continues at that time at the latest.
+    """
     task, now_s = attempt.task, step.now_s
     wakes = min(filter(None, (wakes_at_s(record, now_s) for record in records(error))), default=None)
     if "waits" in error.details or any(
@@ -108,7 +111,7 @@ def ask_people(
 
 
 def apply_decisions(step: RunStep, task: TaskRun) -> None:
-    """Continue or fail the task's units whose gates have been decided, and cancel its obsolete gates."""
+    """Continue or fail the task's work that waited for a decision and has received it. Cancel the task's obsolete gates."""
     for unit, denied in decided_units(step.run, task):
         if denied is None:
             if not step.queue.is_due(task, unit):

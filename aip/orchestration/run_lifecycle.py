@@ -4,11 +4,11 @@ This is a separate module because clients and the command line need the states, 
 
     state of a run  meaning                                            may become
     ACCEPTED        the journal has its first event                    RUNNING, FAILED, CANCELLED, KILLED
-    RUNNING         tasks start                                        PAUSED, HELD, SERVING, COMPENSATING, CLOSING, or an end
-    PAUSED          by a person, a spent budget or a kill order        RUNNING, COMPENSATING, CLOSING, or an end
-    HELD            only decisions of people are awaited               RUNNING, PAUSED, COMPENSATING, CLOSING, or an end
-    SERVING         a plan without tasks: calls from outside are awaited   PAUSED, COMPENSATING, CLOSING, or an end
-    COMPENSATING    the run has failed or was cancelled: undoing work  CLOSING, FAILED, CANCELLED, KILLED
+    RUNNING         tasks are being started                            PAUSED, HELD, SERVING, COMPENSATING, CLOSING, or an end
+    PAUSED          a person, its budget or a kill order paused it     RUNNING, COMPENSATING, CLOSING, or an end
+    HELD            it waits only for people's decisions               RUNNING, PAUSED, COMPENSATING, CLOSING, or an end
+    SERVING         a plan without tasks waits for outside calls       PAUSED, COMPENSATING, CLOSING, or an end
+    COMPENSATING    a failed or cancelled run undoes its work          CLOSING, FAILED, CANCELLED, KILLED
     CLOSING         the tasks of `finally` run                         SUCCEEDED, FAILED, CANCELLED, KILLED
     SUCCEEDED, FAILED, CANCELLED, KILLED                               terminal
 
@@ -16,11 +16,11 @@ This is a separate module because clients and the command line need the states, 
     PENDING          its dependencies have not ended                   READY, SKIPPED, CANCELLED
     READY            it can start                                      RUNNING, WAITING, SKIPPED, CANCELLED, FAILED
     RUNNING          an attempt is in flight                           READY (retry), WAITING, SUCCEEDED, FAILED, CANCELLED
-    WAITING          for a person                                      READY, RUNNING, SUCCEEDED, FAILED, CANCELLED
+    WAITING          it waits for a person                             READY, RUNNING, SUCCEEDED, FAILED, CANCELLED
     SUCCEEDED, FAILED, SKIPPED, CANCELLED                              terminal
 
-A paused run ends if its last attempts end, since nothing is left to resume. The only way out of a terminal state is for a
-person to retry from a task. The retried tasks then begin a new *generation*.
+"An end" means a terminal state. A paused run ends if its last remaining attempts end, since nothing is left to resume. The only
+way out of a terminal state is for a person to retry from a task. The retried tasks then begin a new *generation*.
 """
 
 from __future__ import annotations

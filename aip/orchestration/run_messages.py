@@ -1,11 +1,12 @@
-"""Messages into and out of a run's machine (`run.RunMachine`): inputs, and steps with events, commands and refusals.
+"""The inputs of a run's state machine (`run.RunMachine`), and its outputs: steps with events, commands and refusals.
 
-Inputs are reports of agents, requests from people, and clock ticks. A report names its attempt and the attempt's lease. It may
-arrive twice, late, or from an attempt that the run has abandoned; the machine filters these, so the sender need not. The guard
-has already checked whether a person may pause or cancel a run, and whether `by` is authentic.
+Inputs are reports of agents, requests from people, and clock ticks. A report names its attempt and that attempt's fencing token
+(`lease`). It may arrive twice, late, or from an attempt that the run has abandoned; the machine filters these, so the sender
+need not. The guard has already checked whether a person may pause or cancel a run, and that the name in `by` is authentic.
 
-Commands are performed once the events of the same step are in the journal. After a crash they are issued again, so a command may
-be performed twice: dispatching is idempotent by its key and fenced by its lease, the others are idempotent by nature.
+Commands are performed once the events of the same step are in the journal. After a crash they are issued again, so a command
+may be performed twice. That is safe: a dispatch carries an idempotency key and a fencing token, and all other commands are
+idempotent.
 """
 
 from __future__ import annotations
@@ -60,9 +61,9 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 class Waiting(msgspec.Struct, frozen=True):
-    """An attempt's child run has started or stopped waiting for approvals or sleeps.
+    """The child run that an attempt started has begun or stopped waiting, for an approval or for a sleep to end.
 
-    The attempt's timeout pauses while it waits.
+    The attempt's timeout is paused while the child run waits.
     """
 
     attempt: str
@@ -71,7 +72,7 @@ class Waiting(msgspec.Struct, frozen=True):
 
 
 class Resolved(msgspec.Struct, frozen=True):
-    """The effect with this id is no longer in doubt."""
+    """The effect whose id is `doubt` had an unknown outcome, which is now known."""
 
     doubt: str
 
@@ -90,13 +91,14 @@ class Decide(msgspec.Struct, frozen=True):
     answer: Any = None
     council: str = ""  # The gate's council. Only the run's own process sets it, never a person.
     arguments: Any = None  # The call's arguments, as corrected by the approver.
-    totals: dict[str, int] = {}  # The totals that the approver was shown, by rule.
+    totals: dict[str, int] = {}  # The running totals of approval rules that the approver was shown, by rule.
 
 
 class Cancel(msgspec.Struct, frozen=True):
     by: str
     reason: str = ""
-    has_messages: bool = False  # True if messages to this service have unfinished durable work.
+    # True if the run is a service that has begun durable work on messages and not finished it.
+    has_messages: bool = False
 
 
 class Kill(msgspec.Struct, frozen=True):
@@ -131,7 +133,7 @@ class RetryFrom(msgspec.Struct, frozen=True):
     by: str
     only_failed: bool = False
     fresh: bool = False  # If true, start over even if a task's replay has diverged from its recorded steps.
-    # If true, the task keeps its idempotency keys, and so the records of its steps and effects.
+    # If true, the retried task keeps its idempotency keys, so its recorded steps and effects are not repeated.
     keep: bool = False
 
 
@@ -188,7 +190,7 @@ class Dispatch(msgspec.Struct, frozen=True):
     lease: int
     task: str
     unit: int
-    number: int  # The attempt's number within its unit, from 1.
+    number: int  # 1 for the first attempt at this task or item, 2 for the second, and so on.
     agent: str | None  # The agent's name in the plan; None lets the registry choose by capability.
     replica: int
     capability: str | None
@@ -201,7 +203,7 @@ class Dispatch(msgspec.Struct, frozen=True):
     labels: Mapping[str, str] = {}  # The plan's and task's labels, which policies see on the envelope.
     approved: Grants = NO_GRANTS
     answers: Mapping[str, Any] = {}  # Answers to the agents' earlier questions (`runtime/guard/question.py`).
-    found: str = ""  # The agent that the registry chose before this attempt's work began to wait.
+    found: str = ""  # For work that resumes after a wait, the agent that the registry chose before the wait.
     cancels: tuple[str, str] | None = None  # For a clean-up, the task and attempt whose work it cancels.
 
 
@@ -221,7 +223,8 @@ class StartRun(msgspec.Struct, frozen=True):
     arguments: Any
     idempotency_key: str
     deadline_s: float | None
-    budget_account: str  # The run spends from this account, so it cannot spend more than its parent has left.
+    # The child run spends from this account, which caps it at its parent's remaining budget.
+    budget_account: str
     budget: dict[str, int]
     labels: Mapping[str, str] = {}
 

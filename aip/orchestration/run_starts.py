@@ -55,7 +55,7 @@ def start(step: RunStep, task: TaskRun, unit: int) -> None:
 
 
 def _can_pay(step: RunStep, task: TaskRun, unit: int) -> bool:
-    """Return whether the unit's auction has a winner that the run can pay. If not, make the unit fail or wait."""
+    """Return whether the auction for the task's item `unit` has a winner that the run can pay. If not, fail or delay the item."""
     award = task.award(unit)
     if award is None:
         bids = task.bids
@@ -88,7 +88,10 @@ def _wait_for_budget(step: RunStep, task: TaskRun, unit: int, missing: str) -> N
 
 
 def _replica_for(run: Run, task: TaskRun, unit: int, agent: str | None) -> int:
-    """Choose the unit's replica. Reuse that of its last attempt, give voters separate replicas, or else take the least busy."""
+    """Return the replica of `agent` for the task's unit of work `unit`.
+
+    A repeated attempt reuses its replica, and voters get separate replicas. Otherwise the least busy replica is chosen.
+    """
     spec = run.plan.agents.get(agent or "")
     if spec is None or agent is None:
         return 0
@@ -96,7 +99,7 @@ def _replica_for(run: Run, task: TaskRun, unit: int, agent: str | None) -> int:
         return task.cleans.replica
     before = run.repeats.get((task.number, unit))
     if before is not None:
-        # That replica may still be working on the unit, and only it has the record of effects that were begun.
+        # Reuse the previous attempt's replica: it may still be working, and only it has the record of the effects begun.
         return before.replica
     if (last := run.replicas_last.get((task.number, unit))) is not None and last < spec.replicas_max:
         return last  # A retry also uses the same replica, since another replica would repeat the effects.

@@ -58,7 +58,8 @@ from .run_tasks import (
     with_bids,
 )
 
-RUN_WIDE = -1, -1  # The (task, unit) key for approvals that cover the whole run.
+# The key in `Run.unit_gates` for approvals that cover the whole run, instead of one task or item.
+RUN_WIDE = -1, -1
 
 
 class Repeat(NamedTuple):
@@ -66,13 +67,15 @@ class Repeat(NamedTuple):
 
     arguments_sha256: bytes
     replica: int
-    gates: tuple[str, ...] = ()  # The gates that the unit waits for; empty after a crash.
+    # The names of the gates that the work waits for; empty if it is repeated after a crash.
+    gates: tuple[str, ...] = ()
     is_asleep: bool = False
-    found: str = ""  # The agent that the registry chose, which holds the durable work's records.
+    # The agent that the registry chose. The work must resume there, since it has the recorded steps.
+    found: str = ""
 
 
 class Approval(NamedTuple):
-    """A gate's request for approval, and the unit and task it belongs to."""
+    """A request for approval, with the numbers of the task and of its unit of work (such as an item) that made it."""
 
     asked: Asked
     task: int
@@ -102,7 +105,7 @@ class Run:
         self.ending: ev.RunEnding | None = None
         # Which tasks run now: those of the plan, those that undo work, or those of `finally`.
         self.phase = Role.WORK
-        # The final state and error of the plan's work; None until that work has ended.
+        # The state and error that the plan's main tasks ended with, before any compensation or `finally`; None until then.
         self.verdict: tuple[RunState, ErrorRecord | None] | None = None
         self.successes: list[int] = []  # Numbers of tasks, in the order in which they succeeded.
         self.generation = 1  # Each retry by a person begins a new generation.
@@ -110,7 +113,7 @@ class Run:
         self.in_flight: dict[int, Attempt] = {}  # The attempts in flight, by lease.
         # The ledger uses recorded facts only: the tasks' reservations, and the spending that attempts reported at their end.
         self.ledger = Ledger()
-        # The id of an empty reservation, to which tasks without their own budget are charged.
+        # The id of a reservation of zero, under which the ledger counts the spending of tasks without their own budget.
         self.unreserved = ""
         self.unreserved_spent: dict[str, int] = {}
         self.spent: dict[str, int] = {}
@@ -118,21 +121,22 @@ class Run:
         self.refs: dict[ArtifactRef, int] = {}  # Needed artifacts, and how many values refer to each.
         self.replica_loads: defaultdict[str, ReplicaLoads] = defaultdict(ReplicaLoads)
         self.label_loads = dict.fromkeys(plan.limits.concurrency_by_label, 0)  # Attempts in flight by label.
-        self.repeats: dict[tuple[int, int], Repeat] = {}  # Keyed by (task number, unit).
-        # The replica that each unit last used, if that attempt ended without a result.
+        # What each interrupted unit of work needs in order to resume, by (task number, unit number).
+        self.repeats: dict[tuple[int, int], Repeat] = {}
+        # The replica of the last attempt, by (task number, unit number). A successful attempt removes its entry.
         self.replicas_last: dict[tuple[int, int], int] = {}
-        # The unfinished work, by (task number, unit). Once the run is ending, entries are kept for their clean-ups.
+        # The work that has begun and not ended, by (task number, unit number). While the run is ending, entries are kept so
+        # that their work can be cleaned up.
         self.unfinished: dict[tuple[int, int], Unfinished] = {}
         self.approvals: dict[int, Approval] = {}  # The requests, by the task number of their gate.
-        self.unit_gates: dict[
-            tuple[int, int], list[int]
-        ] = {}  # The gate numbers for each (task, unit), and for `RUN_WIDE`.
+        # Maps (task number, unit number), or `RUN_WIDE`, to the task numbers of the gates opened for that work.
+        self.unit_gates: dict[tuple[int, int], list[int]] = {}
         self.open_gates: dict[
             int, dict[int, int]
         ] = {}  # For each task, its open gates' numbers and their `Asked.size_chars`.
         self.added_count = 0  # Tasks that agents have added, including withdrawn ones.
         self.promised_credits = 0  # The credits owed to auction winners whose attempts are in flight.
-        self.delayed_count = 0  # The number of delayed units.
+        self.delayed_count = 0  # The number of tasks or items that wait to start another attempt.
         self.waiting_count = 0  # Tasks whose gate is open.
         self.order = [
             TaskRun(spec, number, self._limited_labels(spec) if spec.labels else ())
@@ -182,7 +186,8 @@ class Run:
     def _with_failed_compensations(self, error: ErrorRecord | None) -> ErrorRecord | None:
         """Return the error, with the tasks that could not be undone added to its details as `not_undone`."""
         left = [
-            task.name.removesuffix(COMPENSATION_SUFFIX)  # Clean-ups keep their full name.
+            # A clean-up task lacks this suffix, and keeps its name.
+            task.name.removesuffix(COMPENSATION_SUFFIX)
             for task in self.order
             if task.spec.role is Role.UNDO and task.state is not TaskState.SUCCEEDED
         ]
@@ -201,7 +206,7 @@ class Run:
         return [task for task in self.order if task.is_clean_up and not task.state.terminal]
 
     def countable(self, spent: Mapping[str, int]) -> dict[str, int]:
-        """Return the part of reported spending that the ledger can count: positive amounts, within its size and unit limits."""
+        """Return the part of `spent` that the ledger can count: positive amounts, capped by `AMOUNT_MAX` and `UNITS_MAX`."""
         room = UNITS_MAX - len({*self.spent, *self.plan.limits.budget})
         counted: dict[str, int] = {}
         for unit, amount in spent.items():
@@ -219,7 +224,7 @@ class Run:
         return None if approval is None else approval.asked
 
     def sleepers(self) -> dict[int, float]:
-        """Return the earliest wake-up time of each task that has sleeping units, by task number."""
+        """Return the earliest wake-up time of each task that has sleeping work, by task number."""
         wake_times: dict[int, float] = {}
         for (number, unit), repeat in self.repeats.items():
             if repeat.is_asleep and (units := self.order[number].units) is not None:
@@ -252,13 +257,13 @@ class Run:
         return min((at_s for at_s in ends if at_s is not None), default=None)
 
     def awaits_approval(self, task: TaskRun, unit: int) -> bool:
-        """Return whether a delayed unit waits for a person's approval rather than for a time."""
+        """Return whether the task's delayed unit of work `unit` waits for a person's approval rather than for a time."""
         repeat = self.repeats.get((task.number, unit))
         return repeat is not None and bool(repeat.gates) and not repeat.is_asleep
 
     @property
     def unapproved_count(self) -> int:
-        """The number of units that wait for nothing but people."""
+        """The number of tasks or `for_each` items that can continue only after a person's decision."""
         waiting = (repeat.gates for repeat in self.repeats.values() if repeat.gates and not repeat.is_asleep)
         return sum(not any(self.tasks[name].state.terminal for name in gates) for gates in waiting)
 
@@ -275,7 +280,9 @@ class Run:
 
     def _run_accepted(self, event: ev.RunAccepted) -> None:
         if self.state is not None or (event.plan_digest != self.plan.digest and not self.plan.serves):
-            raise Corrupt(f"run {event.run_id} was accepted twice, or for another plan")
+            raise Corrupt(
+                f"the journal of run {event.run_id} starts the run twice, or belongs to another plan"
+            )
         self.state = RunState.ACCEPTED
         self.id = event.run_id
         self.accepted_at_s = self.counted_from_s = event.at_s
@@ -376,10 +383,10 @@ class Run:
             self._corrupt(f"{self.state} cannot become {state}", event)
         self.state = state
 
-    # A person's retry
+    # Retries that a person requests
 
     def again_from(self, name: str) -> list[TaskRun]:
-        """Return the tasks that a retry from `name` runs again: that task, all compensated tasks, and their dependants."""
+        """Return the tasks that a retry from the task `name` runs again: that task, all undone tasks, and their dependants."""
         return _downstream_with_added([self.tasks[name], *self._undone()])
 
     def can_keep_items(self, name: str) -> bool:
@@ -388,9 +395,10 @@ class Run:
         return bool(task.finished_units()) and task not in _downstream_with_added(self._undone())
 
     def diverged_from(self, name: str) -> tuple[str, ...]:
-        """Return the tasks to retry whose replay has diverged from their recorded steps.
+        """Return the tasks that a retry from `name` runs again, and that failed because a replay diverged from their recorded
+        steps.
 
-        Only a fresh retry drops those records.
+        These tasks keep their recorded steps, unless the retry sets `fresh`.
         """
         again = self.again_from(name)
         return tuple(
@@ -428,7 +436,8 @@ class Run:
         self._remove_last_phases()
         self.generation += 1
         numbers = {task.number for task in again}
-        self.unfinished = {  # Ended tasks have already had their clean-ups.
+        # Drop the entries of retried tasks, and of ended tasks, whose work has already been cleaned up.
+        self.unfinished = {
             key: work
             for key, work in self.unfinished.items()
             if key[0] not in numbers and not self.order[key[0]].state.terminal
@@ -458,11 +467,12 @@ class Run:
         self.state = RunState.PAUSED if self.state is RunState.PAUSED else RunState.RUNNING
 
     def _remove_last_phases(self) -> None:
-        """Remove the tasks of compensation and `finally`, which are the last ones in the order."""
+        """Remove the compensation and `finally` tasks, which are at the end of `self.order`."""
         while self.order and (self.order[-1].adder or self.order[-1]).spec.role in (Role.UNDO, Role.CLOSE):
             task = self.order.pop()
             self._close_gate(task)
-            if approval := self.approvals.pop(task.number, None):  # The task is a clean-up's gate.
+            # The task is an approval that a clean-up task requested.
+            if approval := self.approvals.pop(task.number, None):
                 for unit in self._units_served(approval):
                     self.unit_gates[unit].remove(task.number)
             del self.tasks[task.name]
@@ -486,7 +496,7 @@ class Run:
     # Tasks that join the run
 
     def _append(self, spec: TaskSpec, generation: int, event: ev.AnyEvent) -> TaskRun:
-        """Append a task to the run's order. The caller links its dependencies once all of them have been appended."""
+        """Append a new task to `self.order`. The caller links its dependencies once all new tasks have been appended."""
         if spec.name in self.tasks:
             self._corrupt(f"there is a task {spec.name} already", event)
         task = TaskRun(spec, len(self.order), self._limited_labels(spec), generation)
@@ -554,7 +564,7 @@ class Run:
             self._corrupt("an approval was asked for a unit that does not wait", event)
         if self.asked_by(event.gate) is None:
             gate = self._append(approval_task(asking.spec, event.gate, event.asked), 1, event)
-            # Setting `adder` causes the gate to be withdrawn when the asking task runs again.
+            # Register the gate as added by the asking task, so that retrying that task withdraws the gate.
             gate.adder = asking
             asking.added.append(gate)
             approval = self.approvals[gate.number] = Approval(event.asked, asking.number, event.unit)
@@ -585,7 +595,7 @@ class Run:
     def _task_ready(self, event: ev.TaskReady) -> None:
         task = self.tasks[event.task]
         self._move_task(task, TaskState.READY, event)
-        task.create_units(1 if event.units else 0)  # A gate has no units.
+        task.create_units(1 if event.units else 0)  # A gate calls no agent, so it has no units of work.
 
     def _map_expanded(self, event: ev.MapExpanded) -> None:
         task = self.tasks[event.task]
@@ -703,7 +713,8 @@ class Run:
         self.repeats.pop((task.number, event.unit), None)
         task.unit_ended(event.unit)
         if task.units.ended and task.state is TaskState.READY:
-            self._move_task(task, TaskState.RUNNING, event)  # The votes are counted next, without this voter.
+            # No unit of work is left to start. The task must be RUNNING so that its votes can be counted.
+            self._move_task(task, TaskState.RUNNING, event)
 
     def _attempt_started(self, event: ev.AttemptStarted) -> None:
         task = self.tasks[event.task]
@@ -809,7 +820,7 @@ class Run:
             self.label_loads[label] -= 1
 
     def _ready_again(self, task: TaskRun, event: ev.AnyEvent) -> None:
-        """Move the task back to READY if none of its units is running and some are left to start."""
+        """Move the task back to READY if it has no attempt running and still has work to start."""
         assert task.units is not None
         if not task.units.running and not task.units.ended:
             self._move_task(task, TaskState.READY, event)

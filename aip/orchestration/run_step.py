@@ -47,7 +47,8 @@ class RunStep:
         self.run = run
         self.limits = limits
         self.is_durable = is_durable
-        self.has_messages = False  # True if a cancelled service has messages that need a clean-up.
+        # True if the run is a cancelled service whose unfinished messages must be cancelled too.
+        self.has_messages = False
         self.scopes = Scopes(run, load, limits)
         self.queue = UnitQueue(run, weights)
         self.alarms = Alarms(run.order)
@@ -96,7 +97,7 @@ class RunStep:
         self._after_end(task)
 
     def _after_end(self, task: TaskRun) -> None:
-        """Queue an ended task's dependants for a check, along with tasks that wait for budget that it may have freed."""
+        """Queue the dependants of an ended task for a check, cancel its open approvals, and schedule the expiry of results."""
         self.scopes.forget(task)
         self.queue.forget(task)
         self.changed.extend(task.dependants)
@@ -111,7 +112,7 @@ class RunStep:
                 self.set_expiry(need)
 
     def fail_unit(self, task: TaskRun, unit: int, error: AIPError) -> None:
-        """Fail a unit for which no attempt can be started."""
+        """Fail the task's unit of work `unit` with `error`, because no attempt can be started for it."""
         record = located(task, unit, to_record(error))
         self.emit(ev.UnitFailed(self.now_s, task.name, unit, record))
         self.changed.append(task)
@@ -149,7 +150,7 @@ class RunStep:
 
 
 def located(task: TaskRun, unit: int | None, error: ErrorRecord) -> ErrorRecord:
-    """Add the task and its plan position to an error's details, plus the item's index or the voter's name if there is one."""
+    """Return `error` with the task's name and position added to its details. `unit` adds the item's index or the voter's name."""
     if unit is not None and task.spec.vote is not None:
         voter = vote.voter_names(task.spec.vote)[task.spec.voter_of(unit)]
         error = msgspec.structs.replace(error, details={"voter": voter, **error.details})

@@ -51,7 +51,7 @@ from .run_lifecycle import TaskState
 from .vote import Award, Tally, vote_key
 
 COMPENSATION_SUFFIX = ".compensate"
-CLEAN_UP_SUFFIX = ".clean-up"  # If the task has several units, the unit's number follows this suffix.
+CLEAN_UP_SUFFIX = ".clean-up"  # For a task with several items or voters, `-NUMBER` follows this suffix.
 MESSAGES_CLEAN_UP = "messages" + CLEAN_UP_SUFFIX  # The name of the task that cleans up a service's messages.
 # Clean-ups have their own retry policy, since the task's might allow too few attempts to survive a crash.
 CLEAN_UP_RETRY = Retry(attempts=5)
@@ -72,19 +72,19 @@ IDLE, ACTIVE, DELAYED, DONE, FAILED = range(5)
 
 @dataclass(slots=True, eq=False)
 class Units:
-    """The units of one generation of one task."""
+    """The state of a task's units of work: one for each `for_each` item and voter. A retry by a person starts a new instance."""
 
     count: int
     phases: bytearray = field(init=False)
     attempts: array[int] = field(init=False)
     values: list[ev.Value | None] = field(init=False)
-    cursor: int = 0  # The first unit that has never started; `count` if all have.
-    # The time at which each delayed unit may start again.
+    cursor: int = 0  # The index of the first unit of work that has never started; `count` if all have.
+    # The time at which each delayed unit of work may start again, by its index.
     delays: dict[int, float] = field(default_factory=dict)
     running: int = 0
     done: int = 0
     failed: int = 0
-    # The number of units that finished in an earlier generation. They are also counted in `done` or `failed`.
+    # The number of units of work whose outcomes were kept when a person retried the task. `done` and `failed` include them.
     kept: int = 0
     first_error: ErrorRecord | None = None
 
@@ -98,7 +98,7 @@ class Units:
         return self.done + self.failed == self.count
 
     def waiting(self) -> list[int]:
-        """Return the units that have neither an attempt in flight nor a result."""
+        """Return the indices of the units of work that are neither running nor finished."""
         return [unit for unit, phase in enumerate(self.phases) if phase in (IDLE, DELAYED)]
 
     def start(self, unit: int) -> None:
@@ -117,7 +117,7 @@ class Units:
         self.done += 1
 
     def fail(self, unit: int, error: ErrorRecord) -> None:
-        """Mark the unit as permanently failed, from any phase."""
+        """Mark the unit of work with index `unit` as permanently failed, whether it is running, delayed or not yet started."""
         if self.phases[unit] == ACTIVE:
             self.running -= 1
         elif self.phases[unit] == DELAYED:
@@ -129,7 +129,7 @@ class Units:
         self.first_error = self.first_error or error
 
     def delay(self, unit: int, until_s: float, *, counted: bool) -> None:
-        """Let the unit start again at `until_s`. If the attempt is not `counted`, the next attempt reuses its number."""
+        """Let the unit of work `unit` start again at `until_s`. The ended attempt uses up a retry only if `counted` is true."""
         self.phases[unit] = DELAYED
         self.delays[unit] = until_s
         self.running -= 1
@@ -137,7 +137,7 @@ class Units:
             self.attempts[unit] -= 1
 
     def next_generation(self, kept: list[int]) -> Units:
-        """Return the units of the next generation: those in `kept` keep their results, and all others are idle."""
+        """Return the state for a retry of the task. The units of work in `kept` keep their results, and all others start over."""
         fresh = Units(self.count)
         for unit in kept:
             fresh.phases[unit], fresh.values[unit] = self.phases[unit], self.values[unit]
@@ -147,18 +147,18 @@ class Units:
         return fresh
 
     def _move_cursor(self, unit: int) -> None:
-        """Move the cursor to the next idle unit after `unit`, skipping those that an earlier generation finished."""
+        """Move `cursor` to the first unit of work after `unit` that has never started, or to the end."""
         following = self.phases.find(IDLE, unit + 1)
         self.cursor = self.count if following < 0 else following
 
 
 class Votes:
-    """The votes on one generation of one task, by item. A vote without `for_each` has one item.
+    """The votes of one task, by item. A vote without `for_each` has one item.
 
-    The units of such a task are items times voters: unit u is the answer of voter `u % voters` about item `u // voters`.
+    The task has one unit of work for each item and voter: unit u is the answer of voter `u % voters` about item `u // voters`.
 
-        the last voter on an item has answered or failed for good    the item is `complete`: its votes can be counted
-        its tally is recorded                                        the item is decided, or counts as failed
+        1. When all voters on an item have answered or failed for good, the item is `complete`, and its votes can be counted.
+        2. When its tally is recorded, the item is decided, or counts as failed.
 
     A voter that fails has no vote. An item without a decision fails the task in the way a failed item of a `for_each` does.
 
@@ -199,7 +199,7 @@ class Votes:
             self.complete.add(item)
 
     def record(self, item: int, tally: Tally, error: ErrorRecord | None) -> None:
-        """Record the tally of a complete item; `error` says why there is no decision. Raises KeyError for any other item."""
+        """Record an item's `tally`; `error` says why there is no decision. Raises KeyError unless `item` is in `complete`."""
         self.complete.remove(item)
         key = (tally.decision.__class__, tally.decision, tally.price, *tally.counts.items())
         self.tallies[item] = self._tallies_by_content.setdefault(key, tally)
@@ -235,12 +235,12 @@ class GateState:
     note: str = ""
     answer: bytes | None = None
     decided_at_s: float = 0.0
-    # The newest lease at the time of the decision. Attempts with this or an older lease started without the decision.
+    # The lease number of the newest attempt when the gate was decided. Attempts up to this number did not see the decision.
     lease_last: int = 0
 
 
 class Unfinished(NamedTuple):
-    """The last attempt of a unit whose work has begun and has not ended."""
+    """The last attempt at a task or item whose work has begun and has not ended."""
 
     task: str
     unit: int
@@ -253,7 +253,7 @@ class Unfinished(NamedTuple):
 
 
 class TaskRun:
-    """One task of one run, in its present generation."""
+    """The state of one task in one run. It is reset when a person retries the task."""
 
     __slots__ = (
         "added",
@@ -300,7 +300,8 @@ class TaskRun:
         self.bids: TaskRun | None = None  # The task that collects the bids, if this task is auctioned.
         self.adder: TaskRun | None = None  # The task that added this task to the run.
         self.added: list[TaskRun] = []  # The tasks that this task's attempts have added.
-        self.cleans: Unfinished | None = None  # For a clean-up, the work that it cancels.
+        # If this is a clean-up task, the interrupted work that it cancels.
+        self.cleans: Unfinished | None = None
         self.source = ""  # For an added task, its definition as JSON.
         self.generation = generation - 1
         self.begin_generation()
@@ -322,7 +323,8 @@ class TaskRun:
         # Spending that is already counted in `spent`, and that attempts in flight will report again.
         self.charged_ahead: dict[str, int] = {}
         self.expired = False  # True once the result was deleted after its `ttl`.
-        self.reservation = ""  # The id of the task's ledger reservation; empty without a budget of its own.
+        # The id of the task's budget reservation; "" if the task has no budget of its own.
+        self.reservation = ""
         self.count_needs()
 
     def begin_generation_of_failed(self) -> None:
@@ -338,10 +340,10 @@ class TaskRun:
         self.state = TaskState.READY
 
     def finished_units(self) -> list[int]:
-        """Return the units that an `only_failed` retry keeps: all units of each finished item.
+        """Return the indices of the units of work that an `only_failed` retry keeps: those of all finished items.
 
-        The list is empty if that would be all units, if results were deleted, or if the task's agents have added tasks. The run
-        does not record which item added which task, and the items that run again may add different ones.
+        The list is empty if every item has finished, or if results were deleted. It is also empty if the task's agents have
+        added tasks: the run does not record which item added which task, and the items that run again may add different tasks.
         """
         units, votes = self.units, self.votes
         if units is None or self.expired or any(task.spec.role is not Role.APPROVAL for task in self.added):
@@ -357,7 +359,7 @@ class TaskRun:
     # Units and votes
 
     def create_units(self, items: int) -> None:
-        """Create one unit for each item, or in a vote, one for each item and voter."""
+        """Create the task's units of work: one for each item, or in a vote, one for each pair of item and voter."""
         voters = self.spec.voter_count
         self.units = Units(items * voters)
         if self.spec.vote is not None:
@@ -369,7 +371,7 @@ class TaskRun:
 
     @property
     def is_lost(self) -> bool:
-        """Whether the task must fail, because more items have failed than `allow_failures` permits."""
+        """Whether the task must fail, because more of its items have failed than `allow_failures` permits."""
         if self.votes is not None:
             failed = self.votes.undecided
         elif self.units is not None:
@@ -413,7 +415,7 @@ class TaskRun:
     # Agents
 
     def award(self, unit: int) -> Award | None:
-        """Return the winner of this unit's auction and its price in credits, or None if there is no winner."""
+        """Return the winner of the auction for the item `unit`, with the price in credits, or None if there is no winner."""
         bids = self.bids
         if bids is None or bids.votes is None or bids.spec.vote is None:
             return None
@@ -421,7 +423,7 @@ class TaskRun:
         if tally is None or not isinstance(tally.decision, str):
             return None
         if bids.spec.vote.unit != CREDITS:
-            # In an auction in dollars, the winner charges its price to the budget itself, so it gets no credits.
+            # Award 0 credits: in an auction in dollars, the winning agent charges its own price to the budget.
             return Award(tally.decision, 0)
         if tally.price is not None:
             return Award(tally.decision, tally.price)
@@ -429,7 +431,7 @@ class TaskRun:
         return Award(tally.decision, min(others, default=bids.spec.vote.max_price))
 
     def agent_of(self, unit: int) -> str | None:
-        """Return the plan's name for the agent that does this unit, or None if the registry chooses it."""
+        """Return the name of the agent for this task's unit of work `unit`, or None if the registry chooses the agent."""
         if self.bids is None:
             return self.spec.agent if self.spec.vote is None else self.spec.agent_of(unit)
         award = self.award(unit)
@@ -458,12 +460,12 @@ class TaskRun:
             self.failed_needs += 1
 
     def downstream(self) -> list[TaskRun]:
-        """Return this task and all its direct and indirect dependants, in the run's order."""
+        """Return this task and all its direct and indirect dependants, sorted by task number."""
         return downstream([self])
 
 
 def downstream(starts: Iterable[TaskRun]) -> list[TaskRun]:
-    """Return the given tasks and all their direct and indirect dependants, in the run's order."""
+    """Return the tasks in `starts` and all their direct and indirect dependants, sorted by task number."""
     reached = {task.number: task for task in starts}
     open_tasks = list(reached.values())
     while open_tasks:
@@ -539,9 +541,9 @@ def with_bids(tasks: Mapping[str, TaskSpec]) -> list[TaskSpec]:
 
 
 def bids_task(task: TaskSpec, market: Market) -> TaskSpec:
-    """Build the task that collects bids: a vote on each item, in which every bidder names a price and the lowest wins.
+    """Build the task that collects bids for `task`. Every bidder names a price for each item, and the lowest bid wins.
 
-    It succeeds even without a valid bid. The item without a winner then fails in the auctioned task itself, with the reason.
+    The new task succeeds even if an item gets no valid bid. That item then fails in `task` itself, with the reason.
     """
     request = {
         "capability": task.capability,
@@ -600,7 +602,7 @@ def compensation_task(task: TaskSpec, after: tuple[str, ...]) -> TaskSpec:
 
 
 def clean_up_task(task: TaskRun, unit: int) -> TaskSpec:
-    """Build the task that cancels a unit's durable work by sending the unit's message again."""
+    """Build the task that cancels the durable work of item or voter `unit` of `task`, by resending its message as a cancel."""
     spec, is_one = task.spec, task.spec.for_each is None and task.spec.vote is None
     return TaskSpec(
         name=task.name + CLEAN_UP_SUFFIX + ("" if is_one else f"-{unit}"),
@@ -619,7 +621,7 @@ def clean_up_task(task: TaskRun, unit: int) -> TaskSpec:
 
 
 def messages_task() -> TaskSpec:
-    """Build the task that makes the broker cancel a service's messages, and waits for their clean-ups."""
+    """Build the task that has the broker cancel a service's pending messages, and waits until their agents have cleaned up."""
     return TaskSpec(
         name=MESSAGES_CLEAN_UP,
         arguments=Template({}),
@@ -632,7 +634,7 @@ def messages_task() -> TaskSpec:
 
 def approval_task(task: TaskSpec, name: str, asked: Asked) -> TaskSpec:
     """Build the gate that asks a person to approve a call of `task`, or to answer its agent's question."""
-    # The question quotes payloads, so nothing in it may be read as an expression.
+    # The question quotes data from the call, so break up any `${{` that would be evaluated as an expression.
     question = Template(asked.question.replace("${{", "$ {{"))
     return TaskSpec(
         name=name,
@@ -647,7 +649,7 @@ def approval_task(task: TaskSpec, name: str, asked: Asked) -> TaskSpec:
 
 
 def tasks_read_late(plan: Plan) -> frozenset[str]:
-    """Return the tasks whose results are read after the work has ended, by outputs, compensations or `finally` tasks."""
+    """Return the tasks whose results are read by the plan's outputs, by compensations or by `finally` tasks."""
     templates = list(plan.outputs.values())
     templates += [task.compensate.arguments for task in plan.tasks.values() if task.compensate]
     for task in plan.closing.values():

@@ -203,7 +203,7 @@ def _image(found: Section, isolation: str) -> str:
 def _refuse_in_container(found: Section) -> None:
     """Report settings that conflict with a sandbox.
 
-    AIP's own code never runs in a sandbox, and a sandboxed agent's never outside.
+    AIP's own agents cannot be sandboxed, and `runtime_env` would run a sandboxed agent's code outside its sandbox.
     """
     use = found["use"].value if "use" in found else None
     if isinstance(use, str) and use.startswith(OWN_CODE):
@@ -408,7 +408,7 @@ def _own_agent(
 def _url(found: Section, key: str, form: str, hint: str) -> str | None:
     node = found[key]
     if isinstance(node.value, str) and "@" in node.value:
-        # The URL may contain a password, so the error must not quote it.
+        # A URL with `@` may contain a password. `secret` reports the problem without quoting the URL.
         found.reader.secret(node, found.path(key))
         return None
     return found.text(key, form, hint)
@@ -641,7 +641,10 @@ def _words(found: Section) -> list[str] | None:
 
 
 def variables(found: Section, key: str, form: str, *, has_words: bool = True) -> dict[str, str]:
-    """Parse a map of strings, such as `env` or `headers`. A value with a secret-like name must be a secret reference."""
+    """Parse the map of strings under `key`, such as `env` or `headers`, whose names must match the regex `form`.
+
+    If a name suggests a secret, its value must be `secret:NAME`. With `has_words`, a word such as `Bearer` may precede that.
+    """
     reader, what = found.reader, found.path(key)
     entries = reader.entries(found[key], what, form, "use letters, digits and _")
     if len(entries) > v.WORDS_MAX:
@@ -692,7 +695,10 @@ def _refuse_effects_not_allowed(found: Section, allow: list[str]) -> None:
 
 
 def servers_without_owner(plan: Plan) -> list[AgentSpec]:
-    """Return a service's tool servers that lack a `session` setting. Plans with tasks need none, as they serve one person."""
+    """Return a service's tool servers that do not say whether people share a session (`session` or a personal `login`).
+
+    A plan with tasks serves only one person, so its result is empty.
+    """
     return [
         agent
         for agent in (() if plan.tasks else plan.agents.values())

@@ -1,17 +1,17 @@
 """Checks a parsed plan: against what its agents can do, against the platform's connectors, and for results that may be null.
 
-    check                  problems: capabilities, arguments, configs, and fields that are read from results
-    unclear_conditions     problems: an approval's `when` that is not an expression over its capability's arguments
-    unknown_connectors     grants of connectors that the platform does not have
-    unused_keys            warnings: keys that have no effect as written, and a missing `session`
-    cautions               warnings: results that may be null when a task reads them
+    check                  finds errors in capabilities, arguments, configs, and fields that are read from results
+    unclear_conditions     finds approvals whose `when` is not an expression over the capability's arguments
+    unknown_connectors     finds connectors that an agent is granted, but that the platform does not have
+    unused_keys            warns of keys that have no effect as written, and of tool servers without `session`
+    cautions               warns of results that may be null when a task reads them
 
-A manifest is what an agent's code declares, as plain data: {"capabilities": {name: {"input": schema, "output": schema}}}, and, if
-its class has them, "config": schema and "open_ended": true (it takes capabilities that it has not declared). Whatever is not
-known before the run is not judged: an expression fits every type, and agents without a manifest and tasks without an agent are
-skipped.
+A manifest is what an agent's code declares, as plain data: {"capabilities": {name: {"input": schema, "output": schema}}}. It
+may also have "config": schema, and "open_ended": true if the agent accepts capabilities that it has not declared. Whatever is
+unknown before the run is not checked: an expression fits every type, and agents without a manifest and tasks without an agent
+are skipped.
 
-Null results. A task can start although a task that it reads did not succeed, and the result is null then:
+Null results. A task (the *reader*) can start although a task whose result it reads did not succeed. That result is then null:
 
     `when` of the reader    the result of a dependency may be null if
     all_ok                  never: the reader starts only if all have succeeded
@@ -19,10 +19,10 @@ Null results. A task can start although a task that it reads did not succeed, an
     any_ok                  the reader has another dependency, which succeeded
     always                  the dependency did not succeed
 
-No warning is given for a dependency that was skipped by its own `if`, which is what `none_failed` is for. Nor is one given if
-the reader checks first: by reading `tasks.NAME.status` anywhere, or by `has(tasks.NAME.output)` or a comparison with null in
-the same expression or in its `if`. An `if` that checks how a task ended also covers every task without which that one could not
-have succeeded.
+No warning is given for a dependency that was skipped by its own `if`, since `none_failed` exists for that case. Nor is there a
+warning if the reader checks first. It can read `tasks.NAME.status` anywhere, or use `has(tasks.NAME.output)` or a comparison
+with null in the same expression or in its `if`. An `if` that checks how task A ended also covers every task that must succeed
+for A to succeed.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from .agents import ANY_TOOL, MODEL_AGENTS, TOOL_SERVER, servers_without_owner
 from .problem import PROBLEMS_MAX, Problem, quoted
 
 MODELS = "models."  # The prefix of the agent names of a plan's models.
-# Maps likely misspellings of a budget unit, without `_` or a plural `s`, to the units that AIP itself charges.
+# Maps likely misspellings of a budget unit to the right name. The keys have no `_` and no plural `s`.
 _MEANT_UNITS = {
     **dict.fromkeys(("token", "maxtoken", "totaltoken"), "tokens"),
     **dict.fromkeys(("toolcall", "maxtoolcall"), "tool_calls"),
@@ -53,7 +53,7 @@ _MEANT_UNITS = {
     "credit": "credits",
 }
 SHOWN_MAX = 10  # The maximum number of names that a suggestion lists.
-# The maximum number of tasks searched to see if an `if` guards a result. Beyond it, a warning is given.
+# The maximum number of tasks that `_is_covered` visits. If it reaches this limit, the result is reported as possibly null.
 COVERED_MAX = 200
 
 Manifest = Mapping[str, Any]
@@ -458,7 +458,7 @@ def _why_null(task: TaskSpec, need: TaskSpec, tasks: Mapping[str, TaskSpec]) -> 
 
 
 def _unseen_failure(need: TaskSpec, seen: set[str], tasks: Mapping[str, TaskSpec]) -> str:
-    """Return a task outside `seen` whose failure would skip `need`, or "" if there is none."""
+    """Return the name of a task that is not in `seen`, and whose failure would cause the task `need` to be skipped; else ""."""
     stack, visited = [need], {need.name}
     while stack:
         current = stack.pop()
@@ -486,7 +486,8 @@ def _is_covered(name: str, task: TaskSpec, tasks: Mapping[str, TaskSpec]) -> boo
             if before.when is When.ALL_OK:
                 stack += before.needs
             elif before.when is When.NONE_FAILED and name in before.needs:
-                return True  # If an indirect failure skips `name`, the task in between gets the warning.
+                # `name` could still be skipped, but in that case `before` gets the warning instead of `task`.
+                return True
         visited.add(current)
     return False
 

@@ -99,7 +99,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     _refuse_unused_price(reader, found, limits, agents.values())
     written = found["limits"].value if "limits" in found else None
     if models_of(agents.values()) and not (isinstance(written, dict) and "concurrency" in written):
-        # The models limit their own concurrency, so raise the default to let every replica work.
+        # Each model limits its own concurrent calls, so the plan's default limit can safely rise to one attempt per replica.
         replicas = sum(agent.replicas_max for agent in agents.values())
         limits = replace(limits, concurrency=max(limits.concurrency, min(replicas, v.CONCURRENCY_MAX)))
     together = "together" in found and _together(reader, found["together"], agents.values())
@@ -168,7 +168,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
 
 
 def _without_implied_retries(plan: Section, key: str, tasks: dict[str, TaskSpec]) -> dict[str, TaskSpec]:
-    """Give tasks that run another plan one attempt unless they set `retry`, since each attempt would repeat all effects."""
+    """Disable the default retries for tasks that run a sub-plan, since each retry would repeat all of the sub-plan's effects."""
     return {
         name: replace(task, retry=replace(task.retry, attempts=1))
         if task.plan is not None and "retry" not in plan[key].value[name].keys
@@ -291,7 +291,10 @@ def _limits(reader: Reader, node: Node) -> PlanLimits:
 
 
 def _budget(reader: Reader, node: Node) -> dict[str, int]:
-    """Parse `limits.budget` into limits by unit or by `period.unit`. `per_day` with a plain number is an ordinary unit."""
+    """Parse `limits.budget` into a flat map of limits, with keys such as `tokens` or `per_day.tokens`.
+
+    If `per_day` has a plain number instead of a map, it is read as the name of a budget unit.
+    """
     what, given = "limits.budget", node.value if isinstance(node.value, dict) else {}
     scopes = {
         key: given[key] for key in v.KNOWN["budget"] if key in given and not isinstance(given[key].value, int)
@@ -467,7 +470,10 @@ def _linked_closing(
     work: Mapping[str, TaskDraft],
     inputs: Mapping[str, InputSpec],
 ) -> dict[str, TaskSpec]:
-    """Resolve the dependencies of the `finally` tasks. They wait only for each other, since all work ends before they start."""
+    """Resolve the dependencies of the `finally` tasks (`closing`).
+
+    They depend only on each other, since the plan's ordinary tasks (`work`) have all ended before they start.
+    """
     linked = {}
     both = {**work, **closing}
     for name, draft in closing.items():

@@ -70,7 +70,7 @@ def upgraded(data: bytes, file: str, rules: str | list[Any] | None = None) -> Up
     if not _has_only(result, root, file):
         added = ", ".join(f"{path}: {json.dumps(value)}" for path, value in settings.items())
         raise UsageError(
-            f"{file} has a layout that this command cannot edit safely, and is unchanged",
+            f"{file} is unchanged, because this command cannot edit its YAML layout safely",
             hint=f"write apiVersion: {v.API_VERSION} by hand, and add {added or 'nothing else'}",
         )
     return result

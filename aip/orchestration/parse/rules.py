@@ -9,7 +9,7 @@ from . import vocabulary as v
 from .document import Node
 from .reader import Section
 
-# The nesting depth to which line numbers are recorded. It is enough for the keys of a rule's `total`.
+# Line numbers are recorded down to this nesting depth, which reaches the keys inside a rule's `total:` section.
 LEVELS = 4
 HINT = "write rules: rules.yaml, or a list of rules"
 

@@ -102,7 +102,8 @@ def task(
         reader.is_kind(fields["with"], dict, fields.path("with"), "a map of arguments")
     when = fields.choice("when", _WHENS)
     agent = _known_agent(fields, agents)
-    # A named agent may be an MCP server, whose tool names follow different rules. `check` validates other agents' capabilities.
+    # If the task names an agent, that may be an MCP server, so accept any valid MCP tool name here. `check` later verifies the
+    # capabilities of other agents.
     capability = fields.text(
         "capability", v.TOOL_FORM if "agent" in fields else v.CAPABILITY_FORM, _CAPABILITY_HINT
     )

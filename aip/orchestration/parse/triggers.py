@@ -27,7 +27,10 @@ _DEFAULTS = {"role": ("operator", "user"), "follow_ups": ("take", "drop"), "mode
 
 
 def with_triggers(plan: Plan, written: Section) -> Plan:
-    """Return the plan with its triggers added. Each trigger's budget joins the plan's limits, under the trigger's name."""
+    """Return `plan` with the triggers that its file (`written`) declares.
+
+    Each trigger's budget is added to the plan's budget limits, under keys that include the trigger's name.
+    """
     reader, triggers, positions, limits = written.reader, [], {}, dict(plan.limits.budget)
     for fields, section in _triggers(written, plan.serves, plan.defaults.retry):
         triggers.append(fields)
@@ -49,17 +52,18 @@ def with_triggers(plan: Plan, written: Section) -> Plan:
 
 
 def unwritten_defaults(trigger: Mapping[str, Any], *, is_explicit: bool) -> dict[str, str]:
-    """Return the settings that a trigger leaves out, and whose defaults depend on the plan's version."""
+    """Return the default of each setting that `trigger` omits and that depends on `apiVersion`. `is_explicit` means `aip/v2`."""
     keys = [] if "delivers" in trigger else ["role"]
     keys += [key for key, senders in _SENDERS.items() if trigger.get("webhook") in senders]
     return {key: _DEFAULTS[key][is_explicit] for key in keys if key not in trigger}
 
 
 def dead_filters(plan: Plan, *, refused: bool) -> Iterator[Problem]:
-    """Yield a problem for each `events` item that matches no known event. Yield errors if `refused` is true, and else warnings.
+    """Yield a problem for each item of a trigger's `events` that matches no known event.
 
-    The parser does not check these, since it also reads the plans of running services. In `aip/v1`, an event name that may just
-    be newer than AIP's lists causes only a warning.
+    Yield only the errors if `refused` is true, and otherwise only the warnings. In `aip/v1`, an event name that may just be
+    newer than AIP's lists is only a warning. The parser does not make this check, because it must still accept the plans of
+    running services.
     """
     for trigger in plan.triggers:
         at = plan.trigger_positions[trigger["name"]]
@@ -109,7 +113,7 @@ def _budget(trigger: Section, name: str) -> dict[str, int]:
 def _triggers(
     plan: Section, agents: Collection[str], base: Retry
 ) -> Iterator[tuple[dict[str, Any], Section]]:
-    """Yield the fields of each `aip.actors.records.triggers.Trigger`, with its section. `base` is the plan's default `retry`."""
+    """Yield (fields of the trigger's record, its section of the file) for each trigger. `base` is the plan's default `retry`."""
     reader = plan.reader
     if "tasks" in plan:
         plan.problem("triggers", "plan.value", "only a service has triggers", "use `aip schedule create`")
@@ -141,7 +145,7 @@ def _triggers(
             section["with"], dict, section.path("with"), "a map"
         )
         fields: dict[str, Any] = {
-            # Triggers are stored in an agent's description, so one with `delivers` is attached to the first agent.
+            # Every trigger is stored with an agent. A trigger with `delivers` names no agent, so it is stored with the first.
             "agent": next(iter(agents), "") if "delivers" in section else section.choice("agent", agents),
             "webhook": section.choice("webhook", v.WEBHOOKS),
             "secret": "secret" in section and reader.secret(section["secret"], section.path("secret")),

@@ -352,9 +352,10 @@ CAPABILITY_FORM = r"^[a-z][a-z0-9_]{0,62}(\.[a-z][a-z0-9_]{0,62}){0,3}$"
 APPROVER_FORM = r"^((user|role):[^\s:]{1,128}|council:[a-z][a-z0-9-]{0,23})$"
 PERSON_OR_ROLE_FORM = r"^(user|role):[^\s:=]{1,128}$"  # The same form as in `aip.Approval`.
 APPROVERS_MAX = 64  # The same limit as in `aip.Approval`.
-# The maximum number of limits in a budget with periods. A ledger holds 16 units, including those without a limit.
+# The maximum number of limits in a budget that has daily or monthly limits. It is below the 16 units that a ledger can count,
+# since units without a limit are counted too.
 LIMITS_MAX = 10
-# The maximum length of the approver list under `untrusted`, since each message carries it as a label.
+# The maximum number of characters in `untrusted.approvers`, since each message carries that list as a label.
 UNTRUSTED_CHARS_MAX = 180
 TRIGGER_ROLES = ("user", "viewer", "operator")
 FOLLOW_UPS = ("drop", "take")

@@ -1,18 +1,18 @@
 """Finds the values for the parameters of a capability, from what is known before its step.
 
-    source (the first that fits is used)                           recognised by
-    what the method's step has under `with`                        the method
-    an input with the parameter's name                             name
-    the result of an earlier step with that name, or a member      name
-    with that name of an earlier result
-    the item, in a `for_each`                                      name or type
-    the previous result                                            type
-    each item of the previous result, if it is a list and the      type; the task becomes a `for_each`
-    words mean several things: "each page", "them", "pages"
-    a list with only the previous result, if a list is needed      type
-    data in the goal (texts for texts, numbers for numbers)        type
-    the parameter's default
-    a new input of the plan                                        asked for when the plan is submitted
+    source of the value (the first that fits is used)                          matched by
+    the step's `with`, as written in the planning method                       name
+    an input of the plan                                                       name
+    the result of an earlier step                                              the step's name
+    a field of an earlier result                                               the field's name
+    the current item of a `for_each`                                           name or type
+    the previous result                                                        type
+    each item of the previous result, if that is a list and the goal has a     type; the task becomes a `for_each`
+      plural such as "each page", "them" or "pages"
+    the previous result wrapped in a list, if a list is needed                 type
+    a text or number in the goal                                               type
+    the parameter's default                                                    -
+    a new input, which must be given when the plan is submitted                -
 
 If none of these fills a required parameter, the capability cannot be used at this step. Among earlier results, only the
 previous one can match by type alone, and only once: a plan that passes any text to any text parameter would make no sense.
@@ -42,7 +42,7 @@ from .methods import inert
 # Words that are stripped from the start and end of a value in the goal, unless the value is in quotes.
 EDGES = STOP_WORDS | PREPOSITIONS
 SEVERAL = frozenset({"each", "every", "all", "both", "them", "these", "those"})
-# A special `with` key. Its value goes to the first text parameter that is not matched by name.
+# A wildcard key in a step's `with`. Its value fills a parameter of the same type, like a value written in the goal.
 ANY_TEXT = "?"
 
 
@@ -158,7 +158,7 @@ class ArgumentBuilder:
         return False
 
     def _before(self) -> Iterator[Result]:
-        """Yield the previous result, then the results of the same method's other steps, latest first."""
+        """Yield the previous step's result, then the results of the other earlier steps in `results`, latest first."""
         last = self.draft.last
         if last is not None:
             yield last
@@ -204,7 +204,8 @@ def data_in(pieces: list[Piece], capability: Capability) -> list[Any]:
             continue
         while run and run[0].lower() in EDGES:
             del run[0]
-        while run and run[-1] in EDGES:  # A capitalised word at the end is a name.
+        # No `lower()` here: a capitalised last word is a name, as in "plan A".
+        while run and run[-1] in EDGES:
             del run[-1]
         if run:
             data.append(" ".join(run))

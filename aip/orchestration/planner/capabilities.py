@@ -17,7 +17,10 @@ DOC_CHARS_MAX = 2_000  # Only the start of a docstring is indexed, since it says
 
 @dataclass(frozen=True, slots=True)
 class Capability:
-    """A capability of an agent. `agent` is its name in the plan, or None if the registry finds one; `use` is its class."""
+    """A capability of an agent.
+
+    `agent` is the agent's name in the plan, or None if the registry finds the agent. `use` names the agent's class.
+    """
 
     agent: str | None
     use: str

@@ -23,10 +23,10 @@ _REFERENCE = re.compile(r"\btasks\.(\w+)\.(outputs?|status)\b")
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """A step's result as later steps refer to it: an expression without its braces, and the schema of its value.
+    """A step's result, as later steps refer to it. `expression` reads it (without `${{ }}`), and `gives` is its schema.
 
-    `when` is the `when` setting that a task needs in order to read the result. It matters if the result comes from one of
-    several alternative tasks, since the others are skipped.
+    `when` is the `when:` setting that a task needs in order to read the result. This matters if the result comes from one of
+    several alternative tasks, since the skipped alternatives would otherwise cause the reading task to be skipped too.
     """
 
     expression: str
@@ -88,7 +88,7 @@ class Draft:
 
 
 def rewired(value: Any, results: Mapping[str, Result]) -> Any:
-    """Return a method's value with each `tasks.STEP.output` replaced by the result of the task made for that step."""
+    """Return `value` with each reference `tasks.STEP.output` replaced by the expression of `results[STEP]`."""
     if isinstance(value, str):
         return _rewired(value, results)
     if isinstance(value, Mapping):
@@ -99,7 +99,7 @@ def rewired(value: Any, results: Mapping[str, Result]) -> Any:
 
 
 def read_by(value: Any, results: Mapping[str, Result]) -> list[Result]:
-    """Return the results that a value of a method refers to."""
+    """Return the entries of `results` that `value` refers to as `tasks.STEP.output`."""
     names = dict.fromkeys(match[1] for match in _REFERENCE.finditer(repr(value)))
     return [results[name] for name in names if name in results]
 

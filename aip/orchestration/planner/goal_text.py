@@ -1,28 +1,29 @@
 """Analyses the words of a goal: which of them name the action, and how well they match the words of capabilities.
 
-Search. `WordIndex` ranks by BM25 (Robertson and Zaragoza, "The Probabilistic Relevance Framework: BM25 and Beyond", 2009) over
-the words of name, description and parameters, in which a name counts several times. A match also has the words that matched:
-BM25 has no zero point, so one capability is always nearest, and always taking the nearest makes plans without sense.
+Search. `WordIndex` ranks capabilities by BM25 (Robertson and Zaragoza, "The Probabilistic Relevance Framework: BM25 and
+Beyond", 2009). It indexes their names, descriptions and parameters, and names have extra weight. Each match also lists the
+words that matched, so that the planner can reject a poor match: a BM25 score alone cannot show that even the best match is
+wrong.
 
-Stemming is simple: English endings are cut, so that `summarise`, `summary` and `summaries` are one word. It sometimes takes
-different words for one (`plan`, `plane`), but needs no dictionary and no model, so the same words always give the same plan, and
-a comment can say why.
+Stemming is simple: English endings are cut, so that `summarise`, `summary` and `summaries` are one word. It sometimes confuses
+different words (`plan`, `plane`). In return it needs no dictionary and no model, so the same goal always gives the same plan.
 
-Parts. A goal is read without a dictionary, so verbs and nouns cannot be distinguished. Only the words between them are known:
+Parts. Without a dictionary, verbs cannot be told from nouns. So a goal is split into parts by these markers alone:
 
-    break       begins another part: `then`, `and`, `or`, `but`, a comma, a semicolon, the end of a sentence or a line
-    sequence    a break that means *afterwards*: `then`, a semicolon, the end of a sentence or a line. What follows is another
-                step and never data, and several steps are never one capability
-    tail        what follows a preposition, up to the next break: data. But in `before signing` it is a step, if a capability
-                has the word
-    name        a capital letter in the middle: data, unless a part begins with a word that the capabilities have
-    lead        `first`, `then`, `finally`, `please` at the beginning: gives the order, not the action
+    break       `then`, `and`, `or`, `but`, a comma, a semicolon, or the end of a sentence or line begins another part.
+    sequence    `then`, a semicolon, or the end of a sentence or line also means *afterwards*. What follows is another
+                step and never data. One capability never covers several steps.
+    tail        The words from a preposition up to the next break are data. But `before signing` is a step, if some
+                capability has the word `sign`.
+    name        A capitalised word within the goal is data, unless it begins a part and some capability has that word.
+    lead        A leading `first`, `then`, `finally` or `please` does not name the action.
 
-The first other word of a part says what is to be done in it. One capability can do all parts only if it has that word of *every*
-part, so `greet one person and sign` does not match a capability that only greets. A list of data such as `bees, wasps and ants`
-has three parts too, and must be in quotes. This refuses more goals than a person would, and a refusal names the words.
+The first remaining word of a part names its action. A single capability covers all parts only if it has the action word of
+*every* part, so `greet one person and sign` does not match a capability that only greets. A list of data such as `bees, wasps
+and ants` has three parts too, and must be in quotes. This refuses more goals than a person would, but each refusal names the
+words that did not match.
 
-Text in quotes is one piece without breaks. An apostrophe within a word is no quote.
+Quoted text is never split. An apostrophe within a word is not a quote.
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ class Measured:
 
 
 def work_of(plan: Plan, task: TaskSpec, unit: int = 0) -> WorkKey:
-    """Return the agent class and the capability under which a unit's measurements are stored."""
+    """Return the key for the measurements of `task`: (agent class, capability). In a vote, `unit` selects the voter."""
     agent = task.vote.voters[task.voter_of(unit)] if task.vote else task.agent
     spec = plan.agents.get(agent or "")
     return (spec.use if spec else "", task.capability or "")

@@ -3,32 +3,32 @@
     plan = make("find pages about 'bees', then summarise them", capabilities, methods, {})
     plan.text        plan.yaml, with the reasons as comments
 
-The text is parsed and checked against the agents' schemas by the same code that reads a person's plan. If it does not pass, the
-next way to reach the goal is tried. If none is left, `NoMethod` says which methods were near, which capabilities are missing, and
-which words no capability has.
+The generated text is parsed and checked against the agents' schemas by the same code that reads a person's plan. If it does not
+pass, the next candidate is tried. If none is left, `NoMethod` lists the methods (recipes for goals) that nearly matched, the
+missing capabilities, and the words of the goal that match no capability.
 
-The search is that of a hierarchical task network, in total order and forward (Nau, Cao, Lotem and Muñoz-Avila, "SHOP: Simple
-Hierarchical Ordered Planner", IJCAI 1999):
+The planner is a hierarchical task network planner that searches forward, in total order, like SHOP (Nau, Cao, Lotem and
+Muñoz-Avila, "SHOP: Simple Hierarchical Ordered Planner", IJCAI 1999):
 
-    SHOP                here
+    term in SHOP        its counterpart in this planner
     operator            a capability of an agent
     precondition        every required parameter gets a value (`arguments`), and the result fits what the step asks for
     effect              the result, which later steps can use
     compound task       a goal in words
     method              `methods.Method`: it matches a goal, and has steps
-    state               the draft: the tasks so far, with the schema of each result; the inputs
+    state               the partial plan: its inputs, and its tasks so far with the schemas of their results
 
-A goal is reached by a method (the user's own before the shipped ones, the most specific match first), or by one capability that
-the words describe. Steps are planned in the order in which they will run, so that all earlier results are known. What fails is
-taken back, and the next way is tried: a depth-first search by generators.
+A goal is reached by a method, or by a single capability that its words describe. The user's own methods are tried before AIP's,
+and the most specific match first. Steps are planned in the order in which they will run, so that all earlier results are known.
+The search is depth-first, and backtracks when a step fails.
 
-A capability matches words if it has the first word of each part (what is to be *done*) and COVERAGE_MIN of all words up to a
-preposition (what it is done *to*); the words after that are data. Several steps (`then`) are never one capability, and a later
-step must use the result of an earlier one. This refuses more than a person would, on purpose: a refusal names the words, and a
-wrong plan costs money.
+A phrase is split into parts at `and` or commas. A capability matches if its name or description has each part's first word (the
+action), and at least the fraction COVERAGE_MIN of all words before a preposition. The words after a preposition are data. Steps
+joined by `then` are never one capability, and a later step must use the result of an earlier one. This deliberately refuses
+more goals than a person would, since a wrong plan costs money and a refusal names the words to change.
 
-Equal goals, methods, capabilities and inputs give equal plans. DEPTH_MAX and SEARCH_MAX limit the search, and a refusal says if
-they ended it.
+Equal goals, methods, capabilities and inputs give equal plans. DEPTH_MAX and SEARCH_MAX limit the search, and the error says so
+if a limit was reached.
 """
 
 from __future__ import annotations
@@ -413,7 +413,7 @@ class Decomposer:
 
 
 def misfit(parts: Sequence[Sequence[str]], fit: WordMatch) -> str | None:
-    """Return None if the capability matches the phrase well enough. Otherwise return the phrase's words that it lacks."""
+    """Return None if the match `fit` covers enough of the phrase's words in `parts`, or else the unmatched words as text."""
     matched = set(fit.matched)
     head = [word for part in parts for word in part]
     if not head:
@@ -450,10 +450,11 @@ def _keys(
 def _left_alone(
     step: Step, feed: ArgumentBuilder, read: Sequence[Result], keys: dict[str, Any], draft: Draft
 ) -> str:
-    """Return an error if a later step uses no earlier result, else "". A step without required parameters just gets `needs`.
+    """Return an error message if `step` follows another step but reads no earlier result, and otherwise "".
 
-    A sequence in words implies that each step uses the previous result, so independent tasks would only appear to meet the
-    goal. A step whose method names the capability is not checked, because the method's author has decided the order.
+    A goal such as "A, then B" implies that B uses A's result, so independent tasks would only appear to meet it. If the step's
+    capability has no required parameters, `needs` is added to `keys` instead. A step that names its capability is not checked,
+    because its author has decided the order.
     """
     if step.kind is not StepKind.FIND or draft.last is None or read or feed.read or "needs" in keys:
         return ""
@@ -493,6 +494,6 @@ def _phrase(text: str, reading: Reading) -> str:
 
 
 def _named(inputs: Mapping[str, Any], slots: Mapping[str, str]) -> dict[str, Any]:
-    """Return a method's inputs with their slots filled. Slots in input names are converted to valid names."""
+    """Return `inputs` with each `{slot}` placeholder filled from `slots`. In an input's name, the text becomes an identifier."""
     names = {slot: name_of(text) for slot, text in slots.items()}
     return {filled(name, names): filled(schema, slots) for name, schema in inputs.items()}

@@ -113,7 +113,7 @@ def read(method: Method, goal: str) -> Reading | None:
 
 
 def filled(value: Any, slots: Mapping[str, str]) -> Any:
-    """Fill each `{slot}` in a value. Plain text gets the slot's words, and expressions get a name derived from those words."""
+    """Replace each `{slot}` placeholder in `value` by its text in `slots`. Inside `${{ }}`, the text becomes an identifier."""
     if isinstance(value, str):
         return _filled(value, slots)
     if isinstance(value, Mapping):

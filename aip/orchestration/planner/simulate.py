@@ -1,16 +1,16 @@
 """Predicts how long a plan will take and what it will cost, before it runs.
 
-The plan is executed by the machine of real runs (`RunMachine`), on a clock that jumps from event to event. Only the agents are
-simulated: a dispatched attempt waits until its replica is free, works for a time drawn from earlier measurements (`history`), and
-reports success and its cost. So slots, priorities, replicas, timeouts, votes, budgets and the order of starts are exactly those
-of a run.
+The plan is executed by the same state machine as real runs (`RunMachine`), on a clock that jumps from event to event. Only the
+agents are simulated: a dispatched attempt waits until its replica is free, works for a time drawn from earlier measurements
+(`history`), and reports success and its cost. So concurrency limits, priorities, replicas, timeouts, votes, budgets and the
+order of starts behave exactly as in a real run.
 
 Expressions over data are not evaluated, since there is no data. A `for_each` has as many items as in earlier runs, and an `if`
 is true as often as in earlier runs, unless it depends only on the inputs. People approve gates after the time that they took in
 earlier runs. Anything that was never measured is assumed, and the result lists each assumption.
 
-    critical path    the heaviest chain of tasks; a task with several units takes at least as long as the longest one, and as
-                     all of them on the slots and replicas that it can have
+    critical path    the slowest chain of tasks; a task with several items takes at least as long as its slowest item,
+                     and at least the total time of its items divided by the number that can run at once
     lower bound      the least time that any schedule could take (`lower_bound`)
 
 Not simulated: failures of agents and the time of their retries, transport, and the start of processes.
@@ -43,7 +43,7 @@ DEFAULT_S = 1.0  # The assumed duration of work that has no measurements and no 
 TIMEOUT_SHARE = 0.1  # Unmeasured work is assumed to take this fraction of its timeout.
 ASSUMED_SPREAD = 0.5  # The standard deviation of an assumed duration, as a fraction of its mean.
 ITEMS_ASSUMED = 10
-# The maximum number of events in one simulated run. A run with 100,000 units has 400,000.
+# The maximum number of events in one simulated run. A `for_each` over 100,000 items causes 400,000 events.
 EVENTS_MAX = 2_000_000
 RUNS_MAX = 10_000
 
@@ -68,7 +68,7 @@ class Summary:
     makespan_p50_s: float
     makespan_p95_s: float
     bound_p50_s: float
-    ratio_p50: float  # Makespan over lower bound.
+    ratio_p50: float  # The median of a run's total duration divided by its lower bound.
     ratio_p95: float
     path: tuple[str, ...]
     path_share: float
@@ -82,10 +82,10 @@ class Summary:
 
 @dataclass(slots=True)
 class Model:
-    """The times, costs and sizes that replace agents and data. `assumed` names those that were not measured.
+    """The durations, costs and item counts that a simulation uses in place of real agents and data.
 
-    `unknown_s` is the duration of work that has no measurements. If it is None, the duration is estimated from the task's
-    timeout, and listed in `assumed`.
+    `assumed` lists the values that were guessed instead of measured. `unknown_s` is the duration of work that has no
+    measurements. If it is None, the duration is estimated from the task's timeout, and listed in `assumed`.
     """
 
     plan: Plan
@@ -116,7 +116,7 @@ class Model:
         return self.seconds(task, 0).mean * units / max(min(units, self.parallel(task)), 1)
 
     def items(self, task: TaskSpec) -> int:
-        """Return the task's number of units: its items times its voters."""
+        """Return how many calls the task makes: its number of `for_each` items times its number of voters."""
         if task.for_each is None:
             return task.voter_count
         value = self._from_inputs(task.for_each)
@@ -128,7 +128,7 @@ class Model:
         return (ITEMS_ASSUMED if estimate is None else round(estimate.mean)) * task.voter_count
 
     def parallel(self, task: TaskSpec) -> int:
-        """Return how many units of the task can run at the same time."""
+        """Return how many attempts of the task can run at the same time."""
         agents = task.vote.voters if task.vote else (task.agent,)
         specs = [self.plan.agents.get(name or "") for name in dict.fromkeys(agents)]
         replicas = [spec.replicas_max for spec in specs if spec is not None]
@@ -243,7 +243,10 @@ def skeleton(model: Model, rng: random.Random) -> Plan:
 
 
 def _bare(model: Model, specs: Mapping[str, TaskSpec], rng: random.Random) -> dict[str, TaskSpec]:
-    """Return the tasks stripped of everything that needs data, progress reports or compensations."""
+    """Return simplified copies of `specs` for a simulation.
+
+    They have no arguments, heartbeats, output rules or compensations, and `model` supplies their item counts and conditions.
+    """
     tasks = {}
     for task in specs.values():
         items = None
@@ -385,7 +388,7 @@ class _Simulation:
         return lower_bound(needs, work, self._plan.limits.concurrency, replicas)
 
     def _span_s(self, task: TaskSpec, took: list[float]) -> float:
-        """Return the shortest time in which all units of the task could finish."""
+        """Return the shortest time in which the task could finish, given the duration of each of its calls in `took`."""
         return max(max(took, default=0.0), sum(took) / self._model.parallel(task))
 
     def _waited_s(self, name: str) -> float:
@@ -396,12 +399,12 @@ class _Simulation:
 
 
 def _no_artifact(ref: Any) -> Any:
-    raise AIPError(f"a simulated run has no artifact {ref}")
+    raise AIPError(f"cannot load artifact {ref}: a simulated run stores no artifacts")
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """The measured work of a task: its shortest possible duration, the duration of each unit, and its agent."""
+    """The measured work of a task: its shortest possible duration, the duration of each of its calls, and its agent."""
 
     least_s: float
     units_s: Sequence[float] = ()
@@ -409,11 +412,11 @@ class Work:
 
 
 def lower_bound(needs: Edges, work: Mapping[str, Work], slots: int, replicas: Mapping[str, int]) -> float:
-    """Return a lower bound on the time that these tasks take on `slots` slots. Dependencies outside `work` are ignored.
+    """Return a lower bound on the time that the tasks in `work` take if `slots` calls can run at once.
 
-    The usual bound, max(critical path, work / slots), misses phases: if a plan narrows to one task and widens again, slots are
-    idle in between. So the plan is cut at such tasks, and the bounds of the pieces are added. Valid for units that are not
-    interrupted, and for equal slots.
+    Dependencies outside `work` are ignored. The usual bound, max(critical path, total work / slots), is too low if a plan
+    narrows to one task and widens again, since slots are idle in between. So the plan is cut at such tasks, and the bounds of
+    the pieces are added. This assumes that calls are never interrupted, and that all slots are equally fast.
     """
     graph = {
         name: [need for need in wanted if need in work] for name, wanted in needs.items() if name in work
@@ -454,15 +457,15 @@ def pieces(needs: Edges) -> list[list[str]]:
 
 
 def pigeonhole(units_s: Iterable[float], slots: int) -> float:
-    """Return a lower bound on the time that independent units of these durations take on `slots` slots.
+    """Return a lower bound on the time that independent jobs with the durations `units_s` take on `slots` parallel slots.
 
-    With m slots, some slot runs k + 1 of the k·m + 1 longest units, which takes at least as long as the k + 1 shortest of them.
-    Also, all slots together must do all the work. For k = 0 and for the mean, these are the bounds of Graham, 1969.
+    With m slots, some slot must run k + 1 of the k·m + 1 longest jobs. That takes at least as long as the k + 1 shortest jobs
+    of that group. The total duration divided by m is another lower bound. That bound and the case k = 0 are from Graham, 1969.
     """
     longest = sorted(units_s, reverse=True)
     sums = list(accumulate(longest, initial=0.0))
     least = sums[-1] / slots
-    # Among the k·m + 1 longest units, which end at `last`, k + 1 must share a slot.
+    # With m = `slots` and `last` = k·m, some slot must run k + 1 of the jobs in `longest[: last + 1]`.
     for last in range(0, len(longest), slots):
         least = max(least, sums[last + 1] - sums[last - last // slots])
     return least

@@ -53,7 +53,7 @@ _FILLERS = frozenset(
 )
 STEM_CHARS = 4
 TEXT_WORDS_MIN = 4  # An argument with an unrecognised name needs this many words to be free text.
-ID_DIGITS_MIN = 4  # A shorter number may be an amount.
+ID_DIGITS_MIN = 4  # A number needs this many digits to count as an id, since a shorter one may be an amount.
 MISSING: Any = object()
 
 
@@ -65,7 +65,11 @@ class Change(NamedTuple):
 
 
 def changes(old: Any, new: Any, known: Collection[str] = (), *, writes: bool) -> list[Change]:
-    """Return the arguments that differ between two calls. `known` holds the facts of the recorded turn (`facts_in`)."""
+    """Return the differences between the `old` and `new` arguments of a call.
+
+    `known` holds the ids, numbers and names that occur in the recorded turn (`facts_in`). `writes` is true if the call may
+    write.
+    """
     if not (isinstance(old, dict) and isinstance(new, dict)):
         old, new = {"": old}, {"": new}
     has_id = any(
@@ -111,7 +115,10 @@ def _texts(value: Any) -> Iterator[str]:
 
 
 def _differences(name: str, old: Any, new: Any, known: Collection[str], is_aside: bool) -> Iterator[bool]:
-    """Yield, for each difference between two values, whether it is only a change of wording."""
+    """Yield a bool for each difference between `old` and `new`: True if only the wording has changed.
+
+    `is_aside` is true if the call writes or has an id argument, so that free text alone does not identify its subject.
+    """
     if isinstance(old, dict) and isinstance(new, dict):
         for key in old | new:
             yield from _differences(str(key), old.get(key, MISSING), new.get(key, MISSING), known, is_aside)

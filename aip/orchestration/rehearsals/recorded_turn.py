@@ -23,7 +23,7 @@ from ...runtime.waits import approval_in
 from ..stored_runs.transcript_view import result_of
 from .call_arguments import facts_in, words_in
 
-# Matches the steps of AIP's own agents, which a rehearsal runs again, unlike user-defined steps.
+# Matches the names of the durable steps of AIP's built-in agents. A rehearsal runs these again, but not the user's own steps.
 OWN_STEP = re.compile(
     r"(.*/)?(tools|window|aip\.(window|models)|conversation|(child-|needs_approval\.)[0-9a-f]+|aip\.(node|callback)\.[^/]*)-[0-9]+\Z"
 )

@@ -1,13 +1,13 @@
-"""Builds the report of a rehearsal from its cases, and checks it against thresholds (docs/guides/rehearsals.md).
+"""Builds the report of a rehearsal (a replay of recorded turns with changed code), and checks it against thresholds.
 
-A live model's answers vary, so a sample of the turns also runs with unchanged code. A difference is *within the noise*, and
-counts against no threshold, if all of these hold:
+docs/guides/rehearsals.md is the guide. A live model's answers vary, so a sample of the turns also runs with unchanged code. A
+difference is *within the noise*, and counts against no threshold, if all of these hold:
 
     - The unchanged sample shows the difference too. Otherwise even a single turn counts.
     - Chance explains how often it occurs, by Fisher's exact test at the level `FALSE_ALARM`.
-    - At most half of the turns show it, since more means that the sample is too small. Repeated reads are exempt from this.
+    - At most half of the turns show it, or the sample is too small to judge it. A change in how often a read is made is exempt.
 
-A blocked attempt and a failure of the code are never noise: the rest of such a turn was not seen.
+A blocked call and a failure of the agent's code are never noise, because the rest of such a turn could not be compared.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ def report(cases: Sequence[RehearsalCase], scorers: Mapping[str, Any] | None = N
 
     Args:
         cases: The result of `Platform.rehearsal_cases`.
-        scorers: By name: evaluators of pydantic-evals, or functions of a case and one of its sides that return a number, a
-            bool, a dict of those, or None for no score. With an async one, an asyncio program needs `asyncio.to_thread`.
+        scorers: Maps names to pydantic-evals evaluators, or to functions. A function gets a case and one execution of its turn,
+            and returns a number, a bool, a dict of those, or None. If a scorer is async, keep `report` off the event loop.
     """
     rehearsed = [(case, side) for case in cases if (side := case["rehearsed"])]
     control = [(case, side) for case, _ in rehearsed if (side := case["control"])]
@@ -136,7 +136,8 @@ def _changes(rehearsed: Found, control: Found) -> dict[str, RehearsalChange]:
 def _is_noise(signature: Signature, count: int, turns: int, noise: int, controls: int) -> bool:
     kind, subject, aspect = signature
     if kind == "failures" and not subject.startswith(("llm.", "model.")):
-        return False  # The code has failed, perhaps only in its sandbox.
+        # A failure that the model did not cause is never noise, even if only the sandbox caused it.
+        return False
     is_frequent = aspect != HOW_OFTEN and count > NOISY_SHARE_MAX * turns
     if kind in ("blocked", "wording", "answers") or not noise or is_frequent:
         return False
@@ -204,7 +205,7 @@ def _context(case: RehearsalCase, side: RehearsalSide) -> Any:
         metadata=case,
         attributes=dict(side),
         metrics=side["usage"],
-        duration=math.nan,  # The duration is unknown; NaN makes any limit on it fail.
+        duration=math.nan,  # The duration is unknown. NaN makes any evaluator that limits the duration fail.
         _span_tree=import_module("pydantic_evals.otel").SpanTreeRecordingError("a rehearsal has no spans"),
     )
 
@@ -218,16 +219,16 @@ def violations(
 
     Args:
         found: The result of `report`.
-        at_most: Turns (`3`, `"5%"`) for `skipped` and each kind of change beyond its noise, by default 0 for all but
-            `wording` and `answers`. Growth (`"20%"`) for `cost` and `tokens`.
-        at_least: The lowest mean of a score.
+        at_most: The most turns (`3`, `"5%"`) that may be `skipped` or show each kind of change; by default 0, except for
+            `wording` and `answers`. Noise does not count. For `cost` and `tokens`, the most that they may grow (`"20%"`).
+        at_least: The lowest acceptable mean of each score, by name.
 
     Raises:
         UsageError: A threshold is malformed.
     """
     reasons = [] if found["compared"] else ["no turn was rehearsed"]
     reasons += [f"the scorer {name} failed" for name in found["scorer_errors"]]
-    # A saved report may come from an earlier release, and lack some kinds.
+    # A report that an earlier release saved may lack some kinds of change, so start each count at 0.
     counts = dict.fromkeys(KINDS, (0, found["compared"]))
     for kind, change in found["changes"].items():
         counts[kind] = change.get("beyond_noise", len(change["transcripts"])), found["compared"]

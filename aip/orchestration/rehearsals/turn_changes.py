@@ -28,7 +28,9 @@ class Difference(NamedTuple):
     kind: str
     subject: str
     phrase: str
-    aspect: str = ""  # Noise is measured together for differences with the same kind, subject and aspect.
+    # Subdivides `subject`. Differences with equal kind, subject and aspect are counted together in the test for random
+    # variation.
+    aspect: str = ""
     is_of_argument: bool = False  # True for a detail of a changed call, such as `usd doubled`.
 
 
@@ -75,7 +77,7 @@ def _of_actions(
         assert alone is not None
         if not alone["writes"] and any(_distance(alone, other, known) == 0 for other in others):
             yield Difference("actions", name, f"made {'less' if old else 'more'} often", HOW_OFTEN)
-        # A new read-only call is skipped here: it is either reported as unrecorded, or it ran live.
+        # Ignore a new read-only call: either it ran live, or it is reported elsewhere as having no recorded answer.
         elif old or alone["writes"]:
             yield Difference("actions", name, "no longer made" if old else "new", "gone" if old else "new")
 
@@ -83,7 +85,8 @@ def _of_actions(
 def _of_arguments(old: RehearsedCall, new: RehearsedCall, known: Collection[str]) -> Iterator[Difference]:
     name, writes = new["capability"], old["writes"] or new["writes"]
     diffs = changes(old["arguments"], new["arguments"], known, writes=writes)
-    is_answered = not writes and new["is_on_record"]  # A knowledge search, for example, is always answered.
+    # A read-only call that still got an answer, such as a knowledge search, does not count as a changed action.
+    is_answered = not writes and new["is_on_record"]
     changed = [] if is_answered else [diff for diff in diffs if not diff.is_wording]
     if changed:
         keys = ", ".join(sorted(diff.name[:NAME_CHARS_MAX] for diff in changed))
@@ -102,7 +105,10 @@ def _how(change: Change) -> str:
 
 
 def _distance(old: RehearsedCall, new: RehearsedCall, known: Collection[str]) -> int | None:
-    """Return how many arguments differ by more than wording, or None if the calls are to different tools."""
+    """Return how many arguments differ by more than wording, or None if the calls are to different tools.
+
+    `known` holds the ids, numbers and names that occur in the recorded turn.
+    """
     if old["capability"] != new["capability"]:
         return None
     diffs = changes(old["arguments"], new["arguments"], known, writes=old["writes"] or new["writes"])
@@ -110,7 +116,10 @@ def _distance(old: RehearsedCall, new: RehearsedCall, known: Collection[str]) ->
 
 
 def _pairs(before: list[RehearsedCall], after: list[RehearsedCall], known: Collection[str]) -> Iterator[Pair]:
-    """Yield each call with its counterpart in the other execution, if any. The most similar calls are paired first."""
+    """Pair up the calls in `before` and `after`, the most similar first.
+
+    Yield (capability, old call, new call), with None in place of a missing counterpart.
+    """
     left: dict[int, Any] = dict(enumerate(before))
     right: dict[int, Any] = dict(enumerate(after))
     for same in ("capability", "arguments", "verdict"), ("capability", "arguments"):
