@@ -56,7 +56,9 @@ class Records(Agent):
         """The history of a run, by default the caller's own."""
         home, run = Home.find(), run or ctx.run
         if not run:
-            raise UsageError("no run is named, and this call is not part of one", hint="name one: run=r-…")
+            raise UsageError(
+                "no run is named, and this call is not part of a run", hint="pass the run's id: run=r-…"
+            )
         if ownership(home, run).project != project_of(ctx.agent):
             raise unknown_run(run)
         view: dict[str, Any] = {**stored_run(home, run)}
@@ -73,7 +75,7 @@ class Records(Agent):
     def states(self, runs: list[str], ctx: Context) -> dict[str, str]:
         """The state of each of these runs. Unknown runs are left out."""
         if len(runs) > STATES_MAX:
-            raise InvalidPayload(f"{len(runs)} runs are asked for; the limit is {STATES_MAX}")
+            raise InvalidPayload(f"too many runs: {len(runs)} are asked for; the limit is {STATES_MAX}")
         home, states = Home.find(), {}
         for run in runs:
             try:
@@ -115,6 +117,6 @@ def _entries(home: Home, run: str, until: float | None) -> tuple[list[dict[str, 
         entry for entry in ends.entries if entry["subject"] in subjects or pool_of(entry["subject"]) in pools
     ]
     entries = sorted([*of_run.entries, *lost], key=lambda entry: (entry["at"], entry["index"]), reverse=True)
-    if not spec.serves:  # A service's content belongs to its callers, so it is not decrypted.
+    if not spec.serves:  # If the run is a service, its entries hold its callers' data and stay encrypted.
         entries = [*map(Disclosure.of(home).disclosed, entries)]
     return entries, of_run.complete and ends.complete

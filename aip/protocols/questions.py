@@ -45,7 +45,7 @@ def answers_in(asked: Sequence[Json], given: Json) -> dict[str, Any]:
     names = {name: q["id"] for q in asked for name in (q["id"], q["name"]) if name}
     if not data or not isinstance(data[0], Mapping) or not set(data[0]) <= set(names):
         raise InvalidPayload(
-            f"the agent asks {len(asked)} questions",
+            f"the agent asks {len(asked)} questions, but the message has no data object keyed by their names or ids",
             hint=f"answer with an object as data, with: {', '.join(q['name'] or q['id'] for q in asked)}",
         )
     return {names[name]: value for name, value in data[0].items()}

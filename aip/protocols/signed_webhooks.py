@@ -29,7 +29,8 @@ from ..orchestration.event_filters import NEVER_DELIVERED, SLACK_REVISIONS
 
 TOLERANCE_S = 300  # The allowed clock difference, the same as in the vendors' packages.
 REMEMBERED_S = 7 * 86_400  # The broker remembers an event's id for at least this long.
-# These events are never echoes: an app wants to know that it joined or left a channel, although it is the event's user.
+# These events never count as an app's own actions: Slack names the app as their user, but the app wants to know that it joined
+# or left a channel.
 SLACK_MEMBERSHIP = ("member_joined_channel", "member_left_channel")
 
 
@@ -65,7 +66,10 @@ def verified_event(
 
 
 def is_news(kind: str, headers: Mapping[str, str], event: Mapping[str, Any]) -> bool:
-    """Return whether a verified event should start work, that is, it is neither a test of the URL nor an echo."""
+    """Return whether a verified event should start work.
+
+    A test of the webhook's URL should not, nor should an event that the receiving app caused itself.
+    """
     data = _mapping(event["data"])
     if kind == "slack":
         return "ssl_check" not in data and not _is_slack_echo(data)
@@ -84,7 +88,8 @@ def _is_slack_echo(data: Mapping[str, Any]) -> bool:
     if event.get("type") in SLACK_MEMBERSHIP:
         return False
     if event.get("type") == "app_mention" and _edited_after_s(event) > REMEMBERED_S:
-        return True  # The edit repeats a mention whose id the broker may have forgotten.
+        # Ignore this late edit: the broker may have forgotten the mention's id, and would answer it twice.
+        return True
     # An edit or deletion event contains the post, and with it the author.
     after, before = _mapping(event.get("message")), _mapping(event.get("previous_message"))
     post = after or before or event
@@ -156,7 +161,9 @@ def _verify(kind: str, secret: str, headers: Mapping[str, str], body: bytes, now
 
 def _recent(stamp: str, now: float) -> int:
     if not re.fullmatch(r"[0-9]{1,12}", stamp) or abs(now - int(stamp)) > TOLERANCE_S:
-        raise SignatureRefused(f"the timestamp is missing, or more than {TOLERANCE_S} s away")
+        raise SignatureRefused(
+            f"the timestamp is missing, or more than {TOLERANCE_S} s away from the current time"
+        )
     return int(stamp)
 
 

@@ -35,8 +35,8 @@ class TotalRow(TypedDict):
     `total` is the current sum, and `asked_total` is the sum at the time when the call requested approval.
 
     `waiting_calls` is the number of other calls that await approval, and `waiting_amount` is the amount that they would add.
-    Both are None if `total` has not been updated, as in the view of a run. `key` and `period` identify the sum. If `is_binding`
-    is true, an approval that names no totals is valid only up to `asked_total`.
+    Both are None if the current sum was not looked up, as in the view of a run. `key` and `period` identify the sum. If
+    `is_binding` is true, an approval is valid only up to `asked_total`, unless the approver states the totals that they accept.
     """
 
     rule: str
@@ -94,9 +94,9 @@ class WaitPage(TypedDict):
 class BudgetStatus(TypedDict):
     """The status of a run's budget, such as `per_day.usd_micro`.
 
-    `state` is `ok`, `low`, or `spent` if the last call was refused.
+    `state` is `ok`, `low` or `spent`. It is `spent` if the budget refused the last call.
 
-    A per-person budget has no sum. Instead, `people` counts the people who are in that state.
+    A per-person budget has no overall amount. Instead, `people` counts the people whose budget is in the given `state`.
     """
 
     project: str
@@ -140,7 +140,7 @@ class Resolved(TypedDict):
 
 
 class HoldsEnded(TypedDict):
-    """The result of an `action` on restored work.
+    """The result of releasing, resolving or cancelling (`action`) work that is on hold after a restore from backup.
 
     `ended` lists the ids whose hold was ended, and `failed` maps each id that stays held to its error.
     """

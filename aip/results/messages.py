@@ -141,7 +141,7 @@ class WaitingMessage(TypedDict):
     asked_at: float
     kind: Literal["approval", "question", "doubt", "restored"]
     expires_at: float
-    is_unlabelled: NotRequired[bool]  # True if the message's work has seen no labelled data.
+    is_unlabelled: NotRequired[bool]  # True if the message's agents have read no data with a security label.
     approval: str
     question: str
     approvers: list[str]

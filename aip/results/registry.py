@@ -43,7 +43,7 @@ class ReputationRow(Scores):
 
 
 class AgainstRow(TypedDict):
-    """A run that lowers an agent's reputation. `marks` holds the negative observations for each factor."""
+    """A run that lowers an agent's reputation. `marks` maps each factor of the reputation to its negative observations."""
 
     run: str
     at_s: float

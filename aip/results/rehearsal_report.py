@@ -7,7 +7,7 @@ class RehearsalChange(TypedDict):
     """One kind of difference between the rehearsed and the recorded turns."""
 
     transcripts: list[str]  # The transcript ids of the turns with this difference.
-    noise: int  # The number of turns in the unchanged control sample that also have this difference.
+    noise: int  # The number of turns that also show this difference when rerun with the unchanged version.
     # The number of turns whose difference is not explained by random variation. Thresholds apply to this number.
     beyond_noise: int
     lines: list[str]  # Summary lines, such as `refund: 3 calls are no longer made, 1 is new`.

@@ -9,7 +9,7 @@ RunEvent = dict[str, Any]  # Has the keys `index`, `event` and `at_s`, plus the 
 
 
 class TaskView(TypedDict):
-    """A task in the view of its run. `items` counts the units of a `for_each` or a vote."""
+    """A task as shown in its run's view. `items` counts the task's `for_each` items or its voters."""
 
     state: str
     generation: int
@@ -44,10 +44,11 @@ class GateView(TypedDict):
     expires_at_s: float | None
     default: str | None
     schema: NotRequired[Any]
-    is_unlabelled: NotRequired[bool]  # True if the gate's work has seen no labelled data.
-    generation: NotRequired[int]  # Present after a person has retried the task.
+    is_unlabelled: NotRequired[bool]  # True if the waiting task has read no data with a security label.
+    # Increases each time a person retries the task; absent before the first retry.
+    generation: NotRequired[int]
     excluded: NotRequired[str]  # The requester, who may not decide this gate.
-    doubt: NotRequired[str]  # The id of the effect in doubt whose outcome the gate waits for.
+    doubt: NotRequired[str]  # The id of the effect with an unknown outcome that the run waits for.
     for_task: NotRequired[str]
     goes_on: NotRequired[bool]
     agent: NotRequired[str]
@@ -59,7 +60,7 @@ class GateView(TypedDict):
     takes: NotRequired[Any]
     correctable: NotRequired[bool]
     totals: NotRequired[list[TotalRow]]
-    event: NotRequired[str]  # The name of the external event that the gate waits for.
+    event: NotRequired[str]  # The name of the external event that the run waits for.
 
 
 class Spend(TypedDict):
@@ -111,7 +112,8 @@ class RunView(TypedDict):
     # The `provider` and `model` of each model, by its name in the plan.
     models: NotRequired[dict[str, dict[str, str]]]
     folders: NotRequired[dict[str, str]]  # The addresses of the agents for `knowledge` and `skills`, by name.
-    # For a rehearsal: the digests `code` and `plan`, and `rules_only`, `has_new_rules`, `keeps_policy`, `untried`.
+    # Only in a rehearsal: the digests of its `code` and `plan`, and the changes that it did not test (`untried`). Its flags are
+    # `rules_only`, `has_new_rules` and `keeps_policy`.
     rehearsal: NotRequired[dict[str, Any]]
     slots: NotRequired[Any]
     waiting: NotRequired[list[Waiting]]
@@ -202,4 +204,5 @@ class RetryEffects(TypedDict):
     effects: list[MadeEffect]
     total: int
     why_not_kept: str
-    keeps_by_default: NotRequired[bool]  # True for an `aip/v2` plan, where only `fresh` repeats an effect.
+    # True if a retry repeats no effect unless `fresh` is passed (`aip/v2`).
+    keeps_by_default: NotRequired[bool]

@@ -63,7 +63,8 @@ class StepView(TypedDict):
     request: Any
     continues: dict[str, int] | None
     result: Any
-    typed: Any  # Only with `whole`: the result with the Python types that JSON cannot represent.
+    # The result, annotated with its Python types. None unless the `whole` transcript was requested.
+    typed: Any
     is_stream: bool
     error: dict[str, Any] | None
     usage: dict[str, int] | None
@@ -80,5 +81,5 @@ class TranscriptView(TranscriptSummary):
     steps: list[StepView]
     rating: str  # `good` or `bad` if the turn's person has rated it, or else empty.
     comment: str
-    # `TRACE-PARENT-CONVERSATION`: the ids of the OpenTelemetry trace, the parent span and the conversation.
+    # The ids of the OpenTelemetry trace, the parent span and the conversation, joined by hyphens.
     trace: str

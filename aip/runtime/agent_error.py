@@ -93,7 +93,7 @@ def _stopped_request(error: BaseException) -> BaseException | None:
 
 
 def mark_acted(error: BaseException) -> None:
-    """Mark an exception from an effect or tool that may already have run, so that no caller retries it automatically (rule 2)."""
+    """Mark an exception from an effect or tool that may already have run, so that no caller retries it automatically."""
     if isinstance(error, AIPError):
         error.details[MAY_HAVE_ACTED], vars(error)["retryable"] = True, False
     else:
@@ -156,7 +156,10 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
 
 
 def _represents_all(first: AIPError, causes: list[BaseException]) -> bool:
-    """Return whether the first error can stand for all causes. That holds for equal refusals, but not for agent failures."""
+    """Return whether `first` can be reported in place of all `causes`.
+
+    It can if it is the only cause, or if all causes have its error code and it is not an `AgentFailed`.
+    """
     return len(causes) == 1 or (
         not isinstance(first, AgentFailed)
         and all(isinstance(cause, AIPError) and cause.code == first.code for cause in causes)

@@ -63,7 +63,7 @@ class Batcher(Generic[Request, Answer]):
                 try:
                     answers = await self._send([request for request, _ in batch])
                     if not answers:
-                        raise PlatformUnavailable("a message was answered with nothing")
+                        raise PlatformUnavailable("the receiver returned no answers for a batch of requests")
                 except Exception as error:  # noqa: BLE001 - whatever it is, it is the answer to all of them
                     answers = [error] * len(batch)  # type: ignore[list-item]
                 self._waiting.extendleft(reversed(batch[len(answers) :]))

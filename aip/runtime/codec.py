@@ -81,7 +81,10 @@ def encode(value: Any, limits: Limits = DEFAULT_LIMITS) -> bytes:
 async def all_parts(
     promised: Callable[[Any], Any], parts: AsyncGenerator[Any, None], limits: Limits = DEFAULT_LIMITS
 ) -> bytes:
-    """Encode the parts of a stream as one list. Raises `InvalidPayload` as soon as they exceed the limit."""
+    """Encode a stream's `parts` as one list, after passing each through the function `promised`.
+
+    Raises `InvalidPayload` as soon as the parts exceed the payload size limit.
+    """
     encoded, size_bytes = [], 0
     async with aclosing(parts):
         async for part in parts:
@@ -116,7 +119,7 @@ def decode(data: bytes) -> Any:
     try:
         return _decoder.decode(data)
     except (msgspec.DecodeError, RecursionError, TypeError, ValueError) as error:
-        raise InvalidPayload(f"not a payload: {error}") from None
+        raise InvalidPayload(f"not a payload in valid MessagePack: {error}") from None
 
 
 def as_json(value: Any) -> Any:
@@ -125,7 +128,8 @@ def as_json(value: Any) -> Any:
 
     try:
         return to_jsonable_python(value, bytes_mode="base64", inf_nan_mode="null", fallback=_link)
-    except ValueError as error:  # Objects may nest deeper than the lists and maps that `encode` counts.
+    # This includes objects that nest too deeply, since `encode` checks only lists and maps.
+    except ValueError as error:
         raise InvalidPayload(f"cannot be written as JSON: {error}") from None
 
 

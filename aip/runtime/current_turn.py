@@ -27,7 +27,7 @@ def in_effect() -> Iterator[None]:
 def current_turn() -> Any:
     """Return the turn in which the calling code runs, which has `context` and `keys`, or None outside of a turn."""
     running = next((turn for variable in TURNS if (turn := variable.get()) is not None), None)
-    # A turn's child process has either a stub with the turn's names or a forked copy with no running loop. Neither is a turn.
+    # In a child process that a turn started, `running` is a stub without `keys`, or a forked copy of the turn. Ignore both.
     return running if hasattr(running, "keys") and running not in _COPIES else None
 
 

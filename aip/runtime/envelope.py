@@ -1,4 +1,4 @@
-"""The wire types that cells exchange: envelopes for requests, replies and stream parts for answers, and frames for both.
+"""The wire types that cells exchange: envelopes carry requests, replies and stream parts carry answers, frames batch them.
 
 An `Envelope` is a message with everything needed to deliver it: sender, recipient, capability, principal and deadline. It is
 immutable, and its payload stays encoded until the receiver's turn begins (`codec.py`).
@@ -205,7 +205,7 @@ decode_record: Callable[[bytes], Envelope] = msgspec.msgpack.Decoder(Envelope).d
 
 Salt = Callable[[str], bytes]  # The signature of `Credentials.salt`.
 SALTED = b"s"  # Appended to a salted digest, to tell it from the unsalted digests in older records.
-# Matches the output of `model_tools.digest`.
+# Matches the digest of a tool call's arguments inside an idempotency key (`model_tools.digest`).
 _CALL_DIGEST = re.compile(r"(?<![0-9a-f])[0-9a-f]{24}(?![0-9a-f])")
 
 

@@ -34,7 +34,8 @@ LEFT_MAX = 64  # The maximum number of abandoned threads. Each keeps its stack a
 # The maximum number of abandoned threads per capability. With default limits, one capability cannot reach `LEFT_MAX` alone.
 LEFT_EACH_MAX = 32
 OVERDUE_S = 5.0
-OVERDUE_MAX = 64  # The maximum number of overdue calls that release their shared slot. Further ones keep it.
+# The maximum number of calls older than `OVERDUE_S` that stop counting against the cell's thread limit.
+OVERDUE_MAX = 64
 NAMED_MAX = 5
 # A call without a thread fails this long before its deadline, so that its caller gets the reason.
 GIVE_UP_S = 1.0
@@ -185,7 +186,7 @@ class Threads:
     def _step_aside(self, work: _ThreadJob) -> None:
         if (
             self._limit > 1 and len(self._overdue) < OVERDUE_MAX
-        ):  # A limit of one means that the code is not thread-safe.
+        ):  # With a limit of one, never start a second thread: the code may not be thread-safe.
             self._overdue.add(work)
             self._places.release()
 
@@ -195,7 +196,8 @@ class Threads:
         for held, most in ((left, LEFT_MAX), (same_capability, LEFT_EACH_MAX)):
             if len(held) >= most:
                 raise NoThread(
-                    f"{len(held)} threads are still held by calls that were given up, the limit: {_named(held)}"
+                    f"no thread is free: {len(held)} threads are still held by calls that were given up, "
+                    f"which is the limit: {_named(held)}"
                 )
 
     async def _take(self, places: asyncio.Semaphore, turn: RunningTurn | None) -> None:

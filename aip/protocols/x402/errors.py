@@ -30,7 +30,10 @@ class FacilitatorFailed(Undelivered):
 
 
 class SettlementInDoubt(Undelivered):
-    """The facilitator's answer to a settlement is missing, so the payment is in doubt. AIP asks the facilitator again."""
+    """The payment facilitator did not answer a request to settle, so the money may or may not have moved.
+
+    AIP repeats the request.
+    """
 
     code = "undelivered.settlement"
     retryable = True

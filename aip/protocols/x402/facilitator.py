@@ -107,7 +107,9 @@ class Facilitator:
                 f"the payment is invalid: {reason}", hint="sign a new one", reason="invalid", word=reason
             )
         if reply.payer is not None and reply.payer.lower() != payer:
-            raise FacilitatorFailed(f"{self.url} has verified the payment of another payer")
+            raise FacilitatorFailed(
+                f"{self.url} has verified the payment of another payer than the one named in the request"
+            )
 
     async def settle(self, request: bytes, payer: str, network: str) -> Outcome:
         try:
@@ -142,8 +144,8 @@ class Facilitator:
             raise FacilitatorFailed(f"{url} does not answer: {error or type(error).__name__}") from None
         if status in LOGIN_STATUSES:
             raise _Unsent(
-                f"{url} needs a login, or refuses this platform's (status {status}): "
-                "its owner sets one under `facilitator` in aip.yaml"
+                f"{url} needs a login, or refuses this platform's login (status {status}): "
+                "the platform's owner must set a valid login under `facilitator` in aip.yaml"
             )
         with suppress(msgspec.DecodeError, RecursionError):
             if status == 200:
@@ -157,7 +159,7 @@ class Facilitator:
                 return refusal
         if status == 200:
             raise FacilitatorFailed(f"{url} sent a response that is not valid x402")
-        raise FacilitatorFailed(f"{url} answers with status {status}")
+        raise FacilitatorFailed(f"{url} answers with status {status}, and without a valid x402 result")
 
     async def _post(self, url: str, request: bytes) -> tuple[int, bytes]:
         headers, data = {"Content-Type": "application/json", "Accept": "application/json"}, b""
@@ -173,7 +175,9 @@ class Facilitator:
             async for part in answer.aiter_bytes():
                 data += part
                 if len(data) > ANSWER_BYTES_MAX:
-                    raise FacilitatorFailed(f"{url} answers with more than {ANSWER_BYTES_MAX} bytes")
+                    raise FacilitatorFailed(
+                        f"{url} answers with more than {ANSWER_BYTES_MAX} bytes, the size limit"
+                    )
         return answer.status_code, data
 
     async def _client(self) -> httpx2.AsyncClient:

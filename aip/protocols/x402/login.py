@@ -32,7 +32,7 @@ def login_headers(settings: FacilitatorSettings, vault: Vault, url: str, now: fl
     try:  # Check here, since the HTTP client's own error would quote the secret.
         headers = check_headers({name: vault.expand(value) for name, value in settings.headers.items()})
     except ValueError as error:
-        raise UsageError(f"the header {error}") from None
+        raise UsageError(f"the headers under `facilitator` are invalid: {error}") from None
     if settings.coinbase_key:
         headers["Authorization"] = f"Bearer {_coinbase_token(settings, vault, url, int(now))}"
     return headers

@@ -55,7 +55,7 @@ class Payment(msgspec.Struct, frozen=True):
     begins_at: float
     ends_at: float
     network: str
-    request: bytes  # The body of both requests to the facilitator.
+    request: bytes  # The body of the facilitator's `verify` and `settle` requests.
 
     def left_s(self, now: float, settle_s: float) -> float:
         """Return the seconds available for a call, leaving `settle_s` of the payment's validity to settle.
@@ -102,7 +102,8 @@ def response(network: str, payer: str, transaction: str, reason: str = "") -> st
 def read(header: str, terms: Terms) -> Payment:
     """Parse a payment header. Raise `PaymentMalformed` if it is unreadable, or `PaymentNeeded` if it does not match `terms`.
 
-    An expired payment is accepted here, since a payment in doubt is sent again. `Payment.left_s` checks the expiry.
+    An expired payment is accepted here, since a client resends its payment if the settlement's outcome is unknown.
+    `Payment.left_s` checks the expiry.
     """
     decoded = _decoded(header)
     if decoded.get("x402Version") != VERSION:
@@ -155,7 +156,7 @@ def _check_accepted(accepted: Terms, terms: Terms) -> None:
 
 
 def _check_signed(fields: dict[str, str], terms: Terms) -> None:
-    """Check the amount and recipient that the payer signed, which may differ from those in `accepted`."""
+    """Raise `PaymentNeeded` if the amount or recipient in the signed `fields` differs from `terms`."""
     if int(fields["value"]) != int(terms.amount):
         raise _other_price(terms.amount)
     if fields["to"].lower() != terms.pay_to.lower():

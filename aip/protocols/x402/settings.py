@@ -48,9 +48,11 @@ class FacilitatorSettings(Section):
     @model_validator(mode="after")
     def _is_whole(self) -> FacilitatorSettings:
         if bool(self.coinbase_key_id) != bool(self.coinbase_key):
-            raise ValueError("coinbase_key_id and coinbase_key go together")
+            raise ValueError("coinbase_key_id and coinbase_key go together: set both or neither")
         if bool(self.url) != bool(self.headers or self.coinbase_key):
-            raise ValueError("write the url of the facilitator, and headers or a key for it")
+            raise ValueError(
+                "the facilitator's login is incomplete: set `url`, and also `headers` or `coinbase_key`"
+            )
         if self.coinbase_key and any(name.lower() == "authorization" for name in self.headers):
             raise ValueError("the token of coinbase_key is sent as Authorization: leave that header out")
         return self

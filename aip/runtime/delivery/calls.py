@@ -30,7 +30,8 @@ from ..envelope import Cancel, Envelope, Item, Part, Probe, Reply
 from ..guard.checks import Fence
 from ..ports import Clock, Locator
 
-# A stream label that makes the writer wait for an acknowledgement, so that the reader can journal first.
+# The label that makes a stream's writer wait until the reader acknowledges certain parts, so that the reader can journal them
+# first.
 RECEIPTS = "aip.receipts"
 Listener = Callable[[float | None, str], None]
 
@@ -89,7 +90,10 @@ class Call:
 
 
 def receipt_check(labels: Mapping[str, str]) -> Callable[[bytes], bool]:
-    """Return a predicate for the stream parts that need an acknowledgement: maps whose first key is `labels[RECEIPTS]`."""
+    """Return a function that tells whether an encoded stream part needs an acknowledgement.
+
+    A part does if it is a map whose first key equals `labels[RECEIPTS]`.
+    """
     keys = (codec.encode(labels[RECEIPTS]),) if RECEIPTS in labels else ()
     return lambda part: part.startswith(keys, 1)
 
@@ -256,7 +260,10 @@ class OpenCalls:
             self._send_probe(waiting, Probe(id, self._cell, (sender, recipient), recipient))
 
     def follow(self, probe: Probe) -> None:
-        """Forward a probe along the calls that `probe.recipient` waits for. A call back into the probe's path is a deadlock."""
+        """Forward a deadlock probe to each agent that `probe.recipient` is calling.
+
+        If such an agent is already in `probe.path`, fail the call to it as a deadlock.
+        """
         for call in self._made_by(probe.recipient):
             target = call.envelope.recipient
             if target in probe.path:

@@ -3,17 +3,17 @@
 A *trust domain* is a pool: the cells that run one version of one codebase. They forward each other's agents and messages, so
 they trust each other. From any other process, a cell accepts only items sent in that process's own name:
 
-    the frame            its source and generation are the peer's, and no newer generation of it is a member
-    envelope             sent by its origin, under an id of this generation, for an agent of the origin's pool, for the run
-                         that the process is, or for the client that it is; its account is one of its run's, or of the
-                         project that it speaks for.
-                         Or passed on by a cell of the receiver's own pool; a tell also by one of an older version
-    reply, part, taken,  from where the call went, or from another cell of that agent's pool
+    item                 accepted if
+    the frame itself     it names the authenticated peer's name and generation, and that peer has not been replaced
+    new message          its id has the peer's generation, and its sender is the peer (a run or client) or an agent of the
+                         peer's pool. The paying account must belong to the message's run or project
+    forwarded message    the peer is in the recipient's pool. For a tell, the pool of an older version also counts
+    reply, part, taken,  the peer is the cell that the call was sent to, or another cell of the called agent's pool
     progress
-    cancel, credit       from the cell that the call came from, or passed on by a cell of the agent's pool
-    claim, hand-over     from a cell of the agent's pool, a claim in its own name
-    follow, text         from any process that knows the passage's ticket
-    probe                from a cell that may host the agent that waits
+    cancel, credit       the peer made the call. A cell of the called agent's pool may also forward a cancel
+    claim, hand-over     the peer is in the agent's pool. A claim must name the peer as the new owner
+    follow, text         the item has the secret ticket of the streamed text (`live_text.py`)
+    deadlock probe       the peer is in the waiting agent's pool
 
 A client chooses its own name: it sends as `client/<its name>`, and never on behalf of a run. The exception is the broker's
 client, which proves its name and delivers the messages of the runs' agents. No other client may claim an approval (the label
@@ -104,7 +104,8 @@ class FrameAuth:
             case Probe():
                 allowed = len(item.path) > 1 and hosts(source, item.path[-2])
             case _:
-                allowed = True  # Other items are checked later, with `answers` or by their ticket.
+                # Replies are checked later by `self.answers`, and live text by its secret ticket.
+                allowed = True
         return (
             ""
             if allowed
@@ -112,7 +113,7 @@ class FrameAuth:
         )
 
     def answers(self, source: str, cell: str, recipient: str) -> bool:
-        """Whether `source` may report on a call to `recipient` that was sent to `cell`."""
+        """Return whether the process `source` may send replies or progress for a call to `recipient` that went to `cell`."""
         return source == cell or self._locator.hosts(source, recipient)
 
     def _envelope(self, frame: Frame, envelope: Envelope) -> str:
@@ -121,7 +122,7 @@ class FrameAuth:
             if self._locator.hosts(source, envelope.recipient):
                 return ""
             if envelope.kind == Kind.TELL and self._locator.precedes(source, envelope.recipient):
-                return ""  # The newer version takes over the agent's state and its queued messages.
+                return ""  # After an upgrade, the old version's cell forwards its queued messages.
             return f"{source} passes on a message of {envelope.origin or 'no cell'}, and does not host {envelope.recipient}"
         if not envelope.id.startswith(f"{source}.{frame.generation}."):
             return f"{source}#{frame.generation} sent a message of another generation"

@@ -6,8 +6,8 @@ for, such as a deadlock probe, joins the next frame, and is sent alone only afte
 
     frame outcome        what happens to its items
     acknowledged         The receiver owns them. Messages that find a full mailbox are returned in the ack (`Router.accepted`)
-    surely not received  They are sent again, to another cell if their recipient has moved.
-    lost                 Messages are never resent, since they may have arrived. Calls fail with `AgentLost`.
+    not received         They are sent again, to another cell if their recipient has moved.
+    unknown (lost)       Messages are never resent, since they may have arrived. Calls fail with `AgentLost`.
     refused              Messages fail with the refusal: the receiving cell does not accept this cell's frames.
 
 `FrameReceiver` accepts the frames of other cells in order. Frames are numbered over the life of the sending cell. A frame that
@@ -109,7 +109,7 @@ class OpenAck:
         loop, began = self.done.get_loop(), clock()
 
         def expire() -> None:
-            # uvloop counts whole milliseconds, so on a busy loop the timer can fire early. If it has, set it once more.
+            # uvloop rounds to whole milliseconds, so on a busy loop the timer can fire early. In that case, restart it.
             if 0 < clock() - began < 0.9 * ACK_HOLD_S:
                 self._timer = loop.call_later(ACK_HOLD_S, self.release)
             else:
@@ -178,9 +178,10 @@ class FrameSender:
         self._pumps: dict[str, asyncio.Task[None]] = {}  # The sending task of each destination.
         self.frames_sent = 0
         self.flush_s = FLUSH_S
-        # The pause after sending progress or a stream part to a run. Busy cells on other nodes set it.
+        # The pause after sending progress or a stream part to a run, so that more items share the next frame. Only busy cells
+        # outside the control node pause.
         self.gather_s = 0.0
-        self.text_gather_s = 0.0  # The pause after sending streamed text. Cells on other nodes set it.
+        self.text_gather_s = 0.0  # The pause after sending streamed text; 0 on the control node.
         self.is_closing = False  # Whether the cell is exiting, so that newly queued items may never be sent.
 
     def send(self, destination: str, item: Item, is_deferred: bool = False) -> None:
@@ -212,9 +213,9 @@ class FrameSender:
         self._pumps[destination] = self._tasks.start(self._pump(destination, outbox))
 
     def probe(self, destination: str, item: Item) -> Outbox:
-        """Send an item unless a send is already in progress.
+        """Send `item` to test whether `destination` is reachable, unless a send to it is already in progress.
 
-        Return the outbox, which will show whether the destination is gone.
+        Return the destination's outbox, whose `is_given_up` becomes true if the destination is gone.
         """
         if destination not in self._pumps:
             self.send(destination, item)
@@ -320,7 +321,10 @@ class FrameSender:
         return unsent
 
     async def flush(self) -> None:
-        """Return when all outboxes are empty, or after `flush_s`. A frame that does not arrive may fill another outbox."""
+        """Wait until all outboxes are empty, for at most `flush_s` seconds.
+
+        This includes the messages of an undelivered frame that are rerouted to another outbox meanwhile.
+        """
         for destination, outbox in self.outboxes.items():
             if outbox.timer is not None:
                 self._start_pump(destination, outbox)

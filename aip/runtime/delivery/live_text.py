@@ -25,18 +25,20 @@ from ...storage.settings import Limits
 from .. import codec
 from ..envelope import Envelope, Follow, Item, Kind, Text
 
-# The stream label that holds how many characters earlier attempts produced. It is also the key of the ticket in a part.
+# The label that turns on live text for a stream. Its value is the number of characters that earlier attempts produced. Stream
+# parts use the same string as the key for a passage's ticket.
 LIVE = "aip.live"
 PASSAGE_CHARS_MAX = 65_536  # Limits how much text can queue up for a stalled reader.
 REPEATED_CHARS_MIN = 16
-# The keys of the parts that summarise a turn. Readers need them only with the reply, so they are sent together with it.
+# The keys of the stream parts that summarise a turn. These parts are sent with the final reply, since readers do not need them
+# earlier.
 SUMMARY_KEYS = ("spent", "state", "answer")
 # How long an ended passage is kept, since its last part may still be in transit when the turn stops.
 KEPT_S = 60.0
 
 
 class Passage:
-    """A run of streamed text: the pieces after the first, and the cells that subscribe to them."""
+    """A stretch of streamed text. It holds every piece but the first, and the cells that subscribe to the text."""
 
     def __init__(self, chars_max: int) -> None:
         self.ticket = secrets.token_hex(16)
@@ -47,7 +49,7 @@ class Passage:
 
 
 class Follower:
-    """Buffers the text of a passage for one reader."""
+    """Buffers a stretch of streamed text for one reader."""
 
     def __init__(self) -> None:
         self.wake = asyncio.Event()
@@ -101,7 +103,10 @@ class LiveText:
                 self._send(reader, Text(ticket, 0, "".join(passage.pieces)))
 
     def read(self, ticket: str, is_last: bool) -> str:
-        """Return the passage's text so far. `is_last` unsubscribes all readers, so that none gets text that the broker lacks."""
+        """Return the text so far of the passage with this `ticket`.
+
+        `is_last` marks the broker's final read. It unsubscribes all readers, so that no reader gets text that the broker lacks.
+        """
         if (passage := self._passages.get(ticket)) is None:
             return ""
         if is_last:
@@ -132,10 +137,10 @@ def is_summary(part: Any) -> bool:
 
 
 class PassageWriter:
-    """Groups the text of one stream into passages that readers can follow live.
+    """Splits the text of one stream into passages: stretches of text that readers can follow live.
 
-    Readers can subscribe only to new text. While an attempt may still be repeating an earlier one, passages therefore start
-    short and double in length, so that the broker detects a difference early.
+    While an attempt may still be repeating an earlier attempt's text, readers cannot subscribe and get the text from the
+    broker. Passages then start short and double in length, so that the broker notices early if the two attempts differ.
     """
 
     def __init__(self, live: LiveText, earlier_chars: int, limits: Limits) -> None:
@@ -149,7 +154,7 @@ class PassageWriter:
     def of(cls, live: LiveText, envelope: Envelope, limits: Limits) -> PassageWriter | None:
         """Return a writer if the stream has the `LIVE` label, else None.
 
-        Calls by agents only inherit the label, so they get None.
+        A call by an agent always gets None, since it can only have inherited the label from the agent's own caller.
         """
         earlier = (
             "" if envelope.chain or envelope.kind != Kind.STREAM else dict(envelope.labels).get(LIVE, "")

@@ -1,17 +1,19 @@
 """Authentication between processes: a peer proves its name and generation, once for each connection or for each Ray call.
 
-    over a socket    receiver ──challenge──► peer ──proof──► receiver      then every request on this connection is the peer's
-    over Ray         peer ──request, seal──► receiver                    one MAC for each call, which carries a whole frame
+    transport    exchange                                             what is authenticated
+    socket       receiver ──challenge──► peer ──proof──► receiver     all later requests on the connection
+    Ray          peer ──request, seal──► receiver                     one call, which carries a whole batch of messages
 
 A peer's key is derived from the platform's link key and the peer's name and generation. A *proof* is a MAC over the challenge
 and the receiver's name. A *seal* is a MAC over the receiver's name, the method, the payload's digest, the time and a nonce.
 These requests are refused:
 
-    unproven    no proof, or no seal                                                     → refused
-    forged      a MAC that does not verify, or is meant for another receiver or challenge  → refused
-    altered     another method or payload under a good seal                              → refused, the MAC does not verify
-    stale       an older generation than was seen of that name, or a seal older than `SEAL_AGE_S_MAX`  → refused
-    replayed    the same seal a second time                                              → refused; a retry makes a new one
+    kind        the request has
+    unproven    no proof or seal
+    forged      a MAC that does not verify, or that was made for another receiver or challenge
+    altered     a method or payload other than the one that was sealed
+    stale       a generation older than the newest seen for that peer, or a seal older than `SEAL_AGE_S_MAX`
+    replayed    a seal that was used before. A retry must make a new seal
 
 A proof shows that the peer holds a key of this platform. If several processes can read the link key, it does not show *which*
 of them the peer is. All processes of one account can read that key from the platform's folder, so among them a name is only a
@@ -34,8 +36,8 @@ import msgspec
 from ...errors import PlatformUnavailable, Refused
 
 CHALLENGE_BYTES = 16
-# How long a request's seal (its MAC) is valid, the same as an effect's stamp. A busy machine may take seconds to read a
-# request.
+# How long a request's MAC is valid. A busy machine may take seconds to read a request. Requests to the effect gateway have the
+# same limit (`governance/effects/request_auth.py`).
 SEAL_AGE_S_MAX = 15.0
 # How far in the future a request's timestamp may be. Node clocks agree within a round trip (`platform_time.py`).
 AHEAD_S_MAX = 2.0
@@ -152,7 +154,9 @@ class PeerVerifier:
         if not now - SEAL_AGE_S_MAX <= claim.at <= now + AHEAD_S_MAX:
             age_s = now - claim.at
             raise PeerNotAuthenticated(
-                f"the seal of {peer} is {age_s:.1f} s old", reason="stale", untimely=True
+                f"the seal of {peer} is {age_s:.1f} s old, outside the time in which it is valid",
+                reason="stale",
+                untimely=True,
             )
         self._accept(peer)
         self._refuse_replay(claim.mac, now)
@@ -174,8 +178,10 @@ class PeerVerifier:
         while self._order and self._order[0][0] < now - SEAL_AGE_S_MAX - AHEAD_S_MAX:
             self._seen.discard(self._order.popleft()[1])
         if mac in self._seen:
-            raise PeerNotAuthenticated("this seal was used before", reason="replayed")
+            raise PeerNotAuthenticated("the request is a replay: its seal was used before", reason="replayed")
         if len(self._seen) >= SEALS_MAX:
-            raise PlatformUnavailable(f"more than {SEALS_MAX} calls through Ray within {SEAL_AGE_S_MAX:g} s")
+            raise PlatformUnavailable(
+                f"rate limit exceeded: more than {SEALS_MAX} calls through Ray within {SEAL_AGE_S_MAX:g} s"
+            )
         self._seen.add(mac)
         self._order.append((now, mac))

@@ -128,7 +128,9 @@ def check_membership(membership: Membership) -> Membership:
         if pool not in membership.pools:
             raise UsageError(f"agent type {kind} is mapped to pool {pool!r}, which does not exist")
     if len(seen) > CELLS_MAX or len(membership.pins) > PINS_MAX:
-        raise UsageError(f"a membership holds at most {CELLS_MAX} cells and {PINS_MAX} pins")
+        raise UsageError(
+            f"too many cells or pinned agents: a membership holds at most {CELLS_MAX} cells and {PINS_MAX} pins"
+        )
     for address in membership.pins:
         check_address(address)
     return membership
@@ -155,7 +157,7 @@ class Placement:
         return True
 
     def rate(self, reputation: Mapping[str, Mapping[str, float]]) -> None:
-        """Set the agents' reputations: upper bounds keyed by `record_name`, then by person."""
+        """Set the upper bounds of the agents' reputation scores, keyed by agent (`record_name`) and then by person."""
         self._reputation = reputation
         self._known.clear()
 
@@ -182,10 +184,11 @@ class Placement:
         return "process" if address in membership.pins else "cell"
 
     def known(self, address: str) -> AgentFacts:
-        """Return the agent's names for policies, and whether it forwards requests to external services.
+        """Return the names by which policies know an agent, and whether the agent forwards requests to external services.
 
-        The plan's name in an address counts only if a plan gave it to agents of this type, since a sender can invent any key.
-        The class name of sandboxed code does not count, since its untrusted author chose it. Names of projects end in `@PROJECT`.
+        An address may contain the agent's name in a plan. That name counts only if a plan gave it to agents of this type, since
+        a sender can invent any address. The class name of sandboxed code does not count, since its untrusted author chose it.
+        The names of a project's agents end in `@PROJECT`.
         """
         try:
             return self._known[address]

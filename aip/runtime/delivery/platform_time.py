@@ -1,7 +1,8 @@
 """Synchronises the clocks of a platform's nodes with the control node.
 
-Deadlines, seals, stamps, rates and the times of the audit log are written on one node and read on another. So they are all in the
-*platform's time*: that of the control node's clock. Every other node measures the offset of its own time from it by a request:
+Deadlines, the timestamps of signed requests, rate limits and audit times are written on one node and read on another. So they
+all use the *platform's time*, which is the control node's clock. Every other node measures its offset from that clock with a
+request:
 
     asked ───► said ───► heard      `asked` and `heard` are local times; `said` is the platform's time in between
 
@@ -10,14 +11,14 @@ kept if it is within these bounds, and otherwise moves to the nearer bound. So a
 answer hardly at all, whichever half of the round trip took longer. After a quick answer the node's time is off by at most that
 round trip, plus the drift between the two clocks until the next answer.
 
-A node's own time is counted from its boot, so it does not matter if its wall clock is wrong or is set. Leases do not depend on
-the platform's time at all: their holder judges them by its own time (`governance/kill/lease.py`).
+A node's own time is counted from its boot, so a wrong or adjusted wall clock does not matter. Leases do not depend on the
+platform's time at all: a lease's holder checks it against its own clock (`governance/kill/lease.py`).
 
-Time does not run backwards: after a correction to an earlier time it stops until it has caught up. If the difference is more than
-`STANDS_S_MAX`, the control node's own clock was set back, and time follows it.
+Time does not run backwards: after a correction to an earlier time, the clock pauses until it is correct. A correction of more
+than `STANDS_S_MAX` means that the control node's clock was set back, and the node's clock then jumps back too.
 
-The request for the time is the only one without a seal, since seals are checked by the time. Its answer is authenticated with the
-platform's key, and belongs to one request.
+The time request is the only request without a MAC, since verifying a MAC needs the correct time. The answer is authenticated
+with the platform's key, and is valid for that request only.
 
 Pure: clocks and randomness are handed in. Source: Cristian, "Probabilistic clock synchronization" (Distributed Computing, 1989).
 """
@@ -40,7 +41,10 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class PlatformTime:
-    """The platform's clock on a node other than the control node. `words[0]` is the offset, shared by the node's processes."""
+    """The platform's clock on a node other than the control node.
+
+    `words` is memory that the node's processes share. Its first element is the offset from the local clock `own_ns`.
+    """
 
     def __init__(self, words: MutableSequence[int], own_ns: Callable[[], int]) -> None:
         self._words = words

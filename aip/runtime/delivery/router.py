@@ -32,8 +32,8 @@ BACKOFF = Backoff(initial_s=0.002, max_s=0.1)
 SWEEP_EVERY_S = 1.0  # How often the backlog is swept. A sweep of 10,000 messages takes 10 ms.
 # The delay before rerouting a message while its agent has no owner because the membership is about to change.
 OWNERSHIP_PAUSE_S = 0.01
-# A cell that takes over a call notifies the caller (`Taken`). The forwarding cell stays alive this long, so that the notice
-# arrives before the news of its exit, which would make the caller treat the call as lost.
+# How long a cell stays alive after forwarding a call. The cell that takes the call over notifies the caller (`Taken`). If the
+# caller learned of the first cell's exit before that, it would treat the call as lost.
 TAKEN_WITHIN_S = 1.0
 
 
@@ -306,7 +306,8 @@ class Router:
             unsent = sorted([*returned, *unsent, *later], key=lambda envelope: envelope.sequence)
         for envelope in unsent:
             self.calls.placed(envelope.id, "")
-        # News of the cell's exit can overtake the ack of the last frame, which may never have arrived. Its calls stay open.
+        # The calls in the frame that is still in flight stay open. If that frame turns out not to have arrived, they are
+        # resent.
         self.calls.fail_calls_to(cell, self.frames.orphan(cell))
         for envelope in unsent:
             self.route(envelope)
@@ -487,7 +488,8 @@ class Router:
         self.frames.is_closing = True
         while self._paused:  # This cell will exit before the delay of these messages ends.
             self._route_paused()
-        for _ in range(2):  # Flushed messages return to the backlog if their new mailbox is full.
+        # The second round handles messages that the flush returns because a mailbox is full.
+        for _ in range(2):
             for recipient in list(self.stalls):
                 for envelope in self.stalls.release(recipient):
                     self._give_back(envelope)

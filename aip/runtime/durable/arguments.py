@@ -46,7 +46,9 @@ def with_arguments(
             try:
                 inspect.signature(function, follow_wrapped=False).bind(*args, **kwargs)
             except TypeError as error:
-                raise UsageError(f"{what}: the arguments do not fit its function: {error}") from None
+                raise UsageError(
+                    f"{what}: the arguments do not fit the function's signature: {error}"
+                ) from None
         if shape and len(_FITTING) < CODES_MAX:
             _FITTING.add(shape)
     shown: dict[str, Any] = {}
@@ -100,7 +102,10 @@ def digest_of(
     size_bytes: int = DIGEST_BYTES,
     parts_of_other: Parts = lambda _: (),
 ) -> bytes:
-    """Return a digest of the value, equal in every process. Ledgers store it for 90 days, so the format must not change."""
+    """Return a digest of `value` that is the same in every process.
+
+    Effect ledgers store digests for 90 days, so the algorithm must not change.
+    """
     try:
         words = _words(value, DEPTH_MAX if words_max else 200, words_max, parts_of_other)
         text = "\0".join(islice(words, words_max))

@@ -39,7 +39,7 @@ class Repeat:
     tools: tuple[str, ...]
     key: str  # The key of these calls in the effect ledger.
     has_happened: bool  # True if the code went on to call its model, so the calls were made.
-    was_asked_about: bool  # True if the last attempt ended with the outcome of these calls unknown.
+    was_asked_about: bool  # True if the error that ended the last attempt reported these calls as in doubt.
 
 
 @dataclass(slots=True)
@@ -59,12 +59,12 @@ class Asked:
     is_exact: bool = True
     origin: Origin = field(default_factory=Origin)
     has_code: bool = False  # True if the step runs a function of the agent's author.
-    # The exception that a framework's tool raised. The call itself fails with an AIP error.
+    # The original exception, if a framework's tool raised. The step itself fails with an `AIPError`.
     raised: Exception | None = None
     # Set by the recorder for a keyless effect: the interrupted effects of the same name.
     unsettled: Unsettled | None = None
     number: int = 0  # The number of the step, set by the recorder.
-    # The recorder's divergence message. If set, the call may be made but must cause no effect.
+    # If set, describes how the replay has diverged from its records. The call may then be made, but must cause no effect.
     diverged: str = ""
     terms: Terms | None = None  # The options of a framework's tool.
     # Set by the recorder: this call is made again only to cancel the work of its receiver.

@@ -32,7 +32,8 @@ class AttemptTrace:
         self.work, self.context, self.attempt = work, TraceContext.of(work), len(records.attempts)
         self.span_id, self.parent_id = self.context.span_ids(work.id, len(ends))
         self.started_s = records.attempts[max(ends, default=0)].at_s
-        self.is_answered = is_answered  # True if the attempt only repeats an earlier attempt's answer.
+        # True if an earlier attempt succeeded, and this one only returns its result again.
+        self.is_answered = is_answered
         self._starts = records.starts
         self._times_s = {step.place: step.ended.at_s for step in records.steps.values() if step.ended}
         self._positions = {0: Position(0, 1, self.started_s)}  # Keyed by step serial (`branches.py`).
@@ -45,7 +46,7 @@ class AttemptTrace:
         return self._positions.get(serial) or Position(0, self.attempt, 0.0)
 
     def enter(self, serial: int, number: int, record: Step | None) -> None:
-        """Record that a step's function starts. It counts as replayed for as long as it has recorded inner steps."""
+        """Note that the function of a step starts. It is traced as a replay while `record` has inner steps left to replay."""
         self._positions[serial] = Position(number, self.attempt, 0.0)
         if record is not None and record.inner:
             first = record.inner[0]

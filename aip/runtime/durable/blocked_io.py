@@ -99,7 +99,8 @@ def _audited(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def _attempt(event: str, arguments: tuple[Any, ...], watch: Watch) -> str:
-    # A sandbox refuses socket creation before any `connect`. Libraries also create sockets just to probe options.
+    # Check socket creation, since a sandbox refuses it before any `connect` happens. Ignore the sockets that libraries create
+    # just to probe for options.
     if event == "socket.__new__":
         caller = sys._getframe(2).f_back
         return (
@@ -114,7 +115,7 @@ def _attempt(event: str, arguments: tuple[Any, ...], watch: Watch) -> str:
         return ""
     for raw_path in (arguments[at] for at in _PATHS[event] if not isinstance(arguments[at], int)):
         path = os.path.abspath(text := os.fsdecode(raw_path))
-        # The kernel allows reading a database file that is visible in the sandbox.
+        # Opening an existing database is not reported, since the sandbox allows reading it.
         if event == "sqlite3.connect":
             is_harmless = not text or text.startswith((":memory:", "file:")) or os.path.exists(path)
         else:

@@ -42,9 +42,9 @@ UNREAD_MAX = 16
 Wait = Callable[[Origin, str, float], Awaitable[Any]]
 
 _TASKS: dict[asyncio.Task[Any] | None, _Branch] = {}
-# Lets threads, which have no task, find their tree.
+# The task tree of the running capability or step function. Threads need this, since they have no task to look up.
 _TREE: ContextVar[_Tree | None] = ContextVar("aip_tree", default=None)
-# `Origin.group` of the next call of a framework.
+# The group number for a framework's next call. Calls with the same number run one at a time (`Origin.group`).
 GROUP: ContextVar[int] = ContextVar("aip_call_group", default=0)
 
 
@@ -86,7 +86,7 @@ class _Branch:
 class Branches:
     """Tracks the asyncio tasks of one attempt, starting with the current task.
 
-    A playback passes no `wait`, and tracks no tasks.
+    `wait` waits for a recorded timer. Without it, as in the playback of a transcript, no tasks are tracked.
     """
 
     is_remote = False
@@ -196,7 +196,11 @@ class Branches:
         )
 
     def position(self) -> tuple[Sequence[Line], tuple[int, ...], tuple[int, ...]]:
-        """Return the source lines that started the calling task, and the task's values for `Origin.branch` and `Origin.born`."""
+        """Return a tuple that describes the calling task.
+
+        It holds the source lines that started the task, its path among the attempt's tasks (`Origin.branch`), and the latest
+        step's serial at the start of each task on that path (`Origin.born`).
+        """
         branch = self._current()
         return branch.lines, branch.path, branch.born
 
@@ -294,7 +298,10 @@ class Branches:
     async def ask(
         self, origin: Origin, send: Send, action: Action | None = None, kind: str = "", is_part: bool = False
     ) -> Any:
-        """Await a step or one part of a stream. If `kind` is `step` or `effect`, the result of `action` keeps its types."""
+        """Request a step, or one part of a stream, through `send`, and return its result.
+
+        If `kind` is `step` or `effect`, the result of the function `action` is recorded with its Python types.
+        """
         branch, tree = self._current(), None
         running = self.keys.rules.running(action, origin)
         if action is not None:
@@ -393,7 +400,11 @@ class Branches:
             tree.failed = [*tree.failed[1 - UNREAD_MAX :], (task, branch.path)]
 
     async def settle(self, inspects: bool = False) -> set[int]:
-        """Let the code run until it blocks. With `inspects`, return the serials of the trees that can progress on their own."""
+        """Let the agent's code run until it blocks.
+
+        With `inspects`, return the serial numbers of the steps whose functions can still progress on their own. 0 stands for
+        the capability.
+        """
         quiet = 0
         for _ in range(TICKS_MAX):
             before = self.activity
@@ -415,7 +426,7 @@ def owner_of(task: asyncio.Task[Any]) -> Branches | None:
 
 
 def running_serial() -> int:
-    """Return the serial of the step whose function is running the caller, in any thread; 0 for the capability's own code."""
+    """Return the serial number of the step in whose function the calling code runs, in any thread; 0 outside of any step."""
     return tree.serial if (tree := _TREE.get()) else 0
 
 
@@ -454,7 +465,9 @@ def _packed(result: Any, kind: str) -> Any:
         return typed_values.pack(result) if kind else result
     except InvalidPayload as error:
         if kind == "effect":
-            raise EffectInDoubt(f"an effect has run, and its result {error.message}") from None
+            raise EffectInDoubt(
+                f"an effect has run but cannot be recorded: its result {error.message}"
+            ) from None
         raise
 
 

@@ -9,7 +9,7 @@ from .sequencer import Slot
 
 
 class CallGroups:
-    """Holds one lock for each call group (`Origin.group`) of an attempt."""
+    """Makes an attempt's calls with the same group number (`Origin.group`) run one at a time, with one lock per group."""
 
     def __init__(self) -> None:
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)

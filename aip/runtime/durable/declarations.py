@@ -1,4 +1,4 @@
-"""Defines the annotations `Service` and `Kept`, for the attributes of an agent and the fields of a context (rule 3).
+"""Defines the annotations `Service` and `Kept`, for an agent's attributes and the fields of a framework's context.
 
 A replay reruns a durable method, and other messages may have changed its agent meanwhile. So under `aip/v2` the method's own
 code may use only the agent's methods, `config`, class attributes and declared services. Step functions may use any attribute.
@@ -76,7 +76,7 @@ def guard_attributes(kind: Any, is_durable_code: Callable[[object], bool]) -> No
     def check(agent: object, name: str) -> None:
         if name == "config" or not is_durable_code(agent) or name in declared(type(agent), SERVICE):
             return
-        # AIP's own base classes, and the guard installed on a subclass, may use any attribute.
+        # Exempt AIP's own code: its base classes, and this same check where it is installed on a subclass.
         if not module_of(user := sys._getframe(2)).startswith("aip."):
             error = UsageError(
                 f"{callers_line()}: durable code uses self.{name}, which other messages may change before its replay",

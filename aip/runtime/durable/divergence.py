@@ -27,13 +27,14 @@ class Divergence:
                 raise StepsDiverged(refusal[0], hint=refusal[-1], work=self._id)
             if (other := records.lent(slot.asked) or records.conflict(slot.asked)) is not None:
                 raise self.error(other, asked)
-            # The earlier code may have made the same change through an attribute, so the state may already include it.
+            # Refuse a new state update while records remain. An older code version may have made the same change by assigning
+            # to an attribute, and the change would then apply twice.
             if asked.kind == "update" and not records.is_explicit and (other := records.ahead(slot.asked)):
                 raise self.error(other, asked)
             if (other := records.displaced(slot.asked)) is not None:
                 raise StepsDiverged(
-                    f"an update has added a step with the name of step {other.begun.number} ({other.begun.name}) and, like it, "
-                    f"no arguments, so the replay may have swapped their records{lines_of(other, asked)}",
+                    f"a code update has added a step with the same name as step {other.begun.number} ({other.begun.name}) "
+                    f"and neither has arguments, so the replay may have swapped their records{lines_of(other, asked)}",
                     hint="give the new step another name",
                     step=other.begun.number,
                     work=self._id,
@@ -52,7 +53,7 @@ class Divergence:
                 error = self.error(owed, asked)
                 if asked.kind != "call":
                     raise error
-                # Allow the call: it may only refill a cache that a restart emptied.
+                # Allow the call but forbid its effects, since it may be a read that refills a cache after a restart.
                 asked.diverged = error.message
             level = level.lane.parent
 
@@ -65,7 +66,7 @@ class Divergence:
         if records.is_explicit or before == last:
             raise StepsDiverged(
                 f"a framework run gets a different input than in the earlier attempt at this work{lines_of(recorded, asked)}",
-                hint="a replay runs the method again from its first line, so a history that it appends to grows twice: "
+                hint="a replay runs the method again from its first line, so a stored history gets the same messages twice: "
                 "build the input from the method's arguments and from `ctx.step`",
                 step=recorded.begun.number,
                 work=self._id,

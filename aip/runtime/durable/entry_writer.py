@@ -40,7 +40,7 @@ class EntryWriter:
     def write(self, entry: Entry, state: State = "running") -> asyncio.Future[None]:
         """Append an entry. If a write fails, all later writes fail too, so callers need to await only the last write."""
         if self.is_closed:
-            raise Cancelled("the turn that this step belongs to has ended")
+            raise Cancelled("the step cannot be recorded, because its turn has ended")
         try:
             data = encode_entry(entry)
         except UnicodeEncodeError as error:
@@ -80,7 +80,8 @@ class EntryWriter:
             base = self.request if is_chat and self.request.step < begun.number else Request()
             added = request.added_to(base)
             begun = msgspec.structs.replace(begun, request=self.refs.shortened(added) if self.refs else added)
-            # Do not store later requests relative to a failed one, since a retry may change it.
+            # Later model requests are stored as differences from `self.request`. A failed request cannot serve as that base,
+            # since a retry may change it.
             if is_chat and is_answered:
                 self.request = request
         _, written = self.write_in(slot.lane, begun)

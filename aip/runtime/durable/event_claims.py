@@ -1,14 +1,14 @@
 """Releases the outside events that durable work has claimed and its code has not received (semantics W25).
 
-A wait claims its event at the broker before the code gets it. If the code cancels the wait in between, as it does with the
-loser of a race, the claim is *abandoned*. Its event then returns to its place in the queue, for the next wait
-of this or other work.
+Code that waits for an event claims the event at the broker before receiving it. If the code cancels the wait in between, as
+with the loser of a race, the claim is *abandoned*. The event then returns to its place in the queue, and any work's next wait
+can claim it.
 
-    when a claim is abandoned                                 when it is released
-    the code cancels its wait, and this is journaled          at once, and before the next claim or the attempt's end
-    the work succeeds or is cancelled while its wait is open  before the caller learns of the work's end
-    an attempt finds a journaled cancellation, or a retry     before the attempt's first claim, or at its end
-    has dropped the record of the wait
+    why the claim is abandoned                                when its event is released
+    the code cancelled the wait, and that is journaled        at once; at the latest before the next claim or the attempt's end
+    the work succeeded or was cancelled during the wait       before the caller learns that the work has ended
+    an earlier attempt cancelled the wait, or a retry         before this attempt's first claim, or at the attempt's end
+    discarded the wait's record
 
 The last row repeats a release that a crash interrupted. A release is idempotent, since it names waits and not events.
 """
@@ -80,12 +80,13 @@ class EventClaims:
     def _forget_request(self, wait: EventWait, request: asyncio.Future[Any]) -> None:
         self._requests.pop(wait, None)
         if not request.cancelled():
-            request.exception()  # Otherwise asyncio would log the `Sleeping` of a cancelled wait.
+            request.exception()  # Retrieve the exception, or asyncio would log it if the wait was cancelled.
 
     def abandon(self, wait: EventWait, written: asyncio.Future[None] | None) -> None:
-        """Mark a claim as abandoned.
+        """Mark the event claim of `wait` as abandoned, so that the event is released.
 
-        Its release waits for `written`, the write of the cancellation, so that replays see the same.
+        The release waits for `written`, the journal write of the wait's cancellation, so that a replay also sees the wait as
+        cancelled.
         """
         self._abandoned[wait], self._written = None, written or self._written
 

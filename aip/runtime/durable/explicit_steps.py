@@ -40,7 +40,7 @@ class Keys(Protocol):
 class ExplicitSteps:
     def __init__(self, keys: Keys) -> None:
         self._keys = keys
-        # For non-durable work; the recorder tracks the keys of durable work.
+        # Used only in non-durable work. In durable work the recorder tracks these keys.
         self._keyless = KeylessKeys(keys.key)
         # The action of each keyless effect that is running or may have taken effect, by key.
         self._open: dict[str, Any] = {}
@@ -83,7 +83,8 @@ class ExplicitSteps:
         arguments: Mapping[str, Any],
         send: Callable[[str], Awaitable[Any]],
     ) -> Any:
-        # Ignore a payload error here: the call itself reports it, unless the platform's limit is above the default.
+        # If the arguments cannot be encoded under the default limits, hash them as they are. The call itself raises if they
+        # also break the platform's limits.
         try:
             key = self._key_of(f"{target}.{capability}", digest_of(codec.decode(codec.encode(arguments))))
         except InvalidPayload:
@@ -134,7 +135,10 @@ class ExplicitSteps:
 
 
 def _is_same_function(first: Any, second: Any) -> bool:
-    """Return whether two actions run the same code on the same objects. Connector requests always count as the same."""
+    """Return whether two effect actions run the same code on the same objects.
+
+    If either action is a request to a connector rather than a function, return True.
+    """
     if first is second or not (callable(first) and callable(second)):
         return True
     return _parts_of(first) == _parts_of(second)

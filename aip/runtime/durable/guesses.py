@@ -47,7 +47,8 @@ def note_guess(place: str, text: str, cure: str) -> None:
         _write(place, text, cure)
 
 
-@functools.lru_cache(4_096)  # The cache ensures that a line in a loop is reported only once.
+# The cache skips repeated calls, so a source line in a loop is reported only once.
+@functools.lru_cache(4_096)
 def _write(*guess: str) -> None:
     with open(_file() or os.devnull, "a", encoding="utf-8") as file:
         file.write(json.dumps(guess) + "\n")

@@ -128,7 +128,10 @@ def is_caught(error: BaseException, frame: FrameType | None) -> bool:
 
 @functools.lru_cache(CODES_MAX)
 def guarded_lines(function: CodeType, file: str) -> list[tuple[range, set[str]]] | None:
-    """Return the line range of each `try` or `with` body and the error names that it catches; None without the source."""
+    """Return a pair for each `try` or `with` block: the line range of its body, and the names of the errors it may catch.
+
+    Return None if the source of `file` is unavailable.
+    """
     import ast
     import linecache
 

@@ -1,12 +1,12 @@
-"""Derives idempotency keys for effects and calls without one, and stops work that repeats such an effect (rule 1 of `aip/v2`).
+"""Derives idempotency keys for effects and calls that have none, and stops work that repeats such an effect (`aip/v2`).
 
 The key is derived from the name and the arguments. While an effect or call with this key is running or has succeeded:
 
-    an equal effect    stops the work
-    an equal call      gets a key with the mark `AGAIN`. It may read, but an effect under such a key stops the work
+- An equal effect stops the work.
+- An equal call gets the key with the suffix `AGAIN`. Its receiver may read, but an effect under such a key stops the work.
 
-An error frees the key, so a retry gets the same key and the effect ledger decides about it (rule 2). Unless that error was
-`EffectFailed`, an equal effect with a different function, or with the method of a different object, stops the work.
+An error frees the key, so a retry gets the same key, and the effect ledger decides whether the retry may run. After any error
+but `EffectFailed`, a retry that uses a different function, or the method of a different object, stops the work.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class KeylessKeys:
         return key in self._taken
 
     def take(self, key: str) -> str:
-        """Return the key for a new effect or call."""
+        """Mark `key` as in use and return it. If it is already in use, return it with the suffix `AGAIN` and a count."""
         self._taken[key] += 1
         return key if self._taken[key] == 1 else f"{key}{AGAIN}{self._taken[key]}"
 
@@ -70,12 +70,12 @@ def equal_effect(name: str, place: str) -> StepsDiverged:
 
 
 def at_line(stop: StepsDiverged, key: str, place: str) -> StepsDiverged:
-    """Add the caller's source line to the error that the receiver raised for a repeated keyless call."""
+    """Prefix the error `stop` with the caller's source line, `place`, if `key` marks the call as a repeat of an equal call."""
     return StepsDiverged(f"{place}: {stop.message}", hint=stop.hint) if place and AGAIN in key else stop
 
 
 def key_within(work_key: str, parts: Sequence[object]) -> str:
-    """Build the key that `ctx.key` returns from the work's key and the given parts."""
+    """Build the idempotency key that `ctx.key` returns, by appending `parts` to `work_key`."""
     if not parts or not all(isinstance(part, str | int | UUID | date | Decimal | Enum) for part in parts):
         types = ", ".join(type(part).__name__ for part in parts) or "nothing"
         raise UsageError(

@@ -1,6 +1,6 @@
-"""Rebuilds a call's arguments in their older form: without the marker for omitted chat turns, and with equal files merged.
+"""Rebuilds a call's arguments as older releases sent them: without the notice of omitted chat turns, and equal files merged.
 
-Records are matched by the digest of their arguments, so work that waited across that upgrade needs the older form.
+A step is matched to its record by the digest of its arguments, so work that an older release recorded needs this form.
 """
 
 from __future__ import annotations

@@ -68,7 +68,8 @@ def _older_tool(tool: Any) -> Any:
                 "parameters": {"properties": dict(properties)} as schema,
             } as function
         } if name.endswith(_SEARCH) and "file" in properties:
-            # A tool without `limit` searches only linked files. Older requests did not include that tool.
+            # Drop the search tool for linked files, which older releases did not offer. It is recognised by its lack of
+            # `limit`.
             if "limit" not in properties:
                 return None
             schema = {

@@ -51,7 +51,9 @@ def checked_transcript(given: Any, where: str) -> Mapping[str, Any]:
     ):
         raise InvalidPayload(f"{where} has a step without all of {', '.join(sorted(_STEP_KEYS))}", hint=hint)
     if any(step.get("continues") for step in steps):
-        raise InvalidPayload(f"{where} is abridged: it has only what each request to a model adds", hint=hint)
+        raise InvalidPayload(
+            f"{where} is abridged: each model request in it lacks the messages of earlier requests", hint=hint
+        )
     return given
 
 
@@ -61,7 +63,7 @@ def is_of_older_release(saved: Mapping[str, Any]) -> bool:
 
 
 class Player:
-    """Answers the steps of one attempt from a transcript. `differences` lists where the agent deviated from it."""
+    """Answers the steps of one attempt from a transcript. `differences` lists where the agent deviated from the transcript."""
 
     takes_messages = False
 
@@ -72,7 +74,7 @@ class Player:
         self.ran_methods_in_place = not any(METHOD_CALL in (step.get("key") or "") for step in steps)
         self.differences: list[str] = []
         self.blocked: list[str] = []  # The I/O that the code tried directly, as reported by `blocked_io.py`.
-        self.exempts_live = False  # If true, live tools are exempt from that I/O block.
+        self.exempts_live = False  # If true, tools that really run (`is_live`) may do I/O.
         self._unused = list(steps)
         self._is_live = is_live
 
@@ -96,7 +98,7 @@ class Player:
     async def timer(self, asked: Asked, delay_s: float, sleeping: AIPError | None = None) -> None:
         """Skip `ctx.sleep`. Refuse asyncio timers, so that a sandbox runs them on its own event loop."""
         if not asked.name.startswith("wake"):
-            raise NotReplayed("a playback has no timers")
+            raise NotReplayed("asyncio timers cannot be played back from a transcript")
 
     async def prepare(self, asked: Asked, work: Callable[[], Awaitable[str]]) -> str:
         return await work()

@@ -100,15 +100,17 @@ from .stream_parts import Parts, decode_parts
 from .turn_keys import Code, StepKeys, Unsettled
 from .unrecorded_calls import UnrecordedCalls
 
-# The maximum number of steps in a piece of work, since each attempt reads them all. One `ask` may make 2,000 × 17 steps.
+# The maximum number of steps in a piece of work, since each attempt reads them all. It leaves room for an `LLMAgent` that makes
+# 2,000 model requests with 16 tool calls each.
 STEPS_MAX = 50_000
-RENEWED_BEFORE_S = 600.0  # With less time left than this, an agent's loop continues in a new attempt.
+# An agent's model-and-tool loop moves to a new attempt when less time than this is left.
+RENEWED_BEFORE_S = 600.0
 # Asyncio sleeps beyond this number are not recorded, since they indicate a polling loop.
 SLEEPS_MAX = 100_000
 
 
-# The error code for an MCP server that is down. Unlike the other codes in `ENDS_THE_ATTEMPT`, it lets the work continue, and
-# the server's effects are left in doubt.
+# The error code for an MCP server that is down. This error does not end the attempt, although its class is in
+# `ENDS_THE_ATTEMPT`. The outcome of the server's effects stays unknown.
 SERVER_LOST = "tool.server_lost"
 
 
@@ -159,14 +161,15 @@ class Recorder:
         self._catching_up = asyncio.Lock()
         self._is_effect = False
         self._has_succeeded = False
-        self._had_time = False  # True if an earlier step of the agent's loop had enough time left.
+        # True once a step of this attempt has begun with at least `RENEWED_BEFORE_S` left.
+        self._had_time = False
         self._noted: asyncio.Future[None] | None = None
-        # True once the branches have settled before this attempt's first step function.
+        # True once the attempt has let all its tasks run until they block, before running its first step function.
         self._has_settled = False
         self._cancel_place = 0.0  # The record position of the cancellation; 0 until the code is cancelled.
         self._has_cleaned_up = False  # True if a side effect has run since the cancellation.
         self.has_records = False
-        # True if the work began in a release that governed only a framework's top agent.
+        # True if the work began in an older release, which did not record the handoffs, nodes and nested calls of frameworks.
         self.is_older = False
         # True if the work began in a release that did not record calls of guarded methods (`aip/agent/method_calls.py`).
         self.ran_methods_in_place = False
@@ -189,13 +192,14 @@ class Recorder:
     ) -> Recorder:
         """Start an attempt at the work of this turn. `is_effect` means that the whole capability is one effect.
 
-        `sent` is the payload before an approver corrected it, so that a correction does not change the work's id.
+        `sent` is the original payload, if an approver has corrected it. The work's id is derived from the original, so that a
+        correction does not change the id.
         """
         envelope, person = turn.envelope, claims.person
         labels = dict(envelope.labels)
         name = labels.get("attempt", "")
-        # The task's item is part of the work's id, since a plan may give the same idempotency key to all voters and to a manual
-        # retry.
+        # Include the attempt's name without its number, which identifies the task and its item. The idempotency key is not
+        # enough: a plan may give the same key to all voters of a task, and to a manual retry.
         of_whom = envelope.tenant, person, turn.run, name.rpartition(".")[0]
         id = work_id(
             *of_whom, party(turn.agent), envelope.capability, turn.idempotency_key, sent or envelope.payload
@@ -224,14 +228,15 @@ class Recorder:
         has_begun = len(entries) == 1 and entries[0] == first
         before = Transcript(() if has_begun else map(decode_entry, entries))
         last, recorder._unrecorded = before.outcome, UnrecordedCalls(before)
-        # If a run starts another attempt after a successful one, it has rejected that attempt's answer (R9).
+        # A run starts another attempt after a successful one only if it has rejected the answer (R9).
         is_rejected = (
             last and last.state == "succeeded" and not envelope.chain and before.attempts[-1].name != name
         )
         is_retry = bool(is_rejected or (last and last.state == "failed"))
         if not before.attempts or before.attempts[0].arguments == arguments:
             recorder._writer.refs = refs
-        # After an outage the earlier answers are kept: they are still valid, and have been paid for.
+        # A retry discards the outcomes that led to the failure, unless the cause was an outage. The earlier model answers are
+        # then still valid, and already paid for.
         drops = is_retry and not (last and last.error and outside_cause(last.error))
         if before.attempts:
             begun = msgspec.structs.replace(begun, at_s=clock(), arguments=None, is_retry=drops)
@@ -264,7 +269,10 @@ class Recorder:
             self._noted = self._writer.write(StateNoted(note))
 
     def _cancel(self) -> bool:
-        """Cancel the work's code once its records are replayed (semantics W20). Return False if the code has not started."""
+        """Cancel the agent's running code; return False if it has not started.
+
+        The sequencer calls this once the recorded steps are replayed (semantics W20).
+        """
         code, records = self._code, self._records[""]
         if not code.has_begun:
             return False
@@ -301,7 +309,7 @@ class Recorder:
         self._sequencer.close(goes_on=False)
 
     async def drain(self) -> None:
-        """Let the other branches finish after the capability has raised, since an interrupted effect would be in doubt."""
+        """Let the other tasks finish after the capability has raised. Interrupting an effect would leave its outcome unknown."""
         await self._sequencer.drain()
 
     def abandon(self) -> None:
@@ -323,7 +331,7 @@ class Recorder:
         has_unwound = self.is_cancelled and (state == "failed" or isinstance(error, Cancelled))
         if error is None or has_unwound:
             self._cancel_event_waits()
-        # Let a retry discard the cancellation, so that it can continue the work.
+        # If no cleanup with side effects has run, a retry may discard the cancellation's records and continue the work.
         if self._cancel_place and not self._has_cleaned_up and state != "waiting":
             again = (*again, self._cancel_place, *range(int(self._cancel_place), self._writer.count))
         self._has_succeeded = error is None
@@ -350,7 +358,7 @@ class Recorder:
                 task.cancel()
             written = None
             if slot.begun is not None and slot.is_written and slot.cancelled_s is None:
-                # The outcome's write then fails too, so nothing is released.
+                # If this write fails, so does the write of the attempt's outcome, and the event is not released.
                 with contextlib.suppress(AIPError):
                     _, written = self._writer.write_in(slot.lane, StepCancelled(slot.begun.number, 0))
             self._event_claims.abandon(EventWait(asked.event, (slot.begun or asked).key), written)
@@ -375,7 +383,8 @@ class Recorder:
                 for event, failure in failed
                 if failure.code == error.code and error.message.startswith(failure.message)
             ]
-            # If a recorded side effect has not been reached, keep all outcomes before it, since it may depend on any of them.
+            # A retry must not discard outcomes that precede a recorded side effect which this attempt has not reached. That
+            # side effect may depend on any of them.
             after = lane.records.last_act_place
             places += [
                 place for place in forgettable(lane.events, causes[-1] if causes else None) if place > after
@@ -399,7 +408,8 @@ class Recorder:
                 raise Cancelled("the work has ended, so it cannot wait for further events")
             return await make(asked.target, asked.key)
         began_s = self._clock()
-        if watch := vars(self._steps).get("watch"):  # `check_replay` sees each result before the agent does.
+        # Through this hook, `check_replay` sees each result first.
+        if watch := vars(self._steps).get("watch"):
             make = functools.partial(watch, asked, make)
         if asked.event:
             make = functools.partial(self._event_claims.claim, asked.event, make)
@@ -439,7 +449,7 @@ class Recorder:
                 raise
 
     async def _catch_up(self, slot: Slot) -> None:
-        """Wait until the functions in other lanes have replayed their changes to the context that this function shares."""
+        """Wait until other steps' functions have replayed their changes to the framework context that `slot` shares with them."""
 
         def is_behind(other: Slot) -> bool:
             if not other.has_code or other.begun is None or other.state in ("replayed", "parked", "ready"):
@@ -448,13 +458,13 @@ class Recorder:
             return records is not None and records.is_behind
 
         def is_awaited() -> bool:
-            # The records may be inside a step that a thread has not requested yet.
+            # Also wait for records inside an unfinished step that a thread has not requested again yet.
             return not slot.place and self._records[""].is_behind_below
 
         # A function that still has records to replay must not wait: its inner steps are replayed only when it runs.
         if not is_behind(slot):
-            # The lock keeps calls in order. A call with a recorded position skips it, since the others may be waiting for that
-            # call.
+            # The lock keeps waiting calls in order. A call with a recorded outcome skips the lock, since the lock's holder may
+            # be waiting for that call.
             async with contextlib.nullcontext() if slot.place else self._catching_up:
                 await self._sequencer.outlast_replays(is_behind, is_awaited)
         self._code.behind = self._records[""].functions_behind
@@ -506,7 +516,10 @@ class Recorder:
                 raise from_record(ended.error)
 
     async def timer(self, asked: Asked, delay_s: float, sleeping: Sleeping | None = None) -> None:
-        """Wait for a timer, whose name starts with its kind. With `sleeping`, the attempt may be suspended meanwhile."""
+        """Wait `delay_s` seconds for the timer `asked`, whose name starts with `sleep`, `timeout` or `wake`.
+
+        If the error `sleeping` is given, the attempt may be suspended with that error meanwhile.
+        """
         sequencer, due_s = self._sequencer, self._clock() + delay_s
         if not self._has_succeeded and (self._writer.is_closed or self._turn.stopped is not None):
             raise sleeping or Cancelled("the turn that this timer belongs to has ended")
@@ -519,7 +532,8 @@ class Recorder:
                 else f"{'.'.join(map(str, asked.origin.branch))} {asked.name}"
             )
             if slot.timer == "wake":
-                # A retry that discards a sleep must also discard the record of the sleep's end, which it could never reach.
+                # Add the sleep's start to the events, so that a retry can discard the record of its end too. A retry that skips
+                # the sleep would never reach that record.
                 lane.events.append(slot.start)
             slot.place = lane.records.timers.pop(name, 0)
             if slot.place:
@@ -565,14 +579,15 @@ class Recorder:
                 await self._park(slot, error)
 
     async def abort(self, asked: Asked, error: AIPError) -> NoReturn:
-        """End the attempt with this error."""
+        """End the attempt with `error`, at the step `asked`."""
         with self._slot(asked) as slot:
             await self._park(slot, error)
 
     @contextlib.contextmanager
     def _slot(self, asked: Asked) -> Iterator[Slot]:
         if not self._has_succeeded and (self._writer.is_closed or self._turn.stopped is not None):
-            # A sandbox needs a reply. Other code gets `CancelledError`, which a retry loop does not catch.
+            # Code in a sandbox must be sent an error as its reply. Local code gets `CancelledError`, which retry loops do not
+            # catch.
             raise Cancelled("the attempt has ended") if self._is_remote else asyncio.CancelledError
         identity = identity_of(asked, self._turn.keys.is_explicit)
         slot = Slot(
@@ -587,9 +602,9 @@ class Recorder:
             yield slot
         except asyncio.CancelledError:
             if slot.timer in ("sleep", "wake") and not self._writer.is_closed:
-                # A cancelled sleep has no entry, but its branch may act on the cancellation.
-                # A replay writes no entries, but each cancellation needs a distinct position, since a retry discards outcomes
-                # by position.
+                # A cancelled sleep has no journal entry, but its task may react to the cancellation, so track it as an event. A
+                # retry discards events by position. The fraction makes the position unique even in a replay, where `count` does
+                # not grow.
                 place = self._writer.count - 1 / (2 + len(slot.lane.events))
                 slot.lane.events.append(Event(identity, place=place, is_setback=True, is_cancellation=True))
             slot.given = 0
@@ -683,7 +698,10 @@ class Recorder:
         return begun, None
 
     async def _take_turn(self, slot: Slot) -> None:
-        """Wait for the other calls of the group before this call is recorded as begun. Interrupted calls go first."""
+        """Wait until no other call with the same `Origin.group` is running, before this call is recorded as begun.
+
+        Calls that an earlier attempt left unfinished go first.
+        """
         self._sequencer.move(slot, "paused")
         if self.has_records and slot.record is None:
             await self._catch_up(slot)
@@ -703,14 +721,20 @@ class Recorder:
             await self._sequencer.doom(slot, is_harmless=asked.kind not in ACTS)
 
     def _renew(self, slot: Slot, asked: Asked) -> None:
-        """Suspend an agent's loop between steps, before the attempt's time limit interrupts a tool and counts as a failure."""
+        """Raise `Sleeping` between two steps of an agent's model-and-tool loop if the attempt's time is nearly up.
+
+        The loop continues in a new attempt. Otherwise the time limit could interrupt a tool, and the attempt would count as
+        failed.
+        """
         turn = self._turn
         if not asked.scope.single or slot.lane.name or slot.lane.is_in_effect or turn.envelope.chain:
             return
         if turn.remaining_s() >= RENEWED_BEFORE_S:
             self._had_time = True
         elif self._had_time and "message" in turn.labels:
-            raise Sleeping(f"{turn.agent} continues in a new attempt", until_s=self._clock())
+            raise Sleeping(
+                f"{turn.agent} is nearly out of time, and continues in a new attempt", until_s=self._clock()
+            )
 
     def _adopt(self, slot: Slot, asked: Asked, found: Step) -> None:
         slot.begun, slot.is_written = found.begun, True
@@ -790,7 +814,8 @@ class Recorder:
         elif values is not None and asked.diverged:
             values = msgspec.structs.replace(values, live=PARTED)
         elif values is not None and slot.lane.records.unreached() is not None:
-            # A later attempt must not use this step's values as a reason to skip the unreached side effect.
+            # A recorded side effect is still unreached. Clear the digest of the code's variables, since a later attempt would
+            # take matching variables as permission to skip that side effect.
             values = msgspec.structs.replace(values, live=b"")
         if identity.family.startswith(f"step {NODE}"):
             self._first_runs.setdefault(_node(slot), number)
@@ -815,7 +840,7 @@ class Recorder:
         if self._writer.is_closed:
             return
         if slot.is_cut_off and asked.is_of_framework:
-            # The outcome only reflects how the framework handled the cancellation.
+            # Do not record the outcome: an inner step was cancelled, and the framework merely reacted to that.
             raise asyncio.CancelledError
         assert slot.begun is not None
         raised = asked.raised or error
@@ -824,7 +849,8 @@ class Recorder:
             replays = result != b"\xc0" or not (is_tool or asked.runs_framework)
         elif isinstance(error, AIPError) and self._ends_attempt(error):
             replays = _is_named(asked.origin, error)
-        else:  # A graph that resumes from its saved thread runs a failed tool again.
+        # Do not replay the error of a graph's tool: a graph that resumes from its checkpoint runs the tool again.
+        else:
             replays = asked.raised is None or not slot.lane.name.startswith("/")
         try:
             is_foreign = replays and (asked.raised is not None or not isinstance(raised, AIPError))
@@ -897,12 +923,13 @@ class Recorder:
                 await self._sequencer.deliver(slot, None)
 
     def _ends_attempt(self, error: AIPError) -> bool:
-        # The receiver of a call may be the first to notice that the attempt's time is up.
+        # A `DeadlineExceeded` from a call ends the attempt if the attempt's own time is up too, since the call's receiver may
+        # notice that first.
         if error is self._writer.failure or (
             isinstance(error, DeadlineExceeded) and not self._turn.remaining_s()
         ):
             return True
-        # An exhausted budget is a definite refusal, which code and teams can handle and continue after.
+        # An exhausted budget does not end the attempt: the call definitely did not run, so the code can handle it and go on.
         return (
             isinstance(error, ENDS_THE_ATTEMPT)
             and not isinstance(error, BudgetExceeded)
@@ -924,7 +951,10 @@ def _is_in_framework(slot: Slot) -> bool:
 
 
 def _has_unwound(error: Exception, record: Step | None) -> bool:
-    """Return whether the receiver of a call has finished cancelling its work, or was never approved to start it."""
+    """Return whether `error` shows that the receiver of a cancelled call has nothing left to clean up.
+
+    That is so if the receiver has finished cancelling, or if it still awaits the same approval as in `record`.
+    """
     before = record and record.ended and record.ended.error
     if isinstance(error, ApprovalNeeded) and before and before.code == error.code:
         then, now = approval_in(before), approval_in(error)
@@ -955,9 +985,9 @@ def _runs_each_time(step: Step) -> bool:
 
 
 def _same_replica(target: str, before: str) -> str:
-    """Return the replica that an earlier attempt called, with the code version of `target`.
+    """Return the address `before`, which an earlier attempt called, updated to the code version in the address `target`.
 
-    Only that replica's ledger has the effects of the earlier call (E2).
+    The call must go to the same replica, since only that replica's ledger has the effects of the earlier call (E2).
     """
     if plain_type(target) != plain_type(before):
         return before

@@ -3,20 +3,23 @@
 Pure.
 
 A *lane* holds the steps that are rerun together: those of the capability, of one step function or tool, or of a graph's task. A
-step is matched against its lane's unused records of the same *family* (agent and capability, or step or effect name), looking:
+*branch* is an asyncio task, and an *act* is a step with side effects. A step's *digest* covers its arguments, its key, or the
+fingerprint of its function. A step is matched against its lane's unused records of the same *family* (the same agent and
+capability, or the same step or effect name):
 
-    1. for one of its branch with its digest (arguments, key, or the fingerprint of its function)    at once
-    2. for one of another branch with its digest                                                     once all branches wait
-    3. for the next one of its branch, if that cannot be the record of another item                  once all branches wait
+    rule    matching record                                                     when the rule is tried
+    1       has the step's digest, in the same branch                           at once
+    2       has the step's digest, in another branch                            once all branches wait
+    3       is next in the branch, and cannot belong to another loop item       once all branches wait
 
 Rule 3 covers functions and requests whose values differ from the record (`inference/values.py`), but never explicit arguments.
-In a loop only timestamps and fresh ids may differ. Elsewhere any value may, but the record stays owed while a variable that the
-code will read differs. For the same reason, the code may skip a recorded act (a step with side effects) only if these variables
-match the record.
+In a loop, only timestamps and fresh ids may differ. Elsewhere any value may differ, but the record counts as owed (see below)
+while a variable that the code will read differs. Likewise, the code may skip a recorded act only if the variables that it will
+read match the record.
 
-A new step must not act while an act is *owed*: recorded, but not requested by this attempt. The two may be the same act under
-two names, or the two arms of an `if`. Edited code may have added a step before another of the same name, so a record matched by
-rule 3 counts as owed until the branch reaches a later record.
+A new step must have no side effects while an act is *owed*: recorded, but not requested by this attempt. The new step and the
+owed act may be one act under two names, or the two arms of an `if`. Edited code may have added a step before another of the
+same name, so a record matched by rule 3 counts as owed until the branch reaches a later record.
 
 Under `aip/v2` rule 3 applies only to sleeps and to frameworks' model requests, and no act may be skipped.
 
@@ -52,7 +55,8 @@ Path = tuple[int, ...]
 class Identity:
     """The values by which a step is matched to its record.
 
-    `is_loose` means that rule 3 applies. `former` is the step's name and digest in older records.
+    `is_loose` means that the step may match a record with a different digest. `former` is the step's name and digest in the
+    records of older releases.
     """
 
     kind: StepKind
@@ -74,7 +78,7 @@ class Records:
     # Maps the position of each event that is not yet replayed (an outcome, a timer or the start of an act) to its branch.
     due: dict[float, Path] = field(default_factory=dict)
     timers: dict[str, float] = field(default_factory=dict)
-    # If true, a step whose values differ from its record may be a different side effect.
+    # If true, a recorded side effect matches only a step with equal values, since any other step may be a different effect.
     is_strict: bool = False
     below: list[Records] = field(default_factory=list)  # The lanes of this lane's unfinished steps.
     # True if this is the lane of a function that has not yet returned to the step at which it was interrupted.
@@ -82,7 +86,7 @@ class Records:
     is_explicit: bool = False  # True if the work follows the rules of `aip/v2`.
     _families: defaultdict[str, dict[int, Step]] = field(default_factory=lambda: defaultdict(dict))
     _acts: dict[int, Step] = field(default_factory=dict)
-    # The records that were matched loosely, by rule 3.
+    # The records that were matched to a step although their digests differ.
     _lent: dict[tuple[str, bytes, bytes], Step] = field(default_factory=dict)
     # Records matched by rule 3 that may be wrong: the code was edited, or their values may mislead it.
     _unsure: list[Step] = field(default_factory=list)
@@ -106,7 +110,7 @@ class Records:
 
     @property
     def functions_behind(self) -> int:
-        """The number of innermost nested functions that have not caught up with their records."""
+        """The number of step functions that still have records to replay. Of nested functions, only the innermost count."""
         return sum(lane.functions_behind or lane.is_behind for lane in self.below)
 
     def add(self, step: Step) -> None:
@@ -161,7 +165,7 @@ class Records:
         if not _has_arguments_of(step, asked) or (is_used and not _is_same_item(step, asked, is_other_code)):
             return None
         if step.may_have_acted and not step.is_replayed and not is_edited and _may_mislead(step, asked):
-            return None  # If matched, the record would no longer show which values the side effect used.
+            return None  # A match would overwrite the record of the values that the side effect used.
         self.use(step, asked, is_sure=False)
         if is_used:
             self._lent[asked.family, step.begun.digest, _held(step.begun.values)] = step
@@ -197,19 +201,22 @@ class Records:
         return min(later, key=lambda step: step.begun_place, default=None)
 
     def displaced(self, asked: Identity) -> Step | None:
-        """Return a used record that may belong to this new step, because an update added a step with the same name."""
+        """Return a record that another step has used but that may belong to `asked`, if any.
+
+        This happens if a code update adds a step with the name of an existing step, and neither has arguments.
+        """
         step = self._by_name_alone.get(asked.family)
         return step if step and _has_only_a_name(asked) and self.is_behind_other_code else None
 
     def lent(self, asked: Identity) -> Step | None:
-        """Return this step's own record, if another step has already taken it through a loose match (rule 3)."""
+        """Return the record of the step `asked`, if another step has already taken it through an inexact match."""
         step = self._lent.get((asked.family, asked.digest, _held(asked.origin.values)))
         return step or self._lent.get((asked.family, asked.digest, b""))
 
     def unused(self, asked: Identity) -> Iterator[Step]:
-        """Yield the unused records of a step's family."""
+        """Yield the unused records that have the same name, or the same agent and capability, as the step `asked`."""
         yield from self._families[asked.family].values()
-        # Older records of numbered effects differ by key.
+        # Skip older releases' records for an effect with a numbered key: a record with another key is another effect.
         if not (asked.kind == "effect" and asked.origin.is_numbered):
             yield from self.former.get(asked.former[0], ())
 
@@ -229,14 +236,15 @@ class Records:
 
     @property
     def is_behind_older(self) -> bool:
-        """Whether an attempt from a release that did not record timeouts got further than this attempt has."""
+        """Whether this attempt has yet to reach a step recorded by an older release, which did not record timeouts."""
         older = (step for steps in self.former.values() for step in steps)
         return any(step.place in self.due and step.place > self._latest for step in older)
 
     def owed(self, before: Step | None = None) -> Step | None:
         """Return a recorded side effect that began before the step `before` and that this attempt has not requested, if any."""
         if before is not None and before.begun.values is not None and before.begun.values.live == PARTED:
-            # Treat it as a new step. Otherwise a crash during the step would let its side effect run after all.
+            # `before` was recorded after a divergence, with its effects forbidden. Treat it as a new step, or rerunning it
+            # after a crash would allow those effects.
             before = None
         is_repeat = before is not None and before.may_have_acted and before not in self._lent.values()
         for step in (*self._acts.values(), *self._unsure):
@@ -280,7 +288,7 @@ class Records:
         return step.version != self.version and self._is_passed(step)
 
     def unasked_model(self, asked: Identity, prefix: str) -> Step | None:
-        """Return an unused model answer in this step's branch whose family starts with `prefix`."""
+        """Return an unused record of a model's answer, from the same branch as `asked`, whose `family` starts with `prefix`."""
         unused = (
             step
             for name, steps in self._families.items()
@@ -301,7 +309,8 @@ class Records:
                 (record for record in replayed if self.is_explicit or record.version == self.version), None
             )
         if asked.kind not in ACTS:
-            # If a tool was renamed, the model would see its recorded call refused, and would call the renamed tool again.
+            # An agent's model request conflicts with an unused tool call that older code recorded. If that tool was renamed,
+            # the model would call it again under its new name.
             earlier = (step for step in edited if found is None or step.begun_place < found.begun_place)
             return next((step for step in earlier if asked.is_single and step.begun.kind == "call"), None)
         if not asked.is_loose and (same := next(self.unused(asked), None)) is not None:
@@ -356,7 +365,7 @@ def _goes_on_alike(step: Step, asked: Identity) -> bool:
 
 
 def _may_mislead(step: Step, asked: Identity) -> bool:
-    """Return whether the code may later use a value that differs from the value with which this step was recorded."""
+    """Return whether the code may later use a value that differs between the request `asked` and its record, `step`."""
     then, now = step.begun.values, asked.origin.values
     if then is None or now is None or then.held == now.held or _goes_on_alike(step, asked):
         return False
@@ -406,7 +415,10 @@ def lanes_of(transcript: Transcript, version: str) -> defaultdict[str, Records]:
 
 
 def state_records(work: str, transcript: Transcript, top: Records, is_retry: bool) -> StateRecords:
-    """Return the state records for the transcript's latest attempt, which has just begun."""
+    """Build the `StateRecords` from which a starting attempt replays its changes to the agent's attributes.
+
+    `work` is the work's id, and `top` holds the records of the capability's own steps.
+    """
     steps = (step for step in transcript.steps.values() if not step.begun.lane and step.is_replayed)
     places = sorted({step.place for step in steps if step.place in top.due} | {*top.timers.values()})
     attempts, starts = transcript.attempts, transcript.starts
@@ -430,7 +442,10 @@ def state_records(work: str, transcript: Transcript, top: Records, is_retry: boo
 
 @dataclass(slots=True)
 class Event:
-    """The start of a step or, if `place` is set, its end. A *setback* is an error, a timeout or a cancellation."""
+    """The start of a step, or its end if the journal position `place` is set.
+
+    `is_setback` marks an error, a timeout or a cancellation.
+    """
 
     asked: Identity
     is_act: bool = False
@@ -441,10 +456,11 @@ class Event:
 
 
 def forgettable(events: Sequence[Event], cause: Event | None) -> list[float]:
-    """Return the positions of the outcomes that the retry of a failed attempt discards. `cause` is the error that ended it.
+    """Return the journal positions of the outcomes that a retry discards. `cause` is the error that ended the failed attempt.
 
-    These are the open setbacks and the steps that followed them. A step follows a setback if it starts later in the same
-    branch, in a branch that waits for that branch, or in a branch that one of these has started since.
+    A retry discards each setback (error, timeout or cancellation) that no side effect has followed, and the steps that followed
+    it. A step follows a setback if it starts later in the same branch, in a branch that waits for that branch, or in a branch
+    that one of these two has started since.
     """
     free, since = _open_setbacks(events, cause)
     tainted: dict[Path, float] = {}
@@ -472,8 +488,8 @@ def forgettable(events: Sequence[Event], cause: Event | None) -> list[float]:
 def _open_setbacks(events: Sequence[Event], cause: Event | None) -> tuple[set[float], float]:
     """Return the positions of the open setbacks, and the position up to which no setback is open.
 
-    A setback is open if no act has followed it. A failed act that the code handled is open only if no step at all has followed
-    it.
+    A setback is an error, a timeout or a cancellation. It is open if no side effect has followed it. A failed side effect whose
+    error the code handled is open only if no step at all has followed it.
     """
     acted: dict[Path, float] = {}
     stepped: dict[Path, float] = {}
@@ -487,7 +503,8 @@ def _open_setbacks(events: Sequence[Event], cause: Event | None) -> tuple[set[fl
             later = stepped if event.error and event.asked.kind in ACTS and event is not cause else acted
             if all(later.get(path, 0) < origin.serial for path in prefixes(origin.branch)):
                 free.add(event.place)
-            elif event.is_cancellation:  # Any earlier setback may have caused this cancellation.
+            # Stop here: any earlier error or timeout may have caused it, so none may be discarded.
+            elif event.is_cancellation:
                 return free, event.place
     return free, 0
 
@@ -501,9 +518,9 @@ def _acts_after(events: Sequence[Event], first: Event) -> Iterator[Event]:
 
 
 def _answers(act: Identity, failed: Identity) -> bool:
-    """Return whether a side effect may be a reaction to a failure.
+    """Return whether the side effect `act` may be the code's reaction to the failure of the step `failed`.
 
-    It is not if it is the next item of a batch, or if it began before the code received the error.
+    Return False if `act` is the next item of the same batch, or if it began before the code received the error.
     """
     paths = set(prefixes(failed.origin.branch))
     is_same_line = (act.origin.site, act.origin.branch) == (failed.origin.site, failed.origin.branch)
@@ -525,5 +542,9 @@ def prefixes(path: Path) -> Iterator[Path]:
 
 
 def _ancestry(origin: Origin) -> Iterator[tuple[Path, float]]:
-    """Yield each ancestor of a step's branch, with the serial of the latest step that had begun when its child was started."""
+    """Yield a pair for each task on the path `origin.branch`, outermost first.
+
+    The pair holds the task's path, and the serial number of the latest step at the time when it started the next task on the
+    path. For the last task that number is infinite.
+    """
     return zip(prefixes(origin.branch), (*origin.born, math.inf), strict=False)

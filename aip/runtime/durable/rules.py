@@ -1,11 +1,11 @@
-"""The three interfaces that `aip/v1` and `aip/v2` implement differently. Both share the journal, sequencer and ledger.
+"""The three interfaces that `aip/v1` and `aip/v2` implement differently. The journal, sequencer and ledger are shared.
 
-    interface       it decides                           `aip/v2`                         `aip/v1`, in `runtime/inference`
-    `StepRules`     which step or effect this is         `explicit_steps.py`              `step_rules.py`
-    `StateRules`    what a replay sees of the agent      none: `declarations.py` refuses  `state_view.py`
-    `ContextRules`  what a framework's call has changed  `adapters/declared_context.py`   `context_rules.py`
+    interface       what it decides                       module for `aip/v2`              module for `aip/v1` (`inference/`)
+    `StepRules`     how steps and effects are identified  `explicit_steps.py`              `step_rules.py`
+    `StateRules`    which attribute values a replay sees  none (see `declarations.py`)     `state_view.py`
+    `ContextRules`  what a framework's call has changed   `adapters/declared_context.py`   `context_rules.py`
 
-No module imports `runtime/inference`. Work under `aip/v1` gets it from `inference()`.
+No module imports `runtime/inference` directly. Work under `aip/v1` loads that package by calling `inference()`.
 """
 
 from __future__ import annotations
@@ -23,23 +23,29 @@ if TYPE_CHECKING:
 WHERE_CHARS_MAX = 120  # The length limit of `Values.where`.
 
 Action = Callable[[], Any]
-# Takes the key, and optionally another action to run after an effect was in doubt.
+# Runs an effect, given its idempotency key. An optional second argument replaces the effect's function (`Unsettled.check`).
 Perform = Callable[..., Awaitable[Any]]
-# A test hook that watches a framework's call. It takes the call's name, roots and contexts, and returns a function to call at
-# its end.
+# A test hook that watches a framework's call. It takes the call's name, the objects that the call may change, and the
+# framework's context objects. It returns a function to call when the call ends.
 WatchCall = Callable[[str, Sequence[Any], Sequence[Any]], Callable[[], None]]
 Line = tuple[FrameType, int]  # A frame, and the offset of the instruction that it was executing.
 Stop = Literal["", "waiting", "cut"]  # Why the platform has cancelled the attempt's code, if it has.
 
 
 class StepRules(Protocol):
-    """Identifies the steps and effects of one turn. `lines` are the author's requesting lines, innermost first."""
+    """Identifies the steps and effects of one turn.
+
+    In its methods, `lines` are the lines of the agent's source code that requested the step, innermost first.
+    """
 
     def check(self, what: str, function: Action) -> None:
         """Raise `UsageError` if a replay could not recognise this function of a step or an effect."""
 
     async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
-        """Choose a key for an effect that has none, and call `perform` with that key. An empty key means the turn's own key."""
+        """Choose an idempotency key for an effect that has none, and call `perform` with that key.
+
+        Passing "" to `perform` selects the turn's own idempotency key.
+        """
 
     async def call(
         self,
@@ -51,7 +57,7 @@ class StepRules(Protocol):
         """Choose an idempotency key for a call that has none, and call `send` with it."""
 
     async def unrecorded(self, name: str, action: Action, key: str, record: Perform) -> Any:
-        """Run an effect's function through `record`, in work that is not durable."""
+        """Run an effect in non-durable work, by passing its function `action` to `record`, which performs it."""
 
     def fingerprint(self, action: Any) -> bytes:
         """Return the digest by which a replay identifies this function or request."""
@@ -63,15 +69,15 @@ class StepRules(Protocol):
         """Return a number that identifies the step's call site, for `Origin.site`."""
 
     def handled(self, frames: Sequence[FrameType]) -> Iterable[str]:
-        """Return the codes of the wait errors that these frames catch without declaring them in `ctx.handling`."""
+        """Return the codes of the errors that would suspend the work, but that `frames` catch without using `ctx.handling`."""
 
     def running(self, action: Action | None, origin: Origin) -> AbstractContextManager[object]:
         """Return a context manager that is active while the function of a step may run."""
 
     def wants_map(self, value: Any, origin: Origin, lines: Sequence[Line], is_declared: bool) -> bool:
-        """Return whether to convert a typed result to plain values.
+        """Return whether to convert a step's result, `value`, from its Python types to plain dicts and lists.
 
-        `is_declared` is true if the class sets `step_results` to "plain".
+        `is_declared` is true if the agent's class sets `step_results` to "plain".
         """
 
     def hint_for(self, error: BaseException) -> str:
@@ -98,7 +104,10 @@ class StateRules(Protocol):
 
 
 class CodeOf(NamedTuple):
-    """Wraps a tool, node or callback in the list of objects that its call may change. Only `aip/v1` inspects it."""
+    """Marks an object as the code of a tool, node or callback, within a list of objects that a call may change.
+
+    Only `aip/v1` inspects that code.
+    """
 
     holder: Any
 
@@ -111,7 +120,7 @@ class CallChanges(Protocol):
         """The call's group. Calls of the same group run one at a time; 0 lets the call run concurrently."""
 
     def begin(self) -> None:
-        """Start tracking changes, just before the call runs."""
+        """Start tracking the call's changes to the framework's context, just before the call runs."""
 
     def end(self) -> dict[str, Any]:
         """Return the changes to store in the call's record (`adapters/recorded_call.py`)."""
@@ -123,22 +132,23 @@ class CallChanges(Protocol):
         """Notify the tracker that the call's record has been written to the journal."""
 
     def restore(self, record: dict[str, Any]) -> None:
-        """Reapply the recorded changes instead of running the call. Raise `StepsDiverged` if that is impossible."""
+        """Reapply the context changes in `record` instead of running the call. Raise `StepsDiverged` if that is impossible."""
 
 
 class ContextRules(Protocol):
-    """Tracks the context objects of the framework runs in one attempt."""
+    """Tracks changes to the context objects that agent frameworks share among their tools, during one attempt."""
 
     def start(self, context: Any) -> None:
         """Register the context of a framework run that is starting. Raise `UsageError` if the context is unsuitable."""
 
     def of_call(self, name: str, what: str, roots: Sequence[Any], parent: Any) -> CallChanges:
-        """Return a change tracker for a call that may change `roots`. `parent` is the tracker of the enclosing call."""
+        """Return a tracker for a call's changes to the objects in `roots`. `parent` is the tracker of the enclosing call."""
 
     def resume(self, context: Any, state: dict[str, Any], turn: str) -> Callable[[], None]:
-        """Restore the data kept by a chat's earlier turns into a new context. Return a function that updates `state`.
+        """Restore the data that a chat's earlier turns saved in `state` into a new `context`.
 
-        `state` holds the data kept `after` the latest `turn`, and the data from `before` it for retries of that turn.
+        Return a function that saves the context's data to `state`. In `state`, `turn` names the latest turn, `after` holds the
+        data from its end, and `before` holds the data from its start, for retries.
         """
 
 

@@ -1,11 +1,12 @@
 """Delivers step outcomes to durable work in their recorded order, and suspends the work (semantics W15, W16).
 
-The code receives one outcome, runs until all its branches wait, and then receives the next. The first attempt and every replay
-follow the journal's order, so `as_completed`, timeouts and queues behave the same in both. Each step and timer has a slot:
+The code receives one outcome, runs until all its branches (asyncio tasks) wait, and then receives the next. The first attempt
+and every replay follow the journal's order, so `as_completed`, timeouts and queues behave the same in both. Each step and timer
+has a *slot*, which passes through these states:
 
     entering ──► held ──► running ──► ready        a new step: it starts once the replay is over
-        │          │         └──────► parked       it waits for a person or a time, or its error ends the attempt
-        └──────────┴────► replayed                 it waits for the place of its record
+        │          │         └──────► parked       the step waits for a person or a time, or its error ends the attempt
+        └──────────┴────► replayed                 a recorded step: it waits until earlier records are replayed
 
 A replay *stalls* if all branches wait and none has requested the next record, because the code or its state has changed. The
 sequencer then tries these in order: match held steps to similar records; start held steps without side effects; deliver the
@@ -14,7 +15,8 @@ earliest requested record out of order; start the remaining steps, if the record
 Work that is being cancelled replays its records and starts no new step: such steps are `doomed`. Once all branches wait, its
 code is cancelled, and the steps of its `finally` blocks run as usual.
 
-The attempt ends when a slot is parked and no branch can go on. Its task is cancelled, so no `except Exception` sees a wait.
+The attempt ends when a slot is parked and no branch can continue. The attempt's task is then cancelled, so that an `except
+Exception` in the code cannot catch the suspension.
 
 Source: Temporal's Python SDK applies the results in a workflow's history in their order, and runs its event loop after them.
 """
@@ -40,18 +42,19 @@ if TYPE_CHECKING:
     from .turn_keys import Code, TurnKeys
 
 PATIENCE_S = 10.0  # How long to wait for a branch that is busy outside of any step, and may never finish.
-# After this long a waiting attempt is suspended, so that the person is asked, even if other branches still make steps. Those
-# branches continue in the next attempt.
+# The longest that an attempt keeps running while one of its steps waits, for example for an approval. The approver is asked
+# only once the attempt is suspended. Tasks that are still busy continue in the next attempt.
 PARKED_S_MAX = 60.0
 # How long to wait for a rerun function to get back to the point at which it was interrupted.
 CATCH_UP_S_MAX = 60.0
 LOOK_S = 0.02
-QUICK_LOOKS = 8  # The number of polls before sleeping. A replay without threads only needs loop iterations.
+# The number of polls before the first sleep. Unless it uses threads, a replay needs no sleep to progress.
+QUICK_LOOKS = 8
 MARGIN_S = 1.0
 # An inserted entry takes less than 1/INSERTIONS of the gap between two positions, to leave room for more.
 INSERTIONS = 1_000
 
-# A slot is `paused` while the reader of its stream handles a part, or while its error waits for concurrent steps.
+# A step is `paused` while the code handles a part of its stream, or while its error is held back until concurrent steps end.
 SlotState = Literal["entering", "held", "replayed", "running", "paused", "ready", "parked", "doomed", "given"]
 
 
@@ -82,7 +85,8 @@ class Lane:
     name: str
     records: Records
     parent: Slot | None
-    is_in_effect: bool  # An effect cannot be suspended, so every error is raised to its code.
+    # True inside an effect. Effects cannot be suspended, so their code receives every error.
+    is_in_effect: bool
     slots: dict[Slot, None] = field(default_factory=dict)
     held: dict[Slot, None] = field(default_factory=dict)
     replayed: dict[float, Slot] = field(default_factory=dict)
@@ -98,7 +102,10 @@ class Lane:
     is_impatient: bool = False  # True once a branch was busy for too long; it is not waited for again.
 
     def insertion(self, index: int) -> float:
-        """Return a fractional position for the entry with this index if it belongs before recorded entries; otherwise 0."""
+        """Return the position at which a replay should see the new journal entry `index`, or 0 for its normal position.
+
+        The position is a fraction, which places the entry before the records that are not replayed yet.
+        """
         if not self.has_departed or not self.records.due:
             return 0
         ahead = next(iter(self.records.due))
@@ -187,7 +194,7 @@ class Sequencer:
         self._poke()
 
     async def hold(self, slot: Slot) -> None:
-        """Wait until a step may start, or has been matched to a record."""
+        """Wait until the step in `slot` may start, or until it has been matched to a recorded step."""
         if not self.is_over and (self._is_stopped(slot.lane) or not self._is_free(slot)):
             self.move(slot, "held")
             slot.lane.held[slot] = None
@@ -220,7 +227,10 @@ class Sequencer:
             await asyncio.shield(written)
 
     async def park(self, slot: Slot, error: AIPError, for_s: float | None = None) -> None:
-        """Wait until the attempt ends, or for `for_s` seconds. Raise `error` if the work ends without this branch."""
+        """Block the step in `slot` until the attempt ends, or for `for_s` seconds.
+
+        Raise `error` if the work finishes while the step is still blocked.
+        """
         if not self.is_over:
             self.move(slot, "parked")
             slot.error, self._parked[slot] = error, self._loop.time()
@@ -243,7 +253,10 @@ class Sequencer:
         return self._cancel is not None
 
     async def doom(self, slot: Slot, is_harmless: bool = False) -> None:
-        """Block a new step or timer in work that is being cancelled, unless it is harmless and the replay is unfinished."""
+        """Block a new step or timer if the work is being cancelled.
+
+        With `is_harmless`, it is allowed to run as long as records remain to be replayed.
+        """
         if self._cancel is not None and (self._is_cancel_due() or not is_harmless):
             self.move(slot, "doomed")
             await self._wait(slot)
@@ -288,7 +301,11 @@ class Sequencer:
     async def outlast_replays(
         self, is_behind: Callable[[Slot], bool], is_awaited: Callable[[], bool]
     ) -> None:
-        """Wait while another step's function replays its records, or while `is_awaited()` says that one is about to."""
+        """Wait until `is_behind` is false for every step and `is_awaited()` is false, or until a timeout.
+
+        `is_behind` tells whether a step's function still has records to replay. `is_awaited` tells whether such a step is yet
+        to be requested.
+        """
         checks = 0
         while not self.is_over and not self._has_given_up:
             behind = list(filter(is_behind, self._slots()))
@@ -305,7 +322,7 @@ class Sequencer:
         return self._is_frozen and lane.has_steps and not lane.is_in_effect
 
     def _is_free(self, slot: Slot) -> bool:
-        """Return whether no remaining record can match or block this step."""
+        """Return whether the step in `slot` can start at once, because no unused record could match it or must come first."""
         records = slot.lane.records
         is_due = records.due and not (records is self._top and self._is_cancel_due())
         if is_due or (slot.asked.kind in ACTS and records.owed(slot.record)):
@@ -333,9 +350,13 @@ class Sequencer:
             await asyncio.wait([self._start()])
 
     def close(self, goes_on: bool) -> None:
-        """End all waits. With `goes_on`, branches that outlive the turn continue without records."""
+        """Wake or cancel all waiting steps.
+
+        With `goes_on`, tasks that outlive the turn continue, and their steps are not recorded.
+        """
         self.is_over = True
-        self._cancel = None  # Work that returned before its cancellation keeps its result.
+        # Drop a pending cancellation, so that work which has already returned keeps its result.
+        self._cancel = None
         if self._pump is not None:
             self._pump.cancel()
         for slot in self._slots():
@@ -343,7 +364,7 @@ class Sequencer:
                 self._give(slot)
             elif slot.future is None or slot.future.done():
                 continue
-            # Sandboxes and asyncio timers need a reply.
+            # Raise an error instead of cancelling, since a sandbox or an asyncio timer waits for an answer.
             elif self._code.is_remote or slot.timer in ("sleep", "timeout"):
                 slot.future.set_exception(Cancelled("the attempt has ended"))
             else:
@@ -368,7 +389,8 @@ class Sequencer:
     async def _run(self) -> None:
         await self._serve()
         if self._turn.stopped is not None:
-            # The cancellation of the turn misses some branches, such as those of a `TaskGroup` that is failing already.
+            # Cancelling the turn does not reach every task, such as those of a `TaskGroup` that is already failing. Let the
+            # code react, then end the waits that remain.
             await self._code.settle()
             self.close(goes_on=False)
 
@@ -394,7 +416,8 @@ class Sequencer:
                 if not is_cancelled and self._each_lane(self._unstall, working):
                     continue
                 if is_cancelled or self._cancels(working, is_stalled=True):
-                    await self._code.settle()  # This call delivers the cancellation to a sandbox.
+                    # Code in a sandbox learns of the cancellation only through this call.
+                    await self._code.settle()
                     continue
                 if self._is_ending and self._is_idle(working):
                     self._end()
@@ -436,7 +459,8 @@ class Sequencer:
         first = lane.replayed[min(lane.replayed)] if lane.replayed else None
         new = [slot for slot in lane.held if slot.record is None and not slot.timer]
         if first and first.cancelled_s is not None and not new and waited_s < first.cancelled_s + MARGIN_S:
-            return self._give_ready(lane)  # A library's timer may still cancel the step, as recorded.
+            # The recorded step was cancelled, so give a library's timer time to do so again.
+            return self._give_ready(lane)
         if (lane.parent.asked.origin.serial if lane.parent else 0) in working and not lane.is_impatient:
             if waited_s < self._limit_s(PATIENCE_S) or not (lane.held or records.due):
                 return False
@@ -457,15 +481,17 @@ class Sequencer:
         timeouts = [slot for slot in held if slot.timer == "timeout"]
         if timeouts and lane.records.is_behind_older and all(map(_was_recorded_before, lane.slots)):
             earliest = min(timeouts, key=lambda slot: slot.due_s)
-            # The older attempt can only have continued because this timeout fired.
+            # The older release did not record timeouts, but its attempt got further, so this timeout must have fired. Fire it
+            # now.
             earliest.due_s, earliest.timer = 0.0, "sleep"
             return self._give(earliest)
         is_patient = self._loop.time() - self._active_s < self._limit_s(PATIENCE_S)
         if timeouts and is_patient and lane.records.is_behind_other_code:
-            # A step that a code update added must not cause a timeout.
+            # Hold the timeouts back, so that the time spent in a step that a code update added does not trigger them.
             held = [slot for slot in held if slot.timer != "timeout"]
         harmless = [slot for slot in held if slot.record is None and slot.asked.kind not in ACTS]
-        # Only branches with records left to replay may start a step. Any other branch could win a race that it originally lost.
+        # Find the tasks that have records left to replay. Only they may start a new step, since any other task could then win a
+        # race that it originally lost.
         behind = {
             lane.records.due[at] for at in takewhile(lambda at: at not in lane.replayed, lane.records.due)
         }
@@ -496,7 +522,10 @@ class Sequencer:
         return not (may_ask and lane.records.owed()) and self._give(*held)
 
     def _limit_s(self, most_s: float) -> float:
-        """Return `most_s` capped at the turn's remaining time, so that a wait uses at most half of the time it started with."""
+        """Return `most_s`, capped at the turn's remaining time.
+
+        Callers compare this with the time already waited, so a wait uses at most half of the time that was left when it began.
+        """
         return min(most_s, self._turn.remaining_s())
 
     def _is_idle(self, working: set[int]) -> bool:
@@ -538,7 +567,7 @@ def _match(lane: Lane, new: list[Slot]) -> dict[Slot, None]:
     """Match held steps to records by rules 2 and 3 of `replay.py`. Return the steps that have a record in another branch."""
     records = lane.records
     movable = {slot: None for slot in new if records.elsewhere(slot.asked)}
-    # A branch that is waiting for something else may still request its own record.
+    # Do not take records from a task that is waiting for another step or a sleep, since it may still request them.
     waiting = (
         slot for slot in lane.slots if slot.timer in ("", "wake") or (slot.timer == "sleep" and slot.place)
     )
@@ -562,7 +591,7 @@ def _is_among(slot: Slot, branches: set[Path]) -> bool:
 
 
 def _was_recorded_before(slot: Slot) -> bool:
-    """Return whether a slot is waiting and is either a timeout or a kind of step that older releases recorded too."""
+    """Return whether `slot` is held or being replayed, and is a timeout or a kind of step that older releases also recorded."""
     is_newer_kind = slot.timer in ("sleep", "wake") or slot.asked.family.startswith(("send ", "step aip."))
     return slot.state in ("held", "replayed") and not is_newer_kind
 
@@ -576,12 +605,18 @@ def _is_cut_short(slot: Slot) -> bool:
 
 
 def _is_graph_tool(slot: Slot) -> bool:
-    """Return whether this is a LangChain tool in older work, whose inner steps are recorded in its task's lane."""
+    """Return whether `slot` is a LangChain tool call in work from an older release.
+
+    Those releases recorded the tool's inner steps under the enclosing graph task, not under the tool.
+    """
     return slot.is_older and slot.has_code and slot.asked.kind == "call" and slot.lane.name.startswith("/")
 
 
 def _is_at_work(slot: Slot, working: set[int], is_patient: bool) -> bool:
-    """Return whether a running step will finish on its own. Inner steps that its function awaits are checked separately."""
+    """Return whether the running step in `slot` will finish on its own.
+
+    Waiting for an inner step does not count, since inner steps are checked separately.
+    """
     if not slot.has_code or slot.asked.kind == "effect" or slot.lane.is_in_effect:
         return True
     is_working = slot.asked.origin.serial in working

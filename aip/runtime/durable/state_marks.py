@@ -1,11 +1,12 @@
-"""Tracks which changes of unfinished durable work a checkpoint includes, so that a replay after a restart applies only the
-rest.
+"""Tracks which changes by unfinished durable work are in an agent's checkpoint, so that a replay applies only the rest.
 
-A *mark* is the number of the work's latest state note (`inference/state_notes.py`) that has been applied to the agent. It is
-saved in the same write as the state, and only until the work's own records contain the same information.
+Durable work records its changes to the agent as numbered state notes (`inference/state_notes.py`). A *mark* is the number of
+the latest note that has been applied to the agent. The mark is saved in the same write as the state, and only until the work's
+own records contain the same information.
 
-The mark in a work's own checkpoint is needed only after a crash before that checkpoint's step is recorded. It would stay
-forever if the agent left its process before its next checkpoint, so it is dropped after `STARTS_MAX` starts.
+If the work itself makes a checkpoint, the mark in it is needed only after a crash before the checkpoint is recorded as a step.
+That mark would stay forever if the agent were unloaded before its next checkpoint, so it is dropped after `STARTS_MAX` starts
+of the agent.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _MARKS, _STATE, _UPDATES = b"aip.marks", b"state", b"aip.updates"
 
 class Mark(NamedTuple):
     number: int = 0
-    place: float = 0  # Together with `steps`, the position of the state note.
+    place: float = 0  # The journal position of the last outcome that the code received before this change.
     steps: int = 0
     starts_left: int = 0  # The number of agent starts left before the mark is dropped; 0 means no limit.
 
@@ -44,7 +45,8 @@ class Memory:
     saves: int = 0  # Counts the states that were encoded for a checkpoint.
     saved: int = 0  # The value of `saves` for the latest state that was sent to the store.
     declared: bytes | None = None  # The encoded checkpoint, if the agent's class has a `State`.
-    # The packed results of the updates that `declared` includes, kept until their steps are recorded (`aip/agent/state.py`).
+    # The packed results of the state updates that the checkpoint `declared` already includes. Each is kept until its update is
+    # recorded as a step (`aip/agent/state.py`).
     updates: dict[str, Any] = field(default_factory=dict)
     updating: asyncio.Lock | None = None  # Serialises state updates. Created once the agent uses its `State`.
 
@@ -73,7 +75,10 @@ def memory_of(agent: object) -> Memory:
 
 
 def marked(agent: object, state: Any, work: str = "") -> Any:
-    """Return the checkpoint value for this state, with the agent's marks. `work` is set if the save is a step of that work."""
+    """Return the value to save as a checkpoint: `state`, plus how many changes of each unfinished piece of work it includes.
+
+    `work` is the id of the durable work that makes this checkpoint as a step, if any.
+    """
     if (memory := _MEMORIES.get(id(agent))) is None:
         return state
     memory.saves += 1
@@ -90,7 +95,7 @@ def marked(agent: object, state: Any, work: str = "") -> Any:
 def declare(agent: object, state: Any) -> None:
     """Remember the agent's initial checkpoint, after `on_upgrade`, if its class declares a `State`."""
     if getattr(agent, "State", None) is not None:
-        # Under `aip/v1` an attribute `State` may mean something else.
+        # Ignore a state that cannot be encoded: under `aip/v1`, `State` may be an unrelated attribute.
         with contextlib.suppress(InvalidPayload):
             memory_of(agent).declared = codec.encode(state)
 

@@ -1,8 +1,8 @@
 """The scopes of one turn, and the idempotency keys that are numbered within them.
 
-Keys are numbered in the order in which steps start. The numbers are stable only if a repeated attempt runs the same code, but
-it skips recorded steps, framework tools and graph nodes. So such code runs in a *scope*, whose name is part of its keys and
-whose steps are counted separately. In durable work a recorded step keeps its recorded key (`StepKeys`).
+Keys are numbered in the order in which steps start. A replay skips the code inside recorded steps, framework tools and graph
+nodes, which would shift all later numbers. So such code runs in a *scope*, whose name is part of its keys and whose steps are
+counted separately. In durable work a recorded step keeps its recorded key (`StepKeys`).
 """
 
 from __future__ import annotations
@@ -25,12 +25,16 @@ if TYPE_CHECKING:
 
 Send = Callable[["Origin", Any], Awaitable[Any]]
 
-PERIOD_S_MIN = 3_600.0  # A sleep of at least this length is not treated as a pause before a retry.
+# A sleep of at least this length counts as periodic work, not as a pause before a retry.
+PERIOD_S_MIN = 3_600.0
 
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """A part of a turn whose steps are numbered separately. A `single` scope makes one call, matched by name alone."""
+    """A part of a turn whose steps are numbered separately.
+
+    If `single` is true, the scope makes only one call, and a replay finds its record by name, ignoring the arguments.
+    """
 
     name: str = ""
     single: bool = False
@@ -44,14 +48,15 @@ class Scope:
 
 
 WHOLE = Scope()
-# These variables include their turn's `TurnKeys`, because a task inherits the context of the task whose message started it.
+# Each value is paired with its turn's `TurnKeys`. A turn's task can inherit context variables from its caller's turn, and must
+# ignore those values.
 _SCOPE: ContextVar[tuple[TurnKeys, Callable[[], Scope]] | None] = ContextVar("aip_scope", default=None)
 _HANDLED: ContextVar[tuple[TurnKeys, tuple[str, ...]] | None] = ContextVar("aip_handled", default=None)
 
 
 @dataclass(slots=True)
 class History:
-    """Counts failures and waits in a turn. Subtracting two snapshots shows what happened between two equal effects."""
+    """Counts the failures and waits in a turn. `since` gives the counts between two snapshots, such as between two effects."""
 
     failures: int = 0  # The number of calls, steps and effects that raised.
     pauses: int = 0  # The number of sleeps shorter than `PERIOD_S_MIN`.
@@ -103,7 +108,10 @@ class Progress:
 
     @property
     def position(self) -> int:
-        """A position that is stable across attempts: odd while the function awaits its latest step, and even afterwards."""
+        """The function's progress as a number that is the same in every attempt.
+
+        It is twice the number of steps requested so far, minus one while the function awaits the latest step.
+        """
         return 2 * self.asked - (self.is_waiting and not self.has_part)
 
     def moves(self) -> None:
@@ -112,11 +120,12 @@ class Progress:
 
 
 class Code(Protocol):
-    """The recorder's interface to the agent's running code: `Branches`, or a sandbox that contains them."""
+    """The recorder's interface to the agent's running code. It is implemented by `Branches`, and by a proxy for sandboxes."""
 
     is_remote: bool
-    has_begun: bool  # False while a sandbox starts.
-    # The number of functions that have not yet reached their interruption point. The recorder sets it.
+    has_begun: bool  # False until the code runs, which in a sandbox is only after the sandbox has started.
+    # The number of rerun step functions that have not yet reached the point where an earlier attempt was interrupted. The
+    # recorder sets it.
     behind: int
 
     def origin(self, key: str | None = None, action: Any = None) -> Origin: ...
@@ -131,7 +140,10 @@ class Code(Protocol):
         """Report that the function of a step is about to run."""
 
     def cancel(self, place: float) -> None:
-        """Raise `CancelledError` in the capability. Steps that it makes afterwards still run."""
+        """Raise `CancelledError` in the capability. Its later steps, such as those in `finally` blocks, still run.
+
+        `place` is the journal position of the cancellation.
+        """
 
     def close(self) -> None: ...
 
@@ -197,7 +209,7 @@ class TurnKeys:
         self._counts: Counter[str] = Counter()
         self.functions: list[str] = []  # The framework tools that are running in this turn's context.
         self.undecided: dict[int, asyncio.Future[Any]] = {}  # Used by `turns/call_order.py`.
-        # Whether an earlier attempt started tools.
+        # The task that checks whether an earlier attempt has started any tool. Concurrent tools share it.
         self.has_begun_tools: asyncio.Task[bool | AIPError] | None = None
         self.made: set[str | None] = set()  # The keys that `next_key` has generated.
         # The arguments to send for each tool call of a model, by key. Records keep the arguments as the model wrote them.
@@ -310,7 +322,7 @@ class TurnKeys:
             self.history.periods += 1
 
     def follow(self, name: Callable[[], str]) -> None:
-        """Let a framework's function supply the scope name, for the rest of this task and in the tasks that it starts."""
+        """Call `name` to get the current scope's name from now on, in this task and in the tasks that it starts."""
         _SCOPE.set((self, lambda: Scope(name())))
 
 
@@ -322,9 +334,10 @@ class StepKeys:
     """Assigns the numbered keys of durable work, avoiding recorded keys that belong to other steps after a code change."""
 
     def __init__(self) -> None:
-        # Calls that got no answer, by lane, family and digest. When the code retries such a call, it reuses the key.
+        # The calls that got no answer, keyed by the step's lane, family and digest (see `replay.py`). A retry of such a call
+        # reuses its idempotency key.
         self.cut_off: dict[tuple[str, str, bytes], StepBegun] = {}
-        # The interrupted keyless effects, by lane and family.
+        # The interrupted effects that were given no explicit key, by their lane and family (see `replay.py`).
         self.unsettled: defaultdict[tuple[str, str], Unsettled] = defaultdict(Unsettled)
         self._taken: set[tuple[str, str]] = set()
         self._given: dict[tuple[str, str], str] = {}

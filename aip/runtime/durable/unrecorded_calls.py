@@ -2,12 +2,11 @@
 
     kind of call                                    how it is detected
     an interrupted call of a framework's tool       its step has begun and not ended
-    a call that the author's code runs itself       a `HANDED` step lists the tool, and no step for that tool follows
+    a call that the author's code runs itself       a step announces the call (`HANDED`), and no step for the tool follows
 
-A step belongs to a tool if its name or one of its arguments contains the tool's name. Other steps reveal nothing about the
-call.
+A step counts as a tool's call if the step's name or one of its arguments contains the tool's name.
 
-`turns/repeated_tools.py` decides whether they run again.
+`turns/repeated_tools.py` decides whether the calls that are found run again.
 """
 
 from __future__ import annotations
@@ -100,13 +99,16 @@ def _is_tool(asked: Asked) -> bool:
 
 
 def _marked(name: str, mark: str) -> str:
-    """Return the part of a step's name between `mark` and its number; "" if the name lacks that mark."""
+    """Return the text between the prefix `mark` and the trailing number in a step's `name`; "" if it lacks that prefix."""
     last = name.rpartition("/")[2]
     return last[len(CALLBACK + mark) :].rpartition("-")[0] if last.startswith(CALLBACK + mark) else ""
 
 
 def _handed(transcript: Transcript) -> dict[int, tuple[list[str], bool]]:
-    """Map each `HANDED` step's number to the listed tools that have no step, and to whether the code then called its model."""
+    """Find the tool calls that a `HANDED` step announced, but for which no step was recorded.
+
+    Map the announcing step's number to a pair: the names of those tools, and whether the code went on to call its model.
+    """
     lanes = defaultdict[str | None, list[Step]](list)
     for step in transcript.steps.values():
         if not step.is_dropped:
@@ -148,15 +150,16 @@ def _without_steps(handed: Step, calls: list[_Call], later: Iterable[Step]) -> t
         if begun.kind in ACTS or (begun.kind == "step" and not begun.family.startswith("step aip.")):
             for place in _places(begun, left):
                 del left[place]
-                # The code never got past an awaited step that has no outcome.
+                # If this step has no outcome, the code stopped here and never made the later calls.
                 reached = place if begun.branch == branch and not step.is_replayed else reached
     return [call.tool for place, call in left.items() if place < reached], False
 
 
 def _places(begun: StepBegun, calls: dict[int, _Call]) -> list[int]:
-    """Return the indexes of the calls that a step accounts for.
+    """Return the keys of the tool calls in `calls` that the step `begun` has executed.
 
-    That is one call for each tool named in the step's arguments, or else one call of the tool in the step's name.
+    These are one call for each tool that the step's arguments name. If they name none, it is one call of a tool that the step's
+    name contains.
     """
     name = _words(begun.family.removeprefix("step ") if begun.kind == "step" else begun.capability)
     values = _values(begun)

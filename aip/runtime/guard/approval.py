@@ -1,8 +1,8 @@
 """Requests and verifies a person's approval of one message. The request is an `Asked`, and the decision returns as `Grants`.
 
-    a guard     refuses the message with `approval_needed(asked)`: the question and its approvers
-    the run     reads it with `approval_in`, lets the attempt wait, and sends it again with the grants of the approver
-    a guard     finds the digest of the message in `Grants.of(envelope)`, and gives its policy the names of the approvers
+1. A guard refuses the message with `approval_needed(asked)`, an error that carries the question and its approvers.
+2. The run reads the request with `approval_in`, waits for the decision, and resends the message with the approver's grants.
+3. The guard finds the message's digest in `Grants.of(envelope)`, and passes the approvers' names to its policy.
 
 Between processes and in journals, the request is encoded in the error's details and the grants in the label `approved`. Code
 reads and writes both only through these types. docs/internals/chat-turn.md follows one approval through all processes.
@@ -14,9 +14,9 @@ counts as its parent.
 A capability with an `Approval` of its own is refused in the same way, by the cell that hosts it, after the guard has admitted the
 message (`demand`). Its digest also covers the approvers, and the idempotency key that an agent gave the call.
 
-Durable work continues after a denial (`Asked.goes_on`): its message is sent again with a `denial` stored in its answers under
-the digest, and the step that needed approval fails with `ApprovalDenied`. Any caller can write answers, so any caller can deny,
-but cannot approve.
+Durable work continues after a denial (`Asked.goes_on`). Its message is sent again with a `denial` in `Envelope.answers`, under
+the digest, and the step that needed approval fails with `ApprovalDenied`. Any caller can write that field, so any caller can
+deny a request, but cannot approve it.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ APPROVED = "approved"
 CORRECTED = "corrected:"  # The prefix of `by` in a grant that carries a correction (`correction.py`).
 TOTAL = "total:"  # The prefix of `by` in a grant that carries an approved total (`totals.py`).
 DIGEST_CHARS = 40  # 160 bits in hex. Kept short because an attempt may carry dozens.
-DENIED_CALL = "denied_call"  # The key of `Asked.ruled_call` in a denial.
+# The key under which a denial stores the denied call's digest (`Asked.ruled_call`).
+DENIED_CALL = "denied_call"
 QUESTION_CHARS_MAX = 2_000  # The length limit of the question that an approver reads.
 SHOWN_CHARS_MAX = 1_200  # How much of the arguments a question shows. `Asked.arguments` has all of them.
 ARGUMENTS_CHARS_MAX = 128 * 2**10  # The size limit for the arguments of a call that needs approval.
@@ -79,7 +80,7 @@ class Grants(tuple[Grant, ...]):
         return Grants(Grant(digest, by) for digest, _, by in (word.partition("=") for word in text.split()))
 
     def as_labels(self) -> tuple[tuple[str, str], ...]:
-        """Return the label that carries these grants, to append to an envelope's labels. It is empty if there are no grants."""
+        """Return a tuple with the one envelope label that carries these grants, or an empty tuple if there are no grants."""
         return ((APPROVED, label(self)),) if self else ()
 
     def approvers(self, digest: str) -> tuple[str, ...]:
@@ -107,7 +108,7 @@ def digest(run: str, sender: str, recipient: str, capability: str, payload: byte
 
 def digest_of(envelope: Envelope) -> str:
     payload = envelope.payload
-    # One piece of work may perform several effects of the same name, with different keys.
+    # Include an effect's idempotency key, so that an approval does not cover other effects of the same name.
     if envelope.recipient == OWN:
         payload = _encode((envelope.idempotency_key, payload))
     return digest(envelope.run, envelope.sender, envelope.recipient, envelope.capability, payload)
@@ -116,7 +117,7 @@ def digest_of(envelope: Envelope) -> str:
 def party(address: str, run: str) -> str:
     """Return a run-independent form of an address: the agent's type and code digest, and its name in the plan."""
     kind, slash, key = address.partition("/")
-    # All clients count as one party, because the broker resends a client's call. The approval still applies to only one
+    # Drop a client's name, since the broker resends a client's call under its own name. An approval still applies to only one
     # person's message.
     if kind == "client":
         return "client/"
@@ -124,12 +125,18 @@ def party(address: str, run: str) -> str:
 
 
 def audit_name(work: str, digest: str) -> str:
-    """Return an approval's name in the audit log. The log salts the 24 hex digits in it (`envelope.masked`)."""
+    """Return an approval's name in the audit log: the id `work`, and the first 24 hex digits of `digest`.
+
+    The log replaces those digits with a salted hash (`envelope.masked`).
+    """
     return f"{work} {digest[:24]}"
 
 
 def used(labels: Iterable[tuple[str, str]], *digests: str) -> dict[str, Any]:
-    """Return the audit entry details that link an action to its approvals."""
+    """Return the details for an audit entry that name the approvals which an action used.
+
+    These are the `digests` that have a grant in `labels`.
+    """
     by_name = dict(labels)
     granted = {grant.digest for grant in Grants.in_labels(by_name)}
     approved = [digest for digest in dict.fromkeys(digests) if digest in granted]
@@ -171,12 +178,13 @@ def demand(
 ) -> str:
     """Return the digest under which this call is approved, or "" if it needs no approval. Otherwise raise `ApprovalNeeded`.
 
-    A corrected call passes its digest as `mark`, and a `note` for the approver. `show` returns the arguments as the approver
-    should see them. `repeat` identifies a retry of an effect that raised, which earlier approvals do not cover. `complete` lets
-    the caller add fields to the request.
+    `holds` evaluates the condition `approval.when`. `excluded` is a person who may not approve. For a call that an approver has
+    corrected, `mark` is its digest and `note` is a remark for the next approver. `show` returns the arguments as the approver
+    should see them. `repeat` identifies a retry of an effect that raised; earlier approvals do not cover such a retry.
+    `complete` lets the caller add fields to the request.
     """
     if approval.when and holds is not None:
-        from .arguments import plain_values  # JSON would turn a decimal into a string.
+        from .arguments import plain_values  # Unlike JSON encoding, this keeps decimals as numbers.
 
         try:
             if not holds(approval.when, plain_values(arguments)):
@@ -221,7 +229,7 @@ def demand(
 
 
 def asked_again(digest: str) -> str:
-    """Return the digest of the follow-up approval that is needed when the totals have grown since the first."""
+    """Return the digest for a second approval of the call `digest`, needed if a rule's running total has grown since."""
     return hashlib.sha256(_encode((digest, TOTAL))).hexdigest()[:DIGEST_CHARS]
 
 
@@ -248,7 +256,7 @@ def in_durable_work(needed: ApprovalNeeded, answers: Mapping[str, Any]) -> AIPEr
         return needed
     answer = answers.get(asked.digest)
     if not isinstance(answer, dict) or "denied_by" not in answer:
-        # Update the error in place, since callers may re-raise the object that they caught.
+        # Modify `needed` instead of copying it, since a caller that caught it may re-raise the same object.
         needed.details |= approval_needed(msgspec.structs.replace(asked, goes_on=True), "").details
         return needed
     return denied(str(answer["denied_by"]), str(answer.get("comment", ""))[:COMMENT_CHARS_MAX])

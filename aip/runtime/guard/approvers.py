@@ -9,10 +9,10 @@ PENDING_HINT = "`aip approve` lists your pending approvals"
 
 
 def approving_role(approvers: Sequence[str], by: str, roles: Collection[str]) -> str | None:
-    """Return the first `role:NAME` approver that the person holds; "" if no role is needed, None if they may not decide.
+    """Return the first `role:NAME` in `approvers` that is among the `roles` of the person `by`.
 
-    One approver is enough, and an empty list allows anybody. If the person is listed with different capitalisation, that
-    spelling is returned in place of a role, because the guard compares grants exactly.
+    Return "" if `by` is listed by name or the list is empty, and None if `by` may not decide. If `by` is listed with different
+    capitalisation, return that spelling, because the guard compares names exactly.
     """
     if not approvers or by in approvers:
         return ""

@@ -1,21 +1,22 @@
 """The guard: the ordered checks that every message passes in its sender's cell, cheapest first.
 
-    kill fence → principal and credential → breaker (peek) → policy → permits and budget taken
+    kill orders → principal and credential → circuit breaker → policy → acquiring permits and budget
 
 A `Check` only inspects a message; a `Permit` also acquires something that must be released. All are local and synchronous: a
 check decides from data that its cell already has, and never waits.
 
-`admit` calls every `peek` in order, then every `take` in order. The first refusal wins; permits that were taken before it are
-given back in reverse. An admitted message holds its permits until `settle`, which the cell calls exactly once with how the
-message ended.
+`admit` calls every check's `peek` in order, then every permit's `take`. The first refusal wins, and the permits already taken
+are returned in reverse order. An admitted message holds its permits until `settle`, which the cell calls exactly once with the
+message's outcome.
 
-An effect that an agent does itself (`ctx.effect("name", function)`) is checked as a message to `OWN`, by the checks that judge
-effects (`EffectCheck`). Nothing is taken for it.
+An effect that an agent performs itself (`ctx.effect("name", function)`) is checked as a message to the address `OWN`, by each
+`EffectCheck`. It acquires no permits.
 
-Rules on arguments are applied later, by the `Judge`: only the recipient knows its defaults and the types that it converts to.
+The `Judge` applies rules on arguments later, in the recipient, since only the recipient knows the arguments' defaults and
+types.
 
-A cell does not trust another cell's guard. When a message arrives, the receiver repeats its own fence check and the checks
-listed in `again`. So tampering with one guard gains nothing in other cells.
+A cell does not trust another cell's guard. When a message arrives, the receiver checks the kill orders itself, and repeats the
+checks listed in `again`. So tampering with one guard gains nothing in other cells.
 """
 
 from __future__ import annotations
@@ -84,19 +85,20 @@ class EffectCheck(Protocol):
     """A check that also applies to the effects that agents perform themselves."""
 
     def acts(self, message: Envelope, now: float) -> AIPError | str:
-        """Return a refusal, or the revision of the policy that allows the effect. `message` is addressed to `OWN`."""
+        """Check the effect that `message` describes. Return a refusal, or the revision of the policy that allows it."""
 
 
 class Callee(NamedTuple):
     """The facts about a call's receiving capability that policy rules need."""
 
     arguments: Callable[[], Any]  # Returns the arguments. It is called only if a rule applies.
-    is_validated: bool = False  # Whether the capability receives exactly these values.
+    # Whether `arguments` are already validated, and so exactly what the capability receives.
+    is_validated: bool = False
     schema: Any = None  # A JSON Schema with the defaults of arguments that are validated elsewhere.
     writes: bool = False
     is_function: bool = False  # Whether this is another framework's tool, which declares nothing.
     is_call: bool = False  # Whether the check is made in the recipient's turn.
-    # Whether the sender runs the check in advance. It leaves failed conditions for the recipient to handle.
+    # Whether the sender is checking the rules in advance. A condition that cannot be evaluated is then left to the recipient.
     is_preview: bool = False
     # Whether the rules have already passed, so that only the check for untrusted text remains.
     has_passed_rules: bool = False
@@ -104,9 +106,9 @@ class Callee(NamedTuple):
     demand: Callable[[Any, str], None] | None = None
     # Whether a repeat with the same idempotency key resumes the call or gets its result.
     acts_once: bool = False
-    only_admits: bool = False  # See `Function.only_admits`.
+    only_admits: bool = False  # Whether a framework's tool is only being admitted now, and will run later.
     recall: Recall | None = None  # The call history, for stateful rules.
-    only_delegates: bool = False  # See `Function.only_delegates`.
+    only_delegates: bool = False  # Whether a framework's tool acts only through other guarded calls.
     # Identifies a retry of an effect that raised an error. Rules count such a retry as a new call.
     repeat: str = ""
 
@@ -119,10 +121,10 @@ class Recall(Protocol):
         """Whether any rule adds this call to a running total."""
 
     def totals(self) -> tuple[RuleTotal, ...]:
-        """Return the totals, including this call, of the rules that can require approval for it."""
+        """Return the running total of each rule that can require approval for this call. The totals include this call."""
 
     def approve_up_to(self, key: str, total: int) -> None:
-        """Make `reserve` refuse any total larger than the one that the approver saw."""
+        """Make `reserve` refuse this call if the running total `key` would exceed `total`, the value that the approver saw."""
 
     async def refused(self, *, asks: bool) -> None:
         """Record that the call was denied or, if `asks` is true, that it needs approval."""
@@ -149,15 +151,18 @@ class Judge(Protocol):
         """Return whether any rule for this message's work is stateful, and so needs `recall`."""
 
     def counts(self, work: Envelope, address: str, capability: str) -> bool:
-        """Return whether an active rule keeps a total over the calls of another framework's tool."""
+        """Return whether a rule keeps a running total over calls of the framework tool `capability` of the agent `address`.
+
+        `work` is the message that the agent is handling, which determines the rules that apply.
+        """
 
     async def note_refusal(self, envelope: Envelope, refusal: AIPError) -> None:
         """Record a call that the policy refused on admission, if a rule depends on refused calls."""
 
     async def recall(self, envelope: Envelope, callee: Callee, session: str) -> Recall | None:
-        """Fetch the history that this call's rules need.
+        """Fetch the history of earlier calls that stateful rules need to check this call.
 
-        `session` is the session in which the call's turn will make further calls.
+        `session` is the session to which the recipient's own calls will belong while it handles this call.
         """
 
     def judge(self, envelope: Envelope, callee: Callee) -> bool:
@@ -171,7 +176,10 @@ class Judge(Protocol):
 
 
 class Guard:
-    """Runs the checks on a message in order. `fence` comes first, and is checked again before each turn and effect."""
+    """Runs the checks on a message in order.
+
+    `fence` checks the kill orders. It runs first, and again before each turn and effect.
+    """
 
     __slots__ = (
         "_again",
@@ -192,9 +200,9 @@ class Guard:
         again: Sequence[Check] = (),
         judges: bool = True,
     ) -> None:
-        """`again` lists the checks to repeat, after the fence, when a message arrives from another cell.
+        """`fence` checks the kill orders. When a message arrives from another cell, `fence` and the checks in `again` rerun.
 
-        `judges` is false in a cell that only passes calls on.
+        `judges` is false in a cell that only forwards calls, and so applies no rules to their arguments.
         """
         self.fence = fence
         offered = (getattr(check, "judge", None) for check in checks if judges and check.name == "policy")
@@ -208,7 +216,7 @@ class Guard:
         self._settles = [permit.settle for permit in self._permits]
 
     def admit(self, envelope: Envelope, now: float) -> AIPError | None:
-        """Check a message in its sender's cell. Return None and hold its permits, or return the refusal and hold nothing."""
+        """Check a message in its sender's cell. Return the refusal, or None once the message has acquired all its permits."""
         for peek in self._peeks:
             refusal = peek(envelope, now)
             if refusal is not None:
@@ -230,7 +238,10 @@ class Guard:
         return None
 
     def check_effect(self, message: Envelope, now: float) -> AIPError | str:
-        """Check an effect that has passed the fence. Return a refusal, or the revisions of the policies that allow it, if any."""
+        """Check an effect that no kill order forbids.
+
+        Return a refusal, or the revisions of the policies that allow the effect, separated by spaces.
+        """
         revisions = []
         for acts in self._effect_checks:
             ruled = acts(message, now)

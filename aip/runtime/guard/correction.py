@@ -1,13 +1,14 @@
 """Represents and validates an approver's correction of a call's arguments (semantics W17).
 
-    the run or broker   checks it against the call's schema, and journals it as the decision
-    the caller          repeats its original call, so its records and idempotency keys stay valid
-    the recipient       finds the correction among the grants, and validates and judges the corrected call
+1. The run or the broker checks the correction against the call's schema, and journals it as the decision.
+2. The caller repeats its original call, so its records and idempotency keys stay valid.
+3. The recipient finds the correction among the message's approvals (grants), validates the corrected call, and applies the
+   policy rules to it.
 
-The digest of the original request gets only the correction and no approver, so the original arguments stay unapproved. The
+The grant for the original request carries the correction but names no approver, so the original arguments stay unapproved. The
 corrected call has its own digests, so anyone who approved an earlier version is asked again. If the recipient refuses a
-correction, it requests approval of the original arguments again, under the digest `reopened`. Only the last correction of a
-call counts.
+correction, it requests approval of the original arguments again, under the digest `Correction.reopened`. Only the last
+correction of a call counts.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Correction(msgspec.Struct, frozen=True):
         return (*self.changes, *self.removed)
 
     def mark(self, approvers: tuple[str, ...], excluded: str, is_refused: bool = False) -> str:
-        """Return the digest that identifies an approval of the corrected call."""
+        """Return the digest under which `approvers` approve the corrected call. `excluded` is a person who may not approve."""
         about = self.digest, self.changes, self.removed, approvers, excluded, is_refused
         return hashlib.sha256(json.dumps(about).encode()).hexdigest()[:DIGEST_CHARS]
 
@@ -83,9 +84,9 @@ class Correction(msgspec.Struct, frozen=True):
 
 
 def correct(asked: Asked | None, arguments: Any, approves: bool, by: str, comment: str) -> Correction | None:
-    """Return the correction that gives the pending call these arguments, or None if they are None or unchanged.
+    """Return the correction by which the approver `by` changes the arguments of the pending call `asked` to `arguments`.
 
-    Raises `UsageError`, `InvalidPayload`.
+    Return None if `arguments` is None or unchanged. Raise `UsageError` or `InvalidPayload` if the correction is invalid.
     """
     if arguments is None:
         return None
@@ -164,7 +165,10 @@ def corrections(grants: Iterable[Grant]) -> Iterator[Correction]:
 
 
 def in_force(labels: Mapping[str, str]) -> list[Correction]:
-    """Return the last correction of each call, unless it was refused and the original call was approved instead."""
+    """Return each call's last correction from the grants in `labels`.
+
+    Omit a correction that the recipient refused, if the original arguments were then approved.
+    """
     grants = Grants.in_labels(labels)
     last = {correction.call: correction for correction in corrections(grants)}
     return [correction for correction in last.values() if not grants.approvers(correction.reopened)]

@@ -72,7 +72,7 @@ class Claims(msgspec.Struct, frozen=True, array_like=True):
     project: str = ""  # The project in which the credential is valid; "" for the default project.
     epoch: int = 0  # The epoch of the newest kill order when the credential was issued.
     expires_at: float = 0.0  # Seconds since the Unix epoch.
-    paid_by: str = ""  # In a rehearsal, the person who started it.
+    paid_by: str = ""  # The person whose budget pays instead of `person`: the one who started a rehearsal.
 
 
 class _Sealed(msgspec.Struct, frozen=True, array_like=True):
@@ -146,7 +146,10 @@ class Credentials:
         return NOBODY if envelope.tenant else self._of_owner
 
     def narrowed(self, envelope: Envelope, condition: str, ends_at: float) -> str:
-        """Return a message's credential with one more condition. If the message has none, issue one for its default principal."""
+        """Return the credential of `envelope`, restricted by `condition`.
+
+        If the message has no credential, issue one for its default principal that expires at `ends_at`.
+        """
         if envelope.credential:
             return narrowed(envelope.credential, condition)
         claims = msgspec.structs.replace(
@@ -209,7 +212,9 @@ def narrowed(credential: str, condition: str) -> str:
 def condition(word: str, patterns: Sequence[str]) -> str:
     """Build a `call` or `may` condition from capability patterns. Raises `UsageError` if a pattern is invalid."""
     if not 0 < len(patterns) <= PATTERNS_MAX:
-        raise UsageError(f"a credential is narrowed to 1 to {PATTERNS_MAX} capabilities, not {len(patterns)}")
+        raise UsageError(
+            f"a credential must be narrowed to between 1 and {PATTERNS_MAX} capabilities, not {len(patterns)}"
+        )
     for pattern in patterns:
         if not isinstance(pattern, str) or not re.fullmatch(CAPABILITIES_FORM, pattern):
             raise UsageError(
@@ -230,7 +235,7 @@ def attributes_of(given: Mapping[str, Any]) -> tuple[tuple[str, Scalar | tuple[S
 def _text(claims: bytes, known: tuple[str, ...], seal: bytes, more: Sequence[str]) -> str:
     if len(known) + len(more) > CONDITIONS_MAX:
         raise UsageError(
-            f"a credential has at most {CONDITIONS_MAX} conditions",
+            f"too many conditions: a credential has at most {CONDITIONS_MAX} conditions",
             hint="narrow the credential once, to the capabilities that the work needs",
         )
     for condition in more:
