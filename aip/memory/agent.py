@@ -156,7 +156,8 @@ class Memory(Agent):
         finally:
             Memory._leaving -= 1
         del self._store
-        if not Memory._leaving:  # Idle memories stop together, so only the last one to stop releases the RAM.
+        # Idle memories tend to stop together. Return free RAM to the OS only after the last has stopped.
+        if not Memory._leaving:
             await asyncio.to_thread(release_free_memory)
 
     async def on_failure(self, ctx: Context, error: Exception) -> None:
@@ -222,7 +223,8 @@ class Memory(Agent):
             ]
             checked = await asyncio.to_thread(_checked, rows, lambda row: said_of(row, now_s, run, labels))
             ids = await asyncio.to_thread(self._store.remember_rows, checked)
-        if len(texts) > 1:  # A single text is embedded immediately, or with the existing backlog.
+        # Only a batch needs the background task. A single text is embedded at once, or joins a running task's backlog.
+        if len(texts) > 1:
             self._embed_news()
         return ids[0] if isinstance(text, str) else ids
 
@@ -305,12 +307,13 @@ class Memory(Agent):
             raise InvalidPayload("a path needs a subject to start from", hint="pass subject as well as to")
         if to and (relation or object):
             raise InvalidPayload(
-                "a path cannot be filtered: it follows all relations", hint="with to, pass only subject"
+                "a path cannot be filtered: it follows all relations",
+                hint="with `to`, pass `subject` but neither `relation` nor `object`",
             )
         if after and (subject or relation or object):
             raise InvalidPayload(
                 "`after` cannot be used with a filter: it pages through all relations",
-                hint="leave it out, and raise limit",
+                hint="omit `after`, and increase `limit` to get more matches",
             )
         most = _within(limit, RELATIONS_MAX)
         if subject or relation or object:
@@ -394,7 +397,8 @@ class Memory(Agent):
         name = name_of_key(self._address.partition("/")[2])
         user = f"user:{person.strip().removeprefix('user:')}"
         if conversation_owner(self._address).casefold() == owner_name(user).casefold():
-            name = user  # The memory of one of the person's conversations also belongs to them.
+            # This memory belongs to one of the person's conversations, so treat it as named after the person.
+            name = user
         erasure = await asyncio.to_thread(self._store.erase, person, name, dry_run=dry_run)
         return await self._report(erasure, ctx, dry_run) if report else len(erasure.gone)
 

@@ -29,7 +29,7 @@ class Bert:
 
         for key, supported in _SUPPORTED.items():
             if config.get(key, supported) != supported:
-                raise ValueError(f"{key} {config[key]!r} runs only in ONNX form")
+                raise ValueError(f"a model with {key}={config[key]!r} runs only in ONNX form")
         self._layers, self._heads = config["num_hidden_layers"], config["num_attention_heads"]
         self._epsilon = config.get("layer_norm_eps", 1e-12)
         stored: Any = safe_open(file, "numpy")

@@ -3,14 +3,15 @@
 The `decide_*` methods validate a request and return the records to journal, or raise; `apply` applies a record. So a restarted
 memory holds exactly what it had acknowledged.
 
-    remember    a text that is new         → an item with the next id
-                the same text again        → the existing item, with one more timestamp; its importance only rises
-                with `replaces`            → the older item stays for the history, and is no longer current
-    rows        a row imported before      → the existing item, even if it was corrected since
-                any other row              → as `remember`
-    relate      the same statement again   → the existing relation
-    forget      ids                        → removed, with the relations and summaries derived from them
-    erase       a person                   → likewise for entries that certainly belong to or name the person (`persons.py`)
+    request    input                      result
+    remember   a new text                 an item with the next id
+               the same text again        the existing item, with one more timestamp; its importance never falls
+               a text with `replaces`     the replaced item stays in the history, but is no longer current
+    import     a row imported before      the existing item, even if it was corrected since
+               any other row              the same as for `remember`
+    relate     the same statement again   the existing relation
+    forget     ids                        these entries are removed, with the relations and summaries derived from them
+    erase      a person                   entries that certainly belong to or name the person are forgotten (`persons.py`)
 
 Two texts are the same if they have the same words in the same order, from the same person. Case, spaces and a full stop at the
 end do not count. Texts that are merely alike are never merged: "500 EUR" is not "5000 EUR".
@@ -49,7 +50,8 @@ TEXT_BYTES_MAX = 16 * 2**10  # A model reads the hits, so longer texts must be s
 BYTES_MAX = 256 * 2**20
 NAME_CHARS_MAX = 256  # The maximum length of the name of a person, session, entity or relation.
 EARLIER_MAX = (
-    # The maximum number of past timestamps kept per item. Each change journals them all, and only greetings have more.
+    # The maximum number of past timestamps kept per item, since every change to the item journals them all. Only greetings are
+    # repeated more often.
     32
 )
 CALLS_MAX = 4  # The number of recent calls remembered per item to detect retries.
@@ -96,8 +98,8 @@ class Said(NamedTuple):
     item: Item
     has_importance: bool = True
     has_time: bool = True
-    # The number of preceding rows in the same file that have the same words and time, and were corrected. Each is a separate
-    # item, as when a person lives in Rome, then in Oslo, and then in Rome again.
+    # The number of earlier rows in the imported file that have this row's words and time, and were later corrected. Each such
+    # row stays a separate item: a person may live in Rome, then in Oslo, and then in Rome again.
     twins: int = 0
 
 
@@ -123,7 +125,8 @@ class Contents:
         self.size_bytes = 0  # The total size of all texts.
         self.has_forgotten = False  # Whether the journal still holds data deleted since the last snapshot.
         self._same: dict[bytes, int] = {}  # Maps a digest of person and words to the current item.
-        self._corrected: dict[bytes, set[int]] = {}  # Maps such a digest to the replaced items.
+        # Maps a digest of person and words to the ids of the replaced items.
+        self._corrected: dict[bytes, set[int]] = {}
         self._statements: dict[tuple[str, str, str], int] = {}
         self._degrees: Counter[str] = Counter()  # The number of relations of each entity.
 
@@ -154,7 +157,10 @@ class Contents:
         return ids, self._records(change, ids)
 
     def decide_rows(self, rows: Sequence[Said]) -> tuple[list[int], list[Record]]:
-        """Decide how to store validated rows, each with its own metadata. Storing the same rows again changes nothing."""
+        """Return the item id of each validated row, and the journal records that store the rows.
+
+        Storing the same rows again changes nothing.
+        """
         change, ids = _Change(self), []
         for row in rows:
             for id in {row.item.replaced_by} - {0, UNKNOWN} | set(row.item.sources):
@@ -187,7 +193,10 @@ class Contents:
                 yield item
 
     def _make_room(self, put: Sequence[Item], kept: Collection[int]) -> list[Record]:
-        """Return a record that evicts items if the new and changed items would not fit. Raises `MemoryFull`."""
+        """Return the record that evicts enough items for the items in `put` to fit, or [] if they fit already.
+
+        The ids in `kept` are not evicted. Raises `MemoryFull`.
+        """
         before = [self.items[item.id] for item in put if item.id in self.items]
         new_bytes = sum(map(_size, put)) - sum(map(_size, before))
         over = len(self.items) + len(put) - len(before) - (self._items_max or ITEMS_MAX)
@@ -243,7 +252,10 @@ class Contents:
         return self._forget({id for id in ids if id in self.items or id in self.relations})
 
     def decide_erase(self, id: str, name: str = "") -> Erasure:
-        """Find the entries that are from or about a person, or unmistakably name them. `name` is this memory's name."""
+        """Find the entries that are from or about the person `id`, or that unmistakably name that person.
+
+        `name` is this memory's name.
+        """
         person = Person(id)
         if not person:
             raise InvalidPayload("the person is empty", hint="give their id, such as ada@example.org")
@@ -258,11 +270,14 @@ class Contents:
         return Erasure([every[key] for key in sorted(gone)], [every[key] for key in sorted(doubtful)])
 
     def _is_own(self, person: Person, id: str, name: str) -> bool:
-        """Return whether a memory named like the person belongs to them. A plain name like `support` may be a shared memory."""
+        """Return whether this memory, whose `name` matches the person's `id`, belongs to that person alone.
+
+        A plain name such as `support` may also be that of a memory that many people share.
+        """
         if name.startswith(KIND) or "@" in name:
             return True
         persons = {item.person for item in self.items.values()} - {""}
-        # The memory `ada` may store its only person as `ada@example.org`.
+        # A single stored person counts as the owner even under another id: the memory `ada` may store `ada@example.org`.
         return all(map(person.has_id, persons)) or (len(persons) == 1 and not id.strip().startswith(KIND))
 
     def _forget(self, ids: set[int]) -> list[Record]:
@@ -410,7 +425,7 @@ class _Change:
 
 
 def is_among(said: Said, item: Item) -> bool:
-    """Return whether a row's time is among the item's timestamps, or may be one that the item has dropped.
+    """Return whether the time of `said` is among the timestamps of `item`, or may be among those dropped at the limit.
 
     Times are compared to the second.
     """
@@ -441,7 +456,7 @@ def _said_again(known: Item, said: Said) -> Item:
 def _with_times(item: Item, times: Iterable[tuple[float, str]]) -> Item:
     """Return the item with these timestamps.
 
-    If there are too many, the oldest are dropped, starting with those whose session has a later timestamp.
+    If there are too many, the oldest are dropped. The last timestamp of each session is dropped only after all others.
     """
     distinct: dict[tuple[float, str], float] = {}
     for at_s, session in times:
@@ -473,7 +488,7 @@ def _statement(relation: Relation) -> tuple[str, str, str]:
 
 def check_count(count: int, what: str = "texts") -> None:
     if not 0 < count <= TEXTS_MAX:
-        raise InvalidPayload(f"invalid number of {what}: {count}", hint=f"pass 1 to {TEXTS_MAX}")
+        raise InvalidPayload(f"invalid number of {what}: {count}", hint=f"pass 1 to {TEXTS_MAX} per call")
 
 
 def check_item(item: Item) -> None:

@@ -112,7 +112,8 @@ def dates_in(question: str, now_s: float, newest_s: float) -> Dates:
                         periods += [*named, *_open_end(lead, named, at_s)]
                         words.append(match[0])
                         rest = rest[: match.start()] + "\0" * len(match[0]) + rest[match.end() :]
-            if periods and read is _relative:  # Stored texts that say "yesterday" refer to other days.
+            # Do not search texts for a word like "yesterday": in a stored text, it meant another day.
+            if periods and read is _relative:
                 return Dates(periods, "", question)
     if len(words) == 2 and _RANGE.search(rest):
         periods += _between([period for period in periods if period.closeness == 1])
@@ -171,7 +172,7 @@ def _open_end(lead: str, named: list[Period], latest_s: float) -> Iterator[Perio
 
 
 def _between(ends: list[Period]) -> Iterator[Period]:
-    """Yield the period between two dates. If they have several interpretations, use the closest pairs."""
+    """Yield the period between two dates, given all their interpretations in `ends`. Only the closest pairs are used."""
     ends = sorted(ends)
     gaps_s = np.diff([end.start_s for end in ends])
     for place in np.flatnonzero(gaps_s <= gaps_s.min() + DAY_S):

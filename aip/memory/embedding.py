@@ -1,9 +1,10 @@
 """Embedding models, which map a text to a unit vector, so that the dot product of two vectors measures the texts' similarity.
 
-static              the vectors of word parts in the package wordllama, averaged; 0.03 ms a text, no network
-a folder            a transformer (transformer.py); some 10 ms a text
-OWNER/NAME          a transformer from huggingface.co, such as Xenova/all-MiniLM-L6-v2; @REVISION fixes its version
-none                no vectors
+model name   model
+`static`     averages the token vectors of the package wordllama; 0.03 ms per text, no network
+a folder     a transformer in that folder (`transformer.py`); about 10 ms per text
+OWNER/NAME   a transformer from huggingface.co, such as Xenova/all-MiniLM-L6-v2; @REVISION pins its version
+`none`       no model, and no vectors
 """
 
 from __future__ import annotations
@@ -64,8 +65,8 @@ def load(name: str) -> EmbeddingModel | None:
 def question_vector(model: EmbeddingModel, question: str) -> Embeddings:
     """Embed a query. Some models embed queries differently from stored texts.
 
-    To an English-only model, all texts in another language look alike. The vector of such a query is scaled down so that word
-    matches decide, and a warning is logged once.
+    An English-only model gives similar vectors to all texts in other languages. So the vector of a non-English query is scaled
+    down, which lets word matches decide the ranking, and a warning is logged once.
     """
     if isinstance(model, TransformerModel):
         vector, english_only = model.embed_question(question), model.english_only

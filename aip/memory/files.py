@@ -1,8 +1,10 @@
 """Reads and writes the JSON Lines and CSV files of `aip memory import` and `export`. Each record carries its line number.
 
-JSON may also be one array, indented objects, or the document from `export -o json`. CSV needs a header, which may follow a
-title, and may be separated by commas, semicolons, tabs or bars. An exported cell that a spreadsheet would run as a formula gets
-a leading apostrophe. So does a cell that already has an apostrophe before a formula, so that the import can remove exactly one.
+JSON input may also be one array, indented objects, or the output of `export -o json`. CSV input needs a header line, which may
+follow a title. Its delimiter may be a comma, semicolon, tab or `|`.
+
+On export, a cell that a spreadsheet would run as a formula gets a leading apostrophe. If the formula already has leading
+apostrophes, it gets one more, so that an import can always remove exactly one.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
 """The search index of one version of a `knowledge` folder. It is immutable, so a search sees all of an update or none of it.
 
-Each file is parsed, split and embedded once, and the result is cached under the digest of its content (`indexed_file.py`),
-which survives a killed process. These records are stored beside the bundles, encrypted if the data directory is. Retention
-removes records that have not been read for `code_days`. In memory, files are spread over `SHARDS` by name, and versions share
-each shard whose files are unchanged. So a change costs reading that file and merging the stored terms of its shard.
+Each file is parsed, split and embedded once. The result (`indexed_file.py`) is cached on disk under the digest of the file's
+content, so it survives a killed process. The cache is stored beside the code bundles, and is encrypted if the data directory
+is. Entries that have not been read for the retention period `code_days` are deleted.
+
+In RAM, the files are distributed over `SHARDS` shards by name, and versions of the folder share each unchanged shard. So a
+changed file costs only reading that file and rebuilding its shard from the cache.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ from .reranker import reranker
 from .settings import NAME, MemorySettings
 
 PASSAGES_MAX = 600_000  # This is about 150,000 pages.
-# The size limit of the index. Together with the models and one file being read, this totals 2 GiB.
+# The size limit of the index. It keeps the index, the models and one file being read within 2 GiB of RAM.
 INDEX_BYTES_MAX = 1_400 << 20
 SHARDS = 64
 TEXT_FORM = 4  # Increment this when a parser's output changes.
@@ -58,7 +60,10 @@ _groups: WeakValueDictionary[tuple[object, ...], _Group] = WeakValueDictionary()
 
 
 class FolderIndex:
-    """Indexes a folder of documents. `texts` is the cache folder. Call `read_next` until it returns False before any search."""
+    """Indexes a folder of documents, and caches the parsed files in the folder `texts`.
+
+    Before the first search, call `read_next` until it returns False.
+    """
 
     def __init__(self, folder: Path, texts: Path | None = None, project: str = "") -> None:
         self._texts, self._project = texts, project
@@ -87,7 +92,10 @@ class FolderIndex:
                 raise
 
     def embed(self) -> bool:
-        """Embed the next batch with a slow model; returns False when done. Passages without vectors are still found by words."""
+        """Embed the next batch of passages, if the model is too slow to embed while reading. Return False when done.
+
+        Until a passage has a vector, word search still finds it.
+        """
         with self._lock:
             return next(self._embedding, False)
 

@@ -44,7 +44,7 @@ FILE_BYTES_MAX = 2 * BYTES_MAX  # Large enough for the export of a full memory.
 ROWS_MAX = ITEMS_MAX + RELATIONS_MAX
 PIECE_BYTES = 2**20
 BATCH_BYTES_MAX = 2**20  # Far below the message size limit, even if JSON escapes every character.
-# The maximum number of corrected rows with the same words, since they are compared pairwise.
+# The maximum number of rows that have the same text and were later corrected. Such rows are compared pairwise.
 TWINS_MAX = 1_000
 
 PARTS = ("subject", "relation", "object")
@@ -99,11 +99,10 @@ class Import(NamedTuple):
 
 
 def bounded(file: IO[bytes], encoding: str, options: Options) -> bytes:
-    """Read a file's bytes, after counting its bytes and rows in a streaming pass.
+    """Return a file's bytes, or raise `InvalidPayload` if it has too many bytes or rows.
 
-    Raises `InvalidPayload` if there are too many.
-
-    During that pass, only a pipe's bytes are buffered, since a pipe cannot be read twice.
+    The limits are checked in a streaming pass before the file is loaded. A pipe is buffered during that pass, since it cannot
+    be read twice.
     """
     buffer, start = io.BytesIO(), file.tell() if file.seekable() else None
     too_large = InvalidPayload(f"too large: the limit is {FILE_BYTES_MAX // 2**20} MiB", hint="split it")
@@ -297,7 +296,10 @@ def _earlier(value: object) -> list[Time]:
     try:
         return msgspec.json.decode(value if isinstance(value, str) else json.dumps(value), type=list[Time])
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise InvalidPayload(f"earlier is invalid: {error}", hint='write [{"at": "2026-03-01"}]') from None
+        raise InvalidPayload(
+            f"the field `earlier` is invalid: {error}",
+            hint='write a list of times, such as [{"at": "2026-03-01"}]',
+        ) from None
 
 
 def _check_references(found: Import) -> None:
@@ -318,7 +320,7 @@ def _check_references(found: Import) -> None:
 
 
 def send(found: Import, call: Callable[..., Any]) -> Iterator[int]:
-    """Send the rows with `call(capability, **arguments)`. Yields the `Import.steps` of each batch once it is stored."""
+    """Send the rows of `found` to a memory with `call(capability, **arguments)`. Yield each stored batch's row count."""
     ids: dict[str, int] = {}  # Maps the file's ids to the memory's ids.
 
     def item(row: Row) -> dict[str, Any]:
@@ -329,7 +331,7 @@ def send(found: Import, call: Callable[..., Any]) -> Iterator[int]:
             fields["replaced_by"] = ids.get(row.replaced_by, UNKNOWN)
         return fields
 
-    # Corrected items are sent twice, because the ids of their corrections are known only after the first pass.
+    # An item that was later corrected is sent a second time, since the id of its correction is known only after the first pass.
     for rows in (found.items, [row for row in found.items if row.replaced_by]):
         for batch in _batches(rows):
             stored = call("remember", text=[item(row) for row in batch])

@@ -56,7 +56,7 @@ class IndexedFile(msgspec.Struct, frozen=True, kw_only=True):
     left_out: tuple[LeftOut, ...]
     parts: list[Part]
     contexts: list[tuple[tuple[str, ...], str]]  # The distinct pairs of headings and table header.
-    places: bytes  # A `PLACE` for each passage.
+    places: bytes  # A packed array with each passage's position, in the numpy dtype `PLACE`.
     postings: Postings
     model: str = ""  # The model that produced the vectors.
     vectors: bytes = b""  # One byte per dimension, as in faiss's `QT_8bit_direct_signed`.
@@ -83,7 +83,9 @@ class IndexedFile(msgspec.Struct, frozen=True, kw_only=True):
     def page(self, file: str, page: int, part: int) -> dict[str, Any]:
         """Return one part of a page as the result of the `open_page` tool. Raises `NotFound`."""
         if page > (pages := self.parts[-1].page):
-            raise NotFound(f"{file} has no page {page}; its last page is {pages}, and a long page has parts")
+            raise NotFound(
+                f"{file} has no page {page}; its last page is {pages} (to continue a long page, use `part`)"
+            )
         first, end = (
             find(self.parts, page, key=lambda item: item.page) for find in (bisect_left, bisect_right)
         )

@@ -27,7 +27,7 @@ class Item(msgspec.Struct, frozen=True, array_like=True):
     sources: tuple[int, ...] = ()  # The items that this item summarises.
     labels: tuple[str, ...] = ()  # The data labels of the run that stored the item, such as `secret`.
     earlier: tuple[tuple[float, str], ...] = ()  # Earlier (time, session) pairs, oldest first.
-    # Digests of the latest calls that stored the text, so that retries are ignored.
+    # Digests of the latest `remember` calls that stored this text. They identify a retried call, which is then ignored.
     calls: tuple[int, ...] = ()
 
     @property

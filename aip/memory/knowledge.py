@@ -54,7 +54,8 @@ class Knowledge(Agent):
         code, version = Home.find().code, self.config["version"]
         index = _indexes.get(version)
         if index is None or index.may_improve:
-            texts = code if "@" in ctx.agent else None  # Under test, write no cache to the data directory.
+            # Under test, the address has no "@VERSION", and no cache is written to the data directory.
+            texts = code if "@" in ctx.agent else None
             index = _indexes[version] = FolderIndex(
                 code / self.config["folder"], texts, project_of(ctx.agent)
             )
@@ -70,7 +71,8 @@ class Knowledge(Agent):
     async def _read(self) -> None:
         while await asyncio.to_thread(self._index.read_next):
             continue
-        _latest.append(self._index)  # Keep the old index until now, so that its shards can be reused.
+        # This evicts the previous index only now, so that the new index could reuse its shards.
+        _latest.append(self._index)
 
     async def _embed(self) -> None:
         await self._reading
@@ -79,7 +81,8 @@ class Knowledge(Agent):
 
     async def _ready(self, ctx: Context) -> None:
         await asyncio.shield(self._reading)
-        if ctx.run and not self._has_warned:  # Log here, since the agent may have started outside any run.
+        # Warn at the first call within a run, since the agent's start may have had no run to log to.
+        if ctx.run and not self._has_warned:
             self._has_warned = True
             for problem in self._warnings():
                 ctx.log.warning("%s", problem)

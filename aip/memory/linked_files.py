@@ -32,7 +32,7 @@ async def answer(encoded: bytes, view_of: Callable[[str], Awaitable[bytes]]) -> 
     """Execute an encoded `FilesCall` and return its result. `view_of` returns the encoded `View` of a link."""
     try:
         call = msgspec.msgpack.decode(encoded, type=FilesCall)
-    except msgspec.DecodeError as error:  # The call may come from a sandbox.
+    except msgspec.DecodeError as error:  # The call is untrusted input, since it may come from a sandbox.
         raise InvalidPayload(f"invalid call of a file-reading tool: {error}") from None
     if not 0 < len(call.links) <= (1 if call.tool == OPEN else LINKS_MAX):
         raise InvalidPayload(
@@ -72,7 +72,8 @@ def _open(call: FilesCall, views: Mapping[str, View]) -> dict[str, Any]:
     is_lacking = (
         view.document.mime == PDF and part == 1 and any(item.page == page for item in view.document.left_out)
     )
-    if page in view.scans or is_lacking:  # `aip/models/input/reading_tools.py` looks for this key.
+    # The key "picture" makes `aip/models/input/reading_tools.py` show the page as an image.
+    if page in view.scans or is_lacking:
         opened["picture"] = f"{call.links[name].rpartition(SCHEME)[2][:-1]}#page={page}"
     return opened
 

@@ -1,18 +1,19 @@
 """The search behind `knowledge`: finds passages in the files of a set of shards. No I/O.
 
-A memory's index adds items one by one, and weighs speakers, turns and times. This index is built from immutable files, in
-packed arrays, and weighs document features. A score is the sum of:
+Unlike a memory's index (`search.py`), this index is built from immutable files, in packed arrays, and scores features of
+documents. A passage's score is the sum of these components:
 
-    words      BM25 of the passage with its headings, the header of its table and the name of its file
-    page       BM25 of the page around it
-    meaning    the similarity of the vectors, and synonyms
-    phrases    words that follow each other as they do in the question
-    label      a whole cell, line or heading that the question names, such as "Deferred revenue" and not "Revenue, deferred tax"
-    line       the question's words that occur together in one row or sentence
-    reranker   the judgement of a cross-encoder, if there is one
+    component   what it measures
+    words       BM25 of the passage, including its headings, its table header and its file name
+    page        BM25 of the passage's page
+    meaning     vector similarity, and matches through synonyms
+    phrases     words that follow each other as they do in the question
+    label       a cell, line or heading whose words are all in the question, such as "Deferred revenue"
+    line        the question's words that occur together in one table row or sentence
+    reranker    the score from a cross-encoder model, if one is configured
 
-The first three choose the candidates, whose texts are then read for the others. The weights were chosen with the development
-split of TAT-QA (`scripts/bench_rows/knowledge.py`).
+The first three components select the candidates. The others need a passage's text, and are computed only for those candidates.
+The weights were chosen with the development split of TAT-QA (`scripts/bench_rows/knowledge.py`).
 """
 
 from __future__ import annotations
@@ -46,14 +47,15 @@ VECTORS_STATIC, VECTORS_TRANSFORMER = 0.5, 1.5
 CANDIDATES = 50
 # The maximum number of postings read per query. The least informative terms are skipped.
 POSTINGS_MAX = 1_000_000
-# A common term is skipped if its number of postings exceeds both POSTINGS_MIN and POSTINGS_A_SHARE times the term's share of
-# the query's weight.
+# A common term is skipped if it has more postings than max(POSTINGS_MIN, POSTINGS_A_SHARE * share), where share is the term's
+# fraction of the query's weight.
 POSTINGS_MIN, POSTINGS_A_SHARE = (
     20_000,
     4_000_000,
 )
 SAMPLED_EVERY = 8
-# Vectors are compared for the best passages by words, and for each shard's nearest neighbours.
+# Vector similarity is computed only for the COMPARED passages with the best word scores, and for the query's NEAREST nearest
+# neighbours in each shard.
 COMPARED, NEAREST = (
     4_000,
     20,
@@ -109,7 +111,7 @@ class Shard:
             counts
         )
         packed.sort()
-        # A file's name may repeat a term of its text.
+        # Merge duplicate (term, row) pairs, which arise when a term is in both a file's name and its text.
         firsts = np.flatnonzero(np.diff(packed >> 8, prepend=-1))
         self.counts = np.minimum(np.add.reduceat(packed & COUNT_MAX, firsts), COUNT_MAX).astype(np.uint8)
         term, row = np.divmod(packed[firsts] >> 8, max(1, len(self)))
@@ -273,8 +275,9 @@ class PassageSearch:
         return math.log1p((len(self) - having + 0.5) / (having + 0.5))
 
     def _by_meaning(self, question: str, rows: Rows) -> tuple[Scores, float]:
-        """Return the vector similarity of these rows and of the query's nearest neighbours, and the weight of the query's
-        vector.
+        """Return each passage's vector similarity to the question, and the weight to give that similarity.
+
+        Only `rows` and the question's nearest neighbours are compared; other passages get 0.
         """
         has_vector = np.concatenate([shard.has_vector for shard in self._shards])
         if self._model is None or not has_vector.any():
@@ -290,7 +293,7 @@ class PassageSearch:
 
 
 def _best(scores: Scores, among: slice, count: int) -> Rows:
-    """Return the rows with the highest scores, in no particular order."""
+    """Return up to `count` rows within the slice `among` that have the highest scores, in no particular order."""
     if len(values := scores[among]) <= count:
         return np.arange(among.start, among.stop)
     # Filter by a threshold from a sample, since partitioning many equal scores is slow.
@@ -310,7 +313,7 @@ def _saturated(counts: Scores, damping: Scores) -> Scores:
 
 
 class _Wording:
-    """Scores how closely a text's wording matches a question: shared phrases, the best label and the best line."""
+    """Scores a text by its shared phrases with a question, and by its best-matching table cell and line."""
 
     def __init__(self, question: str, information: Mapping[str, float]) -> None:
         self._question, terms = question, keywords(question, question)

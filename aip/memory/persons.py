@@ -31,8 +31,8 @@ _WITH_KIND = re.compile(r"[a-z]+:\S+")
 _TELEPHONE = re.compile(r"\+[0-9]{8,}")
 _ESCAPED_SPACE = re.compile(r"\\[nrt]")  # Matches whitespace escapes in embedded JSON.
 _POSSESSIVE = re.compile("['\u2019]s(?![a-z0-9])")
-# Punctuation that can join the parts of an id. A colon before an address does not count, because of `mailto:`. After an
-# address, only a longer domain counts.
+# Punctuation that can make an id part of a longer id: before the id, after it, and after an email address. A colon does not
+# join before an id, so that `mailto:li@example.org` matches. An email address can be extended only by a longer domain.
 _JOIN_BEFORE = ".-+@'\u2019"
 _JOIN_AFTER = f"{_JOIN_BEFORE}:"
 _JOIN_DOMAIN = ".-"
@@ -64,7 +64,7 @@ class Person:
     def in_item(self, item: Item) -> Match:
         if self.has_id(item.person):
             return Match.CERTAIN
-        # If the item belongs to another address that merely contains this id, that is not a mention.
+        # If the item's `person` is a different email address, it does not match, even if it contains this id.
         other = (
             Match.NO if _ADDRESS.fullmatch(item.person) else min(self.in_text(item.person), Match.DOUBTFUL)
         )
@@ -72,7 +72,10 @@ class Person:
         return max(other, *map(self.in_text, (item.text, item.speaker, *sessions)))
 
     def in_relation(self, relation: Relation) -> Match:
-        """Match a relation by its text. A relation without a source also belongs to the person who is its subject."""
+        """Grade how certainly a relation mentions this person.
+
+        If the person is its subject and it has no source item, the match is certain.
+        """
         if not relation.source and _folded(relation.subject) == self._typed:
             return Match.CERTAIN
         return max(map(self.in_text, (relation.subject, relation.relation, relation.object)))
@@ -88,10 +91,10 @@ class Person:
 
 
 class Mentions:
-    """Finds certain mentions of a person in other people's data: events, messages, transcripts and log lines.
+    """Finds unmistakable mentions of a person in other people's data: events, messages, transcripts and log lines.
 
-    The platform itself writes an approver's id, such as `user:ada`, into the work that they approved or denied. An id in that
-    form therefore counts only in `given`, the content that a sender supplied.
+    The platform itself writes an approver's id, such as `user:ada`, into the work that they approved or denied. So `are_in`
+    counts an id in that form only in its argument `given`, which is the content that a sender supplied.
     """
 
     def __init__(self, id: str) -> None:

@@ -1,15 +1,17 @@
 """Scores memory hits. A score is a sum of the following components, which a hit reports as its `reasons`.
 
-    words          the share of the question's terms, weighted by rarity, that the text contains
+    component      what it measures
+    words          the fraction of the question's terms, weighted by rarity, that the text contains
     meaning        vector similarity and synonyms; until a text has a vector, its `words` score is used instead
-    conversation   the scores of the turns around the text, of the question that it answers, and of its session's best turn
+    conversation   how well the surrounding turns, a question just before the text, and the session's best turn match
     relation       the text's closeness to an entity that the question names, and names that it shares with the best hits
-    speaker        the question names the text's speaker, or a speaker whom the text is about
-    time           the text was said near a date in the question; on a tie, the newer item comes first
-    reranker       the judgement of a cross-encoder, if there is one
+    speaker        whether the question names the text's speaker, or a speaker whom the text is about
+    time           whether the text was said near a date in the question; on a tie, the newer item comes first
+    reranker       the score from a cross-encoder model, if one is configured
 
-An item without a session is its own context, so facts and messages compete on equal terms. The weights were chosen with the
-tuning parts of REALTALK and FriendsQA (`scripts/bench_rows/memory_questions.py`), and with HotpotQA for plain facts.
+An item without a session has no surrounding turns, so it serves as its own context. This lets standalone facts compete with
+chat messages. The weights were chosen with the tuning splits of REALTALK and FriendsQA
+(`scripts/bench_rows/memory_questions.py`), and with HotpotQA for standalone facts.
 """
 
 from __future__ import annotations
@@ -34,13 +36,14 @@ COVERED = 0.7  # The weight of the query terms that the surrounding turns cover 
 NEIGHBOUR = 0.5  # The weight of the best surrounding turn.
 ANSWER = 0.7  # The weight of a question directly before the turn.
 SESSION = 0.9  # The weight of the session's best turn.
-# An item without a session has no context, so its scores are multiplied by this.
+# An item without a session gets no score from surrounding turns. To compensate, its own scores are multiplied by this.
 ALONE = 1 + COVERED + NEIGHBOUR + SESSION
-# People tend to share news early in a session, and in the first person. A turn that is late, impersonal or addressed to the
-# listener loses the corresponding fraction of its context score.
+# People tend to share news early in a session, and in the first person. So a turn loses these fractions of its conversation
+# score if it is late in its session, is not in the first person, or addresses the listener.
 LATE, IMPERSONAL, ADDRESSING = 0.2, 0.2, 0.08
 
-# These weights multiply a turn's relevance plus BASE, so that a name or a date alone does not beat an answer.
+# The boosts for a speaker whom the query names: they said the turn, spoke near it, or are mentioned in it. Speaker and date
+# boosts are multiplied by (the turn's relevance + BASE), so a matching name or date alone does not outrank a real answer.
 SAID, PRESENT, MENTIONED = 0.5, 0.4, 0.3
 DATED, WHEN = 1.2, 0.2
 BASE = 0.7
@@ -70,7 +73,10 @@ def traits_of(item: Item) -> int:
 def context(
     around: Rows, sessions: npt.NDArray[np.int64], own: Scores, match: Match, traits: Traits
 ) -> Scores:
-    """Score the conversation around each turn. `around` holds the rows for `Turns.around`; `own` holds each row's own score."""
+    """Score each turn by how well the surrounding turns match the query.
+
+    Each column of `around` has the item rows of one turn and its neighbours. `own` has each item row's score without context.
+    """
     fading = (FADING ** np.abs(np.arange(-REACH, REACH + 1, dtype=np.float32)))[:, None]
     nearby = own.take(around)
     covered = np.zeros(len(sessions), np.float32)

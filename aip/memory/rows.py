@@ -18,10 +18,12 @@ from .contents import EARLIER_MAX, Said, check_item, check_relation
 from .items import Item, Relation
 
 AHEAD_S_MAX = (
-    # A time may be this far in the future, since local times may be read as UTC. A later item would stay the newest.
+    # A time may be this far in the future, since a local time may be misread as UTC. Anything later is refused, or its item
+    # would keep ranking as the newest.
     86_400.0
 )
-LABELS_MAX = 64  # The maximum number of labels per row, since a run that reads the row can carry no more.
+# The maximum number of data labels per row. A run that reads the row inherits them, and can hold no more.
+LABELS_MAX = 64
 EARLIEST_S = datetime(1000, 1, 1, tzinfo=UTC).timestamp()
 
 
@@ -47,7 +49,7 @@ class ItemRow(TypedDict):
     sources: NotRequired[list[int]]
     labels: NotRequired[list[str]]  # These are added to the caller's labels.
     earlier: NotRequired[list[Time]]
-    twins: NotRequired[int]  # See `Said.twins`.
+    twins: NotRequired[int]  # How many earlier, corrected rows have the same words and time (`Said.twins`).
 
 
 class RelationRow(TypedDict):
@@ -99,7 +101,7 @@ def _labels(given: Iterable[str], known: Iterable[str]) -> tuple[str, ...]:
     for label in labels:
         if not LABEL.match(label):
             raise InvalidPayload(
-                f"invalid data label: {label[:80]!r}", hint="such as secret, pii or internal"
+                f"invalid data label: {label[:80]!r}", hint="use a label such as secret, pii or internal"
             )
     if len(labels) > LABELS_MAX:
         raise InvalidPayload(f"too many labels: {len(labels)}, limit {LABELS_MAX}")
@@ -114,7 +116,10 @@ def said_at_s(at: str | float | datetime, now_s: float) -> float:
         return now_s
     if not EARLIEST_S <= at_s <= now_s + AHEAD_S_MAX:
         fault = "in the future" if at_s > now_s else "out of range"
-        raise InvalidPayload(f"at is {fault}: {at}", hint="give the time at which it was said")
+        raise InvalidPayload(
+            f"the time in the field at is {fault}: {at}",
+            hint="set `at` to the time at which the text was said",
+        )
     return float(at_s)
 
 
@@ -128,7 +133,9 @@ def seconds(name: str, text: str, *, is_end: bool = False) -> float | None:
             parsed += timedelta(days=1)
         return (parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp()
     except (ValueError, OverflowError):
-        raise InvalidPayload(f"{name} is not a time: {text[:40]!r}", hint="such as 2026-03-01") from None
+        raise InvalidPayload(
+            f"{name} is not a time: {text[:40]!r}", hint="write an ISO 8601 date or time, such as 2026-03-01"
+        ) from None
 
 
 def moment(at_s: float) -> str:

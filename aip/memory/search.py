@@ -34,7 +34,7 @@ from .vectors import Vectors
 from .words import Match, Postings, Rows, Scores, Words, grown
 
 HITS_MAX = 1_000  # The maximum number of hits per search, which is more than a model or a person reads.
-# The number of candidates found by vector for each requested hit, and the minimum number. Word search adds half as many again.
+# Vector search fetches CANDIDATES candidates per requested hit, but at least CANDIDATES_MIN. Word search adds half that number.
 # Together, the candidates contain 99.8 % of the true top ten.
 CANDIDATES, CANDIDATES_MIN = 4, 400
 
@@ -56,11 +56,12 @@ TIES_AMONG, TIE = (
 TIE_LOG_ODDS = 3.0  # A larger difference in the reranker's log-odds breaks a tie.
 LOG_ODDS_MAX = 12.0  # A reranker's scores are clipped to plus or minus this value.
 CONTEXT_CHARS_MAX = 160  # The maximum length of the preceding question that the reranker sees with a hit.
-WHOLE = 3.0  # The scale that maps sums to scores below 1; a sum of this size scores 0.63.
+WHOLE = 3.0  # A hit's score is 1 - exp(-total / WHOLE), where total is the sum of its score components.
 # A hit whose support (its match with the query) is below this value is weak. On the tuning data, this flags 1 to 13 % of
 # correct hits, and 92 % of the best hits for unrelated queries.
 STRONG = 0.25
-STRONG_BY_PARTS = 0.15  # The threshold without vectors, where compounds and inflections match only partly.
+# Replaces STRONG for non-English queries without a usable vector, whose words match only partly.
+STRONG_BY_PARTS = 0.15
 
 
 class Asked(NamedTuple):
@@ -268,7 +269,10 @@ class MemorySearch:
         return Scored(turns, around, shares, support + STRONG / 2 * parsed.dated[turns], path_to)
 
     def _candidates(self, asked: Asked, allowed: Flags, words: Scores, meaning: Scores, limit: int) -> Rows:
-        """Return the best turns in order, ignoring their context. Also adds the vector similarities to `meaning` in place."""
+        """Return the best turns, best first, scored without their surrounding turns.
+
+        `words` and `meaning` hold each item row's scores. The vector similarities are added to `meaning` in place.
+        """
         row_of, count = self._turns.rows, max(CANDIDATES_MIN, CANDIDATES * limit)
         by_name = np.zeros_like(words)
         for name, rows in asked.named:
@@ -290,7 +294,7 @@ class MemorySearch:
             rows = np.flatnonzero(compared).astype(np.int32)
             meaning[rows] += self._meaning * np.maximum(0, self._vectors.likeness(asked.vector, rows))
         turns = best(count := limit + SCORED)
-        # Count a repeated text only once, so that it does not crowd out others.
+        # Widen the search until it has enough distinct items, since one item that was said often may fill many turns.
         while len(firsts := _firsts(row_of[turns])) < limit + SCORED and len(turns) == count:
             turns = best(count := count * CANDIDATES)
         return turns[: firsts[limit + SCORED]] if len(firsts) > limit + SCORED else turns
@@ -342,7 +346,10 @@ class MemorySearch:
     def _related(
         self, query: Query, asked: Scores, best: Rows
     ) -> tuple[Scores, Callable[[int], tuple[str, ...]]]:
-        """Return each row's relation score, and a function that returns the graph path leading to a row."""
+        """Return each row's relation score, and a function that returns the graph path leading to a row.
+
+        `asked` has each row's score for the query, and `best` has the rows of the top hits.
+        """
         lifted = np.zeros(len(asked), np.float32)
         if len(best):
             texts = [self._item(int(row)).text for row in best]
@@ -362,7 +369,10 @@ class MemorySearch:
 
 
 def _score(total: Scores) -> Scores:
-    """Map summed components to scores below 1. They are rounded, so that their order does not depend on past edits."""
+    """Map each sum of score components to a score below 1.
+
+    Scores are rounded, so that floating-point noise from earlier changes to the index cannot reorder hits.
+    """
     return np.asarray(np.round(-np.expm1(-total / WHOLE), 5), np.float32)
 
 

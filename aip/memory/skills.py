@@ -52,7 +52,7 @@ def skill_of(text: str, folder: Path) -> Skill:
             name = fields["name"].strip() if isinstance(fields.get("name"), str) else ""
             description = " ".join(description.split())[:DESCRIPTION_CHARS_MAX]
             return Skill((name or folder.name)[:NAME_CHARS_MAX], description, folder)
-    raise InvalidPayload("it does not begin with `name` and `description` between two lines of ---")
+    raise InvalidPayload("SKILL.md does not begin with `name` and `description` between two lines of ---")
 
 
 def skills_in(folder: Path) -> tuple[dict[str, Skill], list[str]]:

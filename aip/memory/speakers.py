@@ -57,7 +57,8 @@ class Speakers:
                 if is_common and (word.islower() or not match.start()):
                     return original
                 names[_folded(word)] = None
-                if not word.islower():  # Keep a lower-case word, since "the bill" may not be about Bill.
+                # Remove only a capitalized name from the question: "the bill" may not be about Bill.
+                if not word.islower():
                     return ""
             return original
 

@@ -119,7 +119,7 @@ class MemoryStore:
         self._refuse_other_spelling()
         self.contents = Contents()
         self.index = self._index()
-        # The sizes of the newest snapshot and of later records.
+        # The size of the newest snapshot, and the size of the journal records written after it.
         self._snapshot_bytes = self._behind_bytes = 0
         if self._folder.is_dir():
             self._snapshot_bytes, self._behind_bytes = replay(self._open(), self.contents)
@@ -251,7 +251,10 @@ class MemoryStore:
 
     @contextmanager
     def _changing(self) -> Iterator[None]:
-        """Hold the lock during a change, then wait for the replicas, even after a repeated request that wrote nothing."""
+        """Hold the lock during a change, then wait until a majority of the replicas have stored the journal.
+
+        A repeated request writes nothing, but still waits, since its first attempt may not be replicated yet.
+        """
         with self._lock:
             yield
         wait_for_majority()

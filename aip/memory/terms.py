@@ -39,8 +39,8 @@ COMPOUND_CHARS_MIN = 11
 
 # The weights of query terms, relative to a weight of 1 for an ordinary word.
 STOP_WEIGHT = 0.05  # Stop words keep a small weight, so that "The Who" is found.
-# The combined weight of a word's parts; its stem gets the rest. The first value is the default, the second applies to a keyword
-# that may be English, and the third applies when no text has the stem.
+# The fraction of a query word's weight that goes to its character n-grams; its stem gets the rest. The first value is the
+# default. The second is for a bare keyword that may be English. The third is for a word whose stem is in no stored text.
 PARTS_WEIGHT, KEYWORD_PARTS_WEIGHT, ONLY_PARTS_WEIGHT = 0.5, 0.2, 0.9
 CHARACTER_WEIGHT = 0.4  # The weight of a Chinese character or a Korean syllable.
 SOUND_WEIGHT = 0.15  # The weight of a kana or Thai character, which has no meaning alone.
@@ -208,7 +208,8 @@ def _language(words: Sequence[str]) -> str:
             english < 2
             and sum(not word.isascii() and bool(_LATIN.match(word)) for word in words) >= 2 + 2 * english
         ):
-            return _UNLISTED  # There are more accents than a name or two would explain.
+            # Too many words have accents for English, so the language is one without a stop word list.
+            return _UNLISTED
         return _ENGLISH if english else _UNKNOWN
     votes = Counter(chain.from_iterable(map(_LANGUAGES_OF.__getitem__, stop)))
     return max(_STOP, key=votes.__getitem__)
@@ -291,7 +292,10 @@ def _run_terms(run: str) -> list[str]:
 
 
 def _korean_start(run: str) -> tuple[str, ...]:
-    """Return a Korean word's first syllable without its final consonant, which inflection changes: 삽니다 and 살아 match."""
+    """Return a Korean word's first syllable without its final consonant, or () for any other word.
+
+    Inflection changes that consonant. Dropping it lets 삽니다 match 살아.
+    """
     return (unicodedata.normalize("NFD", run[0])[:2],) if "가" <= run[0] <= "힣" else ()
 
 

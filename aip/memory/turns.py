@@ -72,9 +72,7 @@ class Turns:
         return allowed
 
     def around(self, turns: Rows, reach: int) -> Rows:
-        """Return a matrix with one column per turn: its preceding turns, the turn itself in row `reach`, and its following
-        turns.
-        """
+        """Return a matrix in which each column holds one of `turns` in the middle, with its `reach` neighbours on each side."""
         around = np.empty((2 * reach + 1, len(turns)), np.int32)
         around[reach] = turns
         for step in range(reach):

@@ -42,7 +42,7 @@ class Postings:
             rows.append(row)
 
     def remove(self, pairs: Iterable[tuple[str, int]]) -> None:
-        """Remove rows from keys, with one pass for each key."""
+        """Remove these (key, row) pairs from the index. Each key's array of rows is scanned only once."""
         gone: defaultdict[str, list[int]] = defaultdict(list)
         for key, row in pairs:
             gone[key].append(row)
@@ -58,7 +58,7 @@ class Postings:
         return len(self._rows.get(key, ()))
 
     def rows(self, key: str) -> Rows:
-        """Return a key's rows as a view. The underlying array cannot grow while the view is in use."""
+        """Return a key's rows as a numpy view, without copying. No row can be added to the key while the view exists."""
         rows = self._rows.get(key)
         return np.empty(0, np.int32) if rows is None else np.frombuffer(rows, np.int32)
 
@@ -68,7 +68,7 @@ class Match(NamedTuple):
 
     exact: Scores
     similar: Scores  # The additional share matched through synonyms.
-    # For each of the rarest terms, its share and how well each row matches it.
+    # For each of the question's rarest terms: its fraction of the question's weight, and each row's score for that term.
     terms: list[tuple[float, Scores]]
 
 
@@ -125,10 +125,11 @@ class Words:
         )
 
     def linked(self, texts: Sequence[str], question: str) -> list[tuple[Rows, Scores]]:
-        """For each text, return the rows that share rare terms with it, and the share of its IDF weight that each row matches.
+        """For each of `texts`, return the rows that share rare terms with it, and a link score for each of those rows.
 
-        Each term's information is divided among the texts that have it. The question's own terms do not count: a query for
-        Ada's employer finds the text that names Ada, and through it other texts that name the employer.
+        The score is the fraction of the text's IDF weight that the row matches. A term's weight is divided among the rows that
+        contain it. The question's own terms do not count: a query for Ada's employer finds the text that names Ada, and through
+        it other texts that name the employer.
         """
         linked: list[list[tuple[Rows, float]]] = [[] for _ in texts]
         totals = [0.0] * len(texts)
@@ -174,7 +175,7 @@ class Words:
 
 
 def _share(information: npt.NDArray[Any], total: float, saturation: Scores) -> Scores:
-    """Return each text's share of the total information, capped at 1."""
+    """Return BM25 scores capped at 1: the IDF weight that each text matches (`information`), relative to `total`."""
     return np.asarray(
         np.minimum(1, information * ((LENGTH_SATURATION + 1) / (total or 1)) / saturation), np.float32
     )

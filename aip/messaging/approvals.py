@@ -66,7 +66,10 @@ def waits_of(message: Message, progress: Progress) -> tuple[Wait, ...]:
 
 
 def _waits_in(error: ErrorRecord, now: float, since: float) -> Iterator[Wait]:
-    """Yield the waits that an error describes. An exhausted budget is skipped, since the next attempt will hit it again."""
+    """Yield the approvals, questions, unknown effect outcomes and sleeps that an attempt's error says the work waits for.
+
+    A wait for budget is omitted, since the next attempt reports it again.
+    """
     for record in records(error):
         if asked := asked_in(record):
             yield Wait("approval", asked.digest, record, now, now + (asked.expires_s or KEPT_S))
@@ -99,9 +102,10 @@ def _is_full(messages: Messages) -> bool:
 
 
 def hold(messages: Messages, id: str, error: ErrorRecord, began: Progress, now: float) -> Written | None:
-    """Return the record that holds a message for the waits in its attempt's error, or None if no wait needs a person.
+    """Return the journal record that suspends a message whose attempt raised `error` in order to wait for a person.
 
-    `began` is the message's progress at the start of the attempt. Raises `AIPError` if the attempt must fail instead.
+    Return None if nothing in `error` needs a person. `began` is the message's progress at the start of the attempt. Raises
+    `AIPError` if the attempt must fail instead.
     """
     message, progress = messages.get(id)
     requested = list(_waits_in(error, now, age_from(message, progress)))
@@ -165,7 +169,10 @@ def _is_decided(wait: Wait, progress: Progress) -> bool:
 
 
 def _check_decided(wait: Wait, progress: Progress, began: Progress) -> None:
-    """Raise if the work requests something that is already decided, unless the decision arrived during this attempt."""
+    """Raise an error if an attempt asks to wait for a decision that was made before the attempt began.
+
+    Work that cannot continue after a denial gets `ApprovalDenied`, whenever the denial arrived.
+    """
     asked, error = asked_in(wait.error), from_record(wait.error)
     if asked and not asked.goes_on and isinstance(error, ApprovalNeeded):
         denied = in_durable_work(error, decode_answers(progress.answers))
@@ -188,20 +195,24 @@ def ending_of(
     message, progress = messages.get(id)
     waits = {wait.name: wait for wait in waits_of(message, progress) if wait.kind == "approval"}
     if digest not in waits or (asked := asked_in(waits[digest].error)) is None:
-        why = "waits for another one" if waits else f"is {progress.state}"
+        why = "has no such open approval, but waits for another one" if waits else f"is {progress.state}"
         raise transitions.not_open(f"{id}/{digest}", f"its message {why}")
     return asked, transitions.decide(f"{id}/{digest}", asked, decision, waits[digest].due_at, now)
 
 
 def decide(messages: Messages, id: str, digest: str, decision: Decision, now: float) -> Written:
-    """End an approval with a person's decision. Raises the errors of `transitions.decide`."""
+    """Return the journal record that applies a person's decision to the approval `digest` of the message `id`.
+
+    Raises the errors of `transitions.decide`.
+    """
     return _end_approval(messages, id, *ending_of(messages, id, digest, decision, now), now)
 
 
 def resolved(messages: Messages, id: str, doubt: str, now: float) -> Written:
-    """Resume a message whose effect is no longer in doubt."""
+    """Resume a message now that the outcome of the effect with the id `doubt` is known."""
     answers = messages.get(id)[1].answers
-    # A failure to store this marker is harmless: it only stops work that keeps reporting the same effect as in doubt.
+    # Mark the effect as resolved, to stop work that keeps reporting its outcome as unknown. The message can resume without the
+    # mark, so a failure to store it is ignored.
     with suppress(AIPError):
         answers = encode_answers(decode_answers(answers) | {doubt: True})
     return _go_on(messages, id, doubt, now, answers=answers)
@@ -226,7 +237,7 @@ def _end_approval(messages: Messages, id: str, asked: Asked, ending: Ending, now
             answers = progress.answers
             if sequel.answers:
                 answers = encode_answers({**decode_answers(answers), **sequel.answers})
-        except AIPError:  # If the answers are too large to store, the work ends.
+        except AIPError:  # The answers are too large to store, so a held message is ended below.
             if not is_held:
                 raise
         else:

@@ -12,14 +12,18 @@ _BUGS = frozenset(
         *(NotImplementedError, OverflowError, RecursionError),
     )
 ) | {"return"}  # "return" marks a result that does not match its type annotation.
-# Agents also raise these errors for data that is not ready yet, so they count as bugs only if a person is waiting.
+# Agents also raise these errors for data that is not ready yet, where a retry may help. So they count as bugs only if a person
+# is waiting for the answer.
 _BAD_VALUES = frozenset(
     {"InvalidOperation", "JSONDecodeError", "UnicodeDecodeError", "ValidationError", "ValueError"}
 )
 
 
 def is_repeated_bug(before: ErrorRecord | None, now: ErrorRecord, person_waits: bool) -> bool:
-    """Return whether two consecutive attempts raised the same kind of programming error at the same line."""
+    """Return whether the errors of two consecutive attempts are the same programming error, raised at the same line.
+
+    With `person_waits`, the errors in `_BAD_VALUES` count as programming errors too.
+    """
     kind = str(now.details.get("type")).rpartition(".")[2]
     return (
         before is not None

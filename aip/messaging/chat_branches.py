@@ -1,13 +1,15 @@
 """Matches the history that a client sends to a position in one of the person's stored conversations.
 
 Clients reproduce a conversation loosely: they change white space, keep only the beginning of a stopped answer, and omit failed
-or old turns. OpenAI's API has no conversation id, so there the history must also identify the conversation:
+or old turns. OpenAI's API has no conversation id, so for its clients the history must also identify the conversation:
 
-    conversations that match the history                    the new turn
-    exactly one                                             continues that conversation
-    several, and one just received the same prompt there    regenerates that turn
-    several, but only the newest ends with the history      continues the newest, if it began after the others last changed
-    any other case, or it ends in a client's example        starts a new conversation, since wrong state is worse than none
+    conversations that match the history                 what the new turn does
+    exactly one                                          continues that conversation
+    several, and the newest just received this prompt    regenerates the turn that has this prompt
+    several, but only the newest ends with the history   continues the newest, if it began after the others last changed
+    any other case                                       starts a new conversation, since wrong state is worse than none
+
+A match that ends in a turn which a client supplied, such as an example exchange, is not continued.
 """
 
 from __future__ import annotations
@@ -24,13 +26,16 @@ from .turn_log import Event, text_of
 SEARCHED_TURNS = 4  # The number of turns at the end of a history that are looked up in the index.
 COMPARED_MAX = 20  # The maximum number of conversations that are read for one request, newest first.
 REGENERATED_WITHIN_S = 3_600.0
-NOTICED_WITHIN_S = TEMPORARY_S  # A repeated effect is reported as long as the earlier chat is kept.
+NOTICED_WITHIN_S = TEMPORARY_S  # An effect counts as a repeat of an earlier chat's effect for this long.
 # The maximum number of earlier answers to the same first message whose effects the model is shown.
 CARRIED_MAX = 5
 
 
 class Place(NamedTuple):
-    """The point up to which a client's history matches `chat`: `known` turns match, and the last has the index `after`."""
+    """The position up to which a client's history matches the stored `chat`.
+
+    `known` is the number of matching turns, and `after` is the index in `chat` of the last matching turn.
+    """
 
     chat: Chat
     after: int = -1
@@ -45,7 +50,7 @@ class Place(NamedTuple):
         )
 
     def repeats(self, prompt: str) -> bool:
-        """Return whether the conversation's last turn follows this position and has this prompt."""
+        """Return whether the conversation's last turn comes directly after this position, and its prompt equals `prompt`."""
         last = self.chat.turns[-1]
         return len(self.chat.turns) - 1 - last.back == self.after and squeezed(last.prompt) == squeezed(
             prompt
@@ -55,13 +60,13 @@ class Place(NamedTuple):
 def place_in(chat: Chat, given: Sequence[Exchange]) -> Place:
     """Find the branch that matches the longest prefix of a history. The latest branch wins a tie."""
     shown = [(squeezed(exchange.prompt), squeezed(exchange.answer)) for exchange in given]
-    # For each turn index: how many exchanges of the history match up to that turn, and how many turns they span.
+    # Maps a turn's index to the partial matches that end there, each as (history exchanges matched, stored turns spanned).
     reached: dict[int, list[tuple[int, int]]] = {}
     best = 0, -1, 0
     for place, turn in enumerate(chat.turns):
         before, prompt, here = place - turn.back, squeezed(turn.prompt), []
-        # If a turn had to wait, clients show its answer with a notice, and the next answer may begin with the outcome of the
-        # wait.
+        # Compare only the prompt if the client may have altered the answer. Clients add a notice to the answer of a turn that
+        # waited, and may prefix the next answer with the outcome of that wait.
         is_noted = turn.state != DONE or turn.has_waited or (before >= 0 and chat.turns[before].has_waited)
         for count, length in (*reached.get(before, ())[:SEARCHED_TURNS], (0, 0)):
             if (
@@ -95,7 +100,8 @@ def find(
     answered = {id for turn in last for id in chats.tagged(sender, answer_tag(turn.answer))}
     ids = sorted(ids, key=lambda id: id not in answered)[:COMPARED_MAX]
     places = [place_in(chats.get(sender, id), given) for id in ids]
-    # If no conversation matches fully, the user has edited an answer, and the other answers identify the conversation.
+    # If no conversation matches fully, the user may have edited an answer. Fall back to those that contain one of the history's
+    # answers.
     matches = [place for place in places if place.known == len(given)] or [
         place for place in places if place.chat.id in answered
     ]
@@ -109,7 +115,7 @@ def find(
         return None
     newest, *older = matches
     is_alone = all(place.chat.changed_at < newest.chat.created_at and not place.is_last for place in older)
-    # If this turn has no answer, older conversations match by their prompts alone, so the newest wins.
+    # An unanswered turn matches older conversations by its prompt alone, which is weak evidence, so the newest is chosen.
     is_abandoned = newest.chat.turns[newest.after].state != DONE
     if newest.is_last and not newest.chat.turns[newest.after].is_given and (is_alone or is_abandoned):
         return newest
@@ -118,9 +124,10 @@ def find(
 
 
 def first_again(chat: Chat, turn: Turn, is_left: bool, now: float) -> Place | None:
-    """Return the position at which a repeated first message is regenerated, or None if it starts a new chat.
+    """Handle a resent first message: return the position at which to regenerate `turn`, or None to start a new chat.
 
-    It is regenerated only if the conversation has called a tool and the earlier turn is unfinished.
+    The turn is regenerated only if the conversation has called a tool and the turn is unfinished. `is_left` means that its
+    client has disconnected.
     """
     has_calls = any(event.kind == "tool_call" for other in chat.turns for event in other.output.events)
     is_cut = (is_left or turn.state not in (DONE, *OPEN)) and now - turn.at < REGENERATED_WITHIN_S
@@ -132,10 +139,10 @@ def first_again(chat: Chat, turn: Turn, is_left: bool, now: float) -> Place | No
 
 
 def effects_before(chat: Chat, prompt: str, now: float) -> list[Turn]:
-    """Return the turns in which an identical first message recently caused effects, for use in a new conversation.
+    """Return copies of the first turns of `chat` that had this prompt and recently caused effects.
 
-    The new conversation sees them as replaced turns. It may be a regeneration, or belong to another person who shares the API
-    key, so it gets neither the agent nor the later turns of `chat`.
+    A new conversation with the same first message receives the copies as turns that were regenerated. It gets nothing else from
+    `chat`, neither the agent nor later turns, since it may belong to another person who shares the API key.
     """
     acted = [
         turn
@@ -158,9 +165,10 @@ def effects_before(chat: Chat, prompt: str, now: float) -> list[Turn]:
 
 
 def repeated(chat: Chat, turn: Turn) -> list[str]:
-    """Return the effects of a turn that an earlier answer to the same message, at the same position, also performed.
+    """Return the names of the effects that `turn` repeats from an earlier answer to the same message.
 
-    Background work that a turn started could do anything, so it matches every effect of the other turn.
+    Only answers at the same position in the conversation count. If either turn started background work, that work could do
+    anything, so it is assumed to repeat every effect of the other turn.
     """
     if not (called := _names(turn)):
         return []
@@ -186,7 +194,8 @@ def _effects(turn: Turn) -> tuple[Event, ...]:
     events = turn.output.events
     ids = {event.id for event in events if event.is_effect}
     if not {event.name for event in events if event.is_effect}.issuperset(turn.effects.values()):
-        ids = {event.id for event in events}  # Any of the turn's calls may have caused the effects.
+        # Some effects belong to no call that is marked as an effect, so keep all calls.
+        ids = {event.id for event in events}
     ids -= {verdict.tool_call for verdict in turn.decisions if verdict.decision != "approved"}
     ids -= {event.id for event in events if event.kind == "tool_result" and event.text.startswith("error: ")}
     if turn.state in WAITS:
@@ -195,7 +204,10 @@ def _effects(turn: Turn) -> tuple[Event, ...]:
 
 
 def origins(chats: Chats, sender: str, given: Sequence[Exchange]) -> list[set[str]]:
-    """For each known answer in a client's history, return the addresses of the person's conversations that contain it."""
+    """Return a set of agent addresses for each stored answer that occurs in the client's history `given`.
+
+    The addresses are those of the sender's conversations that contain the answer.
+    """
     tags = {answer_tag(turn.answer) for turn in given if turn.answer.strip()}
     tags |= {answer_tag(turn.prompt, has_waited=True) for turn in given}
     matches = (chats.tagged(sender, tag)[:COMPARED_MAX] for tag in tags)

@@ -88,9 +88,10 @@ def _sized(chat: Chat, place: int) -> list[tuple[int, History]]:
 
 
 def _entries(chat: Chat, reader: int) -> Iterator[_Entry]:
-    """Yield the history entries for the turn at `reader`.
+    """Yield the entries of the history that the turn at index `reader` receives.
 
-    A turn with a late answer yields two entries. Only the second has its tool calls, so each call is next to its result.
+    A turn that was answered only after later turns yields two entries: its prompt, and its late answer. Only the second entry
+    has the tool calls, so that each call is next to its result.
     """
     reach, branch = chat.turns[reader].reach, chat.branch(reader)[:-1]
     own, first = set(branch), branch[-reach:][0] if reach and branch else 0
@@ -105,8 +106,8 @@ def _entries(chat: Chat, reader: int) -> Iterator[_Entry]:
             prompt = f"{RESUMED}\n{cut(turn.prompt, QUOTED_CHARS)}"
             at = chat.turns[position.place].at + position.rank * RANK_S
             turn = msgspec.structs.replace(turn, prompt=prompt, at=at)
-        # A late answer gets the number of the preceding turn, so a summary that covers the answer is valid only if that turn is
-        # in the history.
+        # A late answer is numbered like the turn before it. A summary that covers the late answer is then reused only if that
+        # earlier turn is also in the history.
         yield _Entry(
             position, turn, branch[bisect_right(branch, position.place) - 1] + 1 if place in own else 0
         )
@@ -143,7 +144,7 @@ def _detailed(turn: Turn, number: int) -> tuple[int, History]:
     elif turn.state != DONE and (rounds or turn.pauses):
         answer, extra = _with_state(rest, turn), b""
     elif not answer.strip() and not turn.is_given:
-        # An empty answer would make the prompt count as unanswered, and merge with the next prompt.
+        # With an empty answer, the prompt would count as unanswered, and would be merged with the next prompt.
         answer = "[No text.]"
     answer = cut(answer, len(answer.encode()[:PART_BYTES_MAX].decode(errors="ignore")))
     extra = extra if len(extra) + len(answer.encode()) <= PART_BYTES_MAX else b""
@@ -188,7 +189,8 @@ def _rounds(turn: Turn) -> tuple[list[History], str]:
 
 def _unique(turn: Turn, id: str) -> str:
     """Return a unique tool call id. Some endpoints restart ids in each answer, and Mistral accepts only nine alphanumerics."""
-    # Keep the id: an agent graph that stores its own messages will receive this call again, together with its result.
+    # Do not reuse the original id for a held turn: an agent that stores its own messages will later receive the call under that
+    # id, together with its result.
     if turn.state == HELD:
         return hashlib.sha256(f"{turn.id} {id} {turn.at}".encode()).hexdigest()[:9]
     return id if len(id) >= 16 else hashlib.sha256(f"{turn.id} {id}".encode()).hexdigest()[:9]
@@ -200,7 +202,11 @@ def _round_bytes(messages: History) -> int:
 
 
 def _latest(sized: Sequence[tuple[int, History]]) -> Iterator[History]:
-    """Yield the latest turns that fit. At the limit, drop the older half at once, so that the prompt cache stays valid."""
+    """Yield the latest turns that fit the size limit, from (size, messages) pairs.
+
+    At the limit, the older half is dropped at once, so that the history's start rarely changes and the model's prompt cache
+    stays valid.
+    """
     size_bytes = first = 0
     for count, (size, _) in enumerate(sized, 1):
         size_bytes += size

@@ -43,14 +43,17 @@ class Output(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Position(NamedTuple):
-    """The position of an answer: after the prompt at `place`. That prompt's own answer has rank 0, and late answers follow."""
+    """The position of an answer in a conversation: after the prompt of the turn at index `place`.
+
+    `rank` orders the answers there: 0 is that turn's own answer, and higher ranks are delayed answers to earlier turns.
+    """
 
     place: int
     rank: int
 
 
 class Pause(msgspec.Struct, frozen=True, array_like=True):
-    """A snapshot of a waiting turn's output, which later turns see if they run while it waits."""
+    """A copy of the output that a waiting turn has produced so far. Turns that run during the wait see it in their history."""
 
     position: Position
     output: Output
@@ -77,7 +80,8 @@ class Turn(msgspec.Struct, array_like=True):
     has_waited: bool = False
     back: int = 1  # The number of positions from this turn back to its parent turn.
     reach: int = 0  # The number of earlier turns that the client sent, if it omitted the oldest.
-    # Whether the history includes tool calls. This never changes, since an attempt with other arguments would be new work.
+    # Whether this turn's history includes tool calls. It is fixed per turn, since a retry with a different history would count
+    # as new work.
     is_detailed: bool = False
     key: str = ""  # The turn's idempotency key.
     run: str = ""  # The id of the front end's request that sent the turn.
@@ -117,7 +121,7 @@ class Chat(msgspec.Struct, array_like=True, tag="begun"):
     is_temporary: bool = False
     turns: list[Turn] = []
     size_bytes: int = 0
-    # A digest of the front end's name for the end user, where several users share its API key.
+    # A digest of the end user's name, as sent by a front end whose users share one API key.
     user: str = ""
     # These summary fields let a listing avoid reading the turns.
     turn_count: int = 0
@@ -163,7 +167,10 @@ def squeezed(text: str) -> str:
 
 
 def call_of(capability: str, arguments: Any, events: Sequence[Event]) -> str:
-    """Return the id of the unanswered tool call that matches this capability and arguments, or "" if that is ambiguous."""
+    """Return the id of the tool call in `events` that has no result yet, and matches this capability and arguments.
+
+    Return "" unless there is exactly one such call.
+    """
     answered = {event.id for event in events if event.kind == "tool_result"}
     calls = [event for event in events if event.kind == "tool_call" and event.id not in answered]
     if len(calls) > 1 and capability:

@@ -2,17 +2,17 @@
 
 Turns begin in the order in which they were sent, and share a delivery queue, so only one runs at a time. A turn begins when
 every earlier turn has ended or waits *in the background*. A turn waits in the background if its plan allows that, it waits only
-for approvals, and its agent has not asked to keep the order. Other waits block: the next message may be the answer to a
-question, and a model could repeat an effect that is in doubt.
+for approvals, and its agent has not asked to keep the order. Any other wait blocks later turns. After a question, the next
+message may be the answer; and while an effect's outcome is unknown, a later turn's model could repeat the effect.
 
 A background turn is *overtaken* when another turn runs. It then gets a `Pause`, which is a copy of its output so far. When it
 resumes, its answer moves after the latest turn that has begun:
 
-    sent                        the history of this turn
-    1  Refund A17               -
-    2  When are you open?       1 with its pause
-       (1 is approved)
-    3  Thanks                   the prompt of 1, 2, the answer of 1
+    turn   prompt               the history that this turn receives
+    1      Refund A17           empty
+    2      When are you open?   the prompt and the `Pause` of turn 1
+           (turn 1 is approved)
+    3      Thanks               the prompt of turn 1, all of turn 2, and then the answer of turn 1
 
 A turn's history contains only the pauses and finished answers that have an earlier `Position`. Once the turn has begun, no
 earlier position is assigned, so all its attempts get the same history. Pauses and positions are derived from the states in the
@@ -29,7 +29,7 @@ from ..runtime.waits import approval_in
 from .chat_log import HELD, OPEN, WORKING, Chat, Pause, Position, Turn
 from .states import Wait
 
-# The maximum number of turns that wait in the background, since each needs an approver. Further turns are queued.
+# The maximum number of turns per conversation that await approval while later turns run. Beyond it, later turns are queued.
 BACKGROUND_MAX = 10
 
 
@@ -71,7 +71,8 @@ def _ranks(chat: Chat, place: int) -> Iterator[int]:
 def _may_be_overtaken(turn: Turn, waits: Sequence[Wait]) -> bool:
     if not turn.allows_background or turn.output.keeps_order or not waits:
         return False
-    # If the prompt itself still needs approval, the agent must not see it in the history of the next turn.
+    # A turn whose prompt itself awaits approval is not overtaken, or the agent would see that prompt in the next turn's
+    # history.
     return all(
         (asked := approval_in(wait.error)) is not None and (asked.goes_on or turn.output.events)
         for wait in waits
@@ -84,7 +85,7 @@ def position_of(turn: Turn, place: int) -> Position:
 
 
 def seen_from(chat: Chat, place: int, reader: int) -> tuple[Position, Turn]:
-    """Return the turn at `place` and the position of its answer, as they were when the turn at `reader` began."""
+    """Return the answer position and the turn at index `place`, as they were when the turn at index `reader` began."""
     turn = chat.turns[place]
     position = position_of(turn, place)
     if not turn.pauses or (turn.state not in OPEN and position.place < reader):

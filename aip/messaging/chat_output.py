@@ -1,18 +1,20 @@
 """Collects the parts that `ask_stream` yields into the output of a turn.
 
-    "…" or {"delta": "…"}                             text
-    {"delta": "…", "aip.live": [CELL, TICKET]}        text that continues in that cell; the next part has the remainder
-    {"call": {"id", "name", "arguments"}, "extra"}    a tool call; `"effect": True` means "do not interrupt"
-    {"tool": NAME, "result": "…", "id"}               the result of a tool call
-    {"spent": {"tokens", "usd_micro", …}}             the usage so far
-    {"state": {…}}                                    state that the agent receives with the next turn
-    {"keeps_order": True}                             no later turn may overtake this one (`chat_order.py`)
-    {"answer": …, "usage", "extra", "left_out"}       the answer
+    part                                             meaning
+    "…" or {"delta": "…"}                            text
+    {"delta": "…", "aip.live": [CELL, TICKET]}       text whose continuation is buffered in CELL; the next part has the rest
+    {"call": {"id", "name", "arguments"}, "extra"}   a tool call; with `"effect": True`, it must not be interrupted
+    {"tool": NAME, "result": "…", "id"}              the result of a tool call
+    {"spent": {"tokens", "usd_micro", …}}            the usage so far
+    {"state": {…}}                                   state that the agent receives with the next turn
+    {"keeps_order": True}                            no later turn may overtake this one (`chat_order.py`)
+    {"answer": …, "usage", "extra", "left_out"}      the final answer
 
 An agent can stream any value, so parts of any other form are ignored.
 
-A turn's `usage` holds two counts: the agent's own, and under `CHARGED` the ledger's charges for all agents that worked for the
-turn. Clients see the larger. Models outside the ledger, and turns from earlier releases, have only the agent's count.
+A turn's `usage` holds two counts. One is reported by the agent. The other, under `CHARGED`, is what the budget ledger charged
+all agents that worked for the turn. Clients see the larger count. For models that the ledger does not meter, and for turns from
+earlier releases, only the agent's count exists.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ def with_charge(usage: Mapping[str, int], charge: Mapping[str, int]) -> dict[str
 class Answering:
     """Collects the output of one attempt at a turn.
 
-    `before` is the output of earlier attempts, and `state` is the agent's state after the earlier turns.
+    `before` is the output of this turn's earlier attempts. `state` is the encoded agent state that the previous turns left.
     """
 
     def __init__(self, before: Output, state: bytes = b"") -> None:
@@ -161,7 +163,10 @@ class Answering:
         return end is not None and end != self.log.end
 
     def catch_up(self, passage: OpenPassage, text: str) -> None:
-        """Add streamed text that was fetched directly from the agent's cell, unless the stream has delivered it since."""
+        """Append `text`, which was fetched directly from the agent's cell, to the streamed `passage`.
+
+        Does nothing if the regular stream has meanwhile delivered the rest of that passage.
+        """
         if passage is self.passage:
             self.add(text)
             self.passage = passage

@@ -20,7 +20,8 @@ from .chat_output import ESTIMATED, UNITS
 from .turn_log import Cursor, Event, text_of
 
 RESULT_CHARS_MAX = 16_000  # The maximum number of characters of a tool's result that clients see.
-# The maximum size of the turns in one view. A view repeats each text up to four times, and must fit in a 64 MiB packet.
+# The maximum size of the turns in one response to a client. A response repeats each text up to four times, and must fit in 64
+# MiB.
 VIEW_BYTES_MAX = 15 * 2**20
 AWAITED = {
     "approval": "an approval",
@@ -73,7 +74,7 @@ def notice(kinds: Container[str]) -> str:
 
 
 def latest(chat: Chat, last: int) -> list[int]:
-    """Return the indexes of the last turns, plus older turns that are still waiting or were answered during the last turns."""
+    """Return the indexes of the `last` most recent turns, and of older turns that still wait or were answered late among them."""
     branch, places, size_bytes = chat.branch() if last > 0 else [], list[int](), 0
     for place in reversed(branch):
         turn = chat.turns[place]
@@ -140,7 +141,7 @@ def error(record: ErrorRecord | None) -> dict[str, Any] | None:
 
 
 def interrupts(waiting: WaitingMessage, events: Sequence[Event]) -> list[Interrupt]:
-    """Convert a waiting message's approval or questions to the interrupts that clients see."""
+    """Convert a waiting message's approval or questions to `Interrupt`s, the requests for input that chat clients show."""
 
     def interrupt(name: str, question: str, schema: dict[str, Any] | None) -> Interrupt:
         return {
@@ -163,7 +164,8 @@ def interrupts(waiting: WaitingMessage, events: Sequence[Event]) -> list[Interru
             interrupt(item.get("id", ""), item.get("text", ""), item.get("schema") or {}) for item in asked
         ]
     question = waiting["question"]
-    if waiting["agent"]:  # Remove the call from the question, since clients show the arguments separately.
+    # Cut the description of the tool call off the question, since clients show the arguments separately.
+    if waiting["agent"]:
         call = f" {waiting['agent'].partition('/')[0]}.{waiting['capability']} with "
         question = question.partition(call)[0]
     return [interrupt(waiting["approval"], question, None)]

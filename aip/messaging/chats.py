@@ -6,15 +6,17 @@ Its prompt, events and answer outlive the message, and stay until the conversati
 **Order.** `chat_order.py` decides when a turn is delivered. Every attempt gets the same `history`, so the attempts are one
 piece of durable work, and the agent needs no state of its own to remember the conversation.
 
-**Storage.** `Chats` is pure like `Messages`, and uses its journal. Conversations with open turns and recently used ones are in
-memory. All are stored in a sorted map on the journal's pages, where each person's keys are adjacent:
+**Storage.** Like `Messages`, `Chats` does no I/O, and the two share a journal. Conversations that have open turns or were
+recently used are in memory. All conversations are stored in a sorted on-disk map, in which each person's keys are adjacent.
+Lower-case letters in a key are literal, and a minus sorts the newest first:
 
-    p PERSON                            the number and bytes of the person's conversations
-    p PERSON c ID 0                     a conversation without its turns
-    p PERSON c ID 0 PLACE               a turn
-    p PERSON r -CHANGED ID              the index for listing a person's conversations
-    p PERSON t TAG -CREATED ID          the index by prompt, answer or idempotency key
-    e TEMPORARY CHANGED PERSON ID       the index for expiry; the value is the agent's key
+    key                                   content
+    p PERSON                              the number and total size of the person's conversations
+    p PERSON c ID 0                       a conversation without its turns
+    p PERSON c ID 0 INDEX                 one turn of that conversation
+    p PERSON r -CHANGED_AT ID             the index for listing a person's conversations
+    p PERSON t DIGEST -CREATED_AT ID      the index by prompt, answer or idempotency key
+    e IS_TEMPORARY CHANGED_AT PERSON ID   the index for expiry; the value is the key in the agent's address
 """
 
 from __future__ import annotations
@@ -151,7 +153,8 @@ class Chats:
         self._open: dict[tuple[str, str], Chat] = {}
         self._cached: OrderedDict[tuple[str, str], tuple[Chat, int]] = OrderedDict()
         self._cached_bytes = 0
-        self._unstored: dict[str, None] = {}  # Ids of open turns whose copy in the map is stale.
+        # Ids of open turns that have changed since they were written to `self.map`.
+        self._unstored: dict[str, None] = {}
         self.on_change: Callable[[Chat], None] = lambda chat: None
         self.on_remove: Callable[[Chat], None] = lambda chat: None
 
@@ -164,7 +167,7 @@ class Chats:
         return None if encoded is None else _head(encoded)
 
     def of(self, sender: str, before: Chat | None = None) -> Iterator[Chat]:
-        """Yield a person's conversations without their turns, most recently used first."""
+        """Yield the conversations of `sender` without their turns, most recently used first. `before` ended the previous page."""
         prefix = _person(sender) + b"r"
         for key, _ in self.map.scan(prefix, _listed(before)[0] + b"\0" if before else b""):
             yield _head(self.map.get(_key(sender, key[len(prefix) + 8 :].decode())) or b"")
@@ -198,7 +201,10 @@ class Chats:
         return [key[len(prefix) + 8 :].decode() for key, _ in islice(self.map.scan(prefix), TAGGED_MAX)]
 
     def with_key(self, sender: str, key: str, since: float) -> tuple[Chat, Turn] | None:
-        """Return the latest turn with this idempotency key, even if its message has been deleted."""
+        """Return the sender's latest turn after the time `since` that has this idempotency key, with its conversation.
+
+        The turn is found even if its message has been deleted.
+        """
         chats = [self.get(sender, id) for id in self.tagged(sender, _digest("key", key))[:2]]
         matches = [
             (chat, turn) for chat in chats for turn in chat.turns if turn.key == key and turn.at > since
@@ -276,7 +282,7 @@ class Chats:
         while count > 0 or excess > 0:
             if (evicted := next(candidates, None)) is None:
                 raise ChatLimit(
-                    f"you have reached the limit of {CONVERSATIONS_MAX} conversations, or of {PERSON_BYTES_MAX >> 30} GiB in them"
+                    f"you have reached the limit of {CONVERSATIONS_MAX} conversations, or of {PERSON_BYTES_MAX >> 30} GiB total"
                 )
             count, excess = count - 1, excess - evicted.size_bytes
             yield evicted
@@ -285,7 +291,7 @@ class Chats:
         return _record(_Said(turn, output, is_added))
 
     def act(self, turn: Turn, id: str, name: str) -> list[Written]:
-        """Record an effect of a turn, or remove the effect if `name` is empty."""
+        """Return the journal records that add the effect `id` to a turn under this name, or remove it if `name` is empty."""
         room = EFFECTS_MAX if name in turn.effects.values() else 2 * EFFECTS_MAX
         if turn.effects.get(id, "") == name or (name and len(turn.effects) >= room):
             return []
@@ -388,7 +394,7 @@ class Chats:
         decisions: Sequence[Decision] = (),
         waits: Sequence[Wait] = (),
     ) -> None:
-        """Update a turn to match the new state of its message."""
+        """Update the turn of the message `id` after that message has changed its state."""
         chat, turn = self.turn(id)
         turn.state, turn.error = state, None if state in OPEN or state == CANCELLED else error
         turn.decisions += tuple(decisions)
@@ -448,7 +454,10 @@ class Chats:
             self.map.put(key, b"")
 
     def _untag(self, chat: Chat, turn: Turn) -> None:
-        """Remove an ended turn's tags from the index, since output that arrives after a stop changes the tags."""
+        """Remove an ended turn's lookup keys from the index before its output changes.
+
+        Output can still arrive after a turn was stopped, and the keys are derived from the answer.
+        """
         if turn.state not in OPEN:
             for key in _tags(chat, turn).difference(
                 *(_tags(chat, other) for other in chat.turns if other is not turn)
@@ -511,7 +520,10 @@ def prompt_tag(user: str, agent: str, prompt: str) -> bytes:
 
 
 def answer_tag(text: str, *, has_waited: bool = False) -> bytes:
-    """Return the index tag of an answer. If the turn waited, clients show an altered answer, so `text` is its prompt."""
+    """Return the digest under which conversations are indexed by an answer's text.
+
+    For a turn that `has_waited`, pass its prompt as `text`, because clients alter the answer of such a turn.
+    """
     return _digest("waited" if has_waited else "answer", squeezed(text))
 
 
@@ -559,7 +571,10 @@ def check_given(given: Sequence[Exchange]) -> None:
 
 
 def given_turns(given: Sequence[Exchange], now: float, first: int = 1) -> list[Turn]:
-    """Convert a client's history to turns. Fields meant for the model's endpoint are never taken from clients."""
+    """Convert a history that a client supplied to finished turns, numbered from `first`.
+
+    Only prompts and answer texts are kept: vendor-specific fields are never accepted from clients.
+    """
     return [
         Turn(
             f"{GIVEN}{number}",
@@ -595,7 +610,10 @@ def has_model_loop(manifest: Any) -> bool:
 
 
 def allows_background(manifest: Any) -> bool:
-    """Return whether a type's turns may wait in the background. The agent needs `history` to see a waiting turn."""
+    """Return whether this agent type lets later turns run while a turn awaits approval.
+
+    The agent must take a `history` parameter, or it could not see the waiting turn.
+    """
     return manifest.get("chat_approvals") == "background" and "history" in parameters(manifest)
 
 

@@ -66,7 +66,10 @@ def addressed(
 
 
 def _text_parameter(capability: str, schema: Mapping[str, Any], given: Mapping[str, Any]) -> str:
-    """Return the parameter that receives the text: the only required string parameter, or else the only string parameter."""
+    """Return the name of the capability's parameter that receives a message's text.
+
+    Among the string parameters not in `given`, this is the only required one, or else the only one. Raises `InvalidPayload`.
+    """
     properties = schema.get("properties", {})
     texts = [
         str(name) for name, field in properties.items() if field.get("type") == "string" and name not in given
@@ -74,7 +77,7 @@ def _text_parameter(capability: str, schema: Mapping[str, Any], given: Mapping[s
     fitting = [name for name in texts if name in schema.get("required", ())] or texts
     if len(fitting) != 1:
         raise InvalidPayload(
-            f"{capability} has {len(fitting)} text parameters, but a plain text needs exactly one",
+            f"cannot pass plain text: {capability} has {len(fitting)} text parameters instead of exactly one",
             hint="send a map with its arguments by name",
         )
     return fitting[0]

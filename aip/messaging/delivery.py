@@ -85,9 +85,9 @@ class Delivery:
         self.set_alarm()
 
     def fail(self, id: str, error: AIPError, began: Progress | None = None) -> None:
-        """Handle an attempt that raised: record the failure, or make the message wait.
+        """Handle an attempt that raised `error`: record a failure, or suspend the message if the error requests a wait.
 
-        `began` is the progress before the attempt.
+        `began` is the message's `Progress` at the start of the attempt.
         """
         (message, progress), record, now = self._messages.get(id), to_record(error), self._clock()
         if message.cancels and isinstance(error, Cancelled):
@@ -124,7 +124,11 @@ class Delivery:
                 return
 
     def wake(self, id: str, *, probes: bool = True) -> bool:
-        """End a stalled message's backoff early, unless its error requested that delay. Return whether it was woken."""
+        """Retry the message `id` now if an outage has delayed it, and return whether it was woken.
+
+        A delay that its error explicitly requested is not cut short. Without `probes`, the retry does not first check whether
+        the outage is over.
+        """
         (message, progress), now = self._messages.get(id), self._clock()
         if not (progress.is_stalled and progress.error and progress.due_at > now):
             return False
@@ -165,21 +169,21 @@ class Delivery:
             )
 
     def doubts(self) -> list[tuple[str, str]]:
-        """Return the message id and the doubt id for each message that waits on an effect with an unknown outcome."""
+        """Return a (message id, effect id) pair for each effect whose unknown outcome a message is waiting for."""
         waits = (
             (id, wait) for id in self._messages.by_wait["doubt"] for wait in self._messages.get(id)[1].waits
         )
         return [(id, wait.name) for id, wait in waits if wait.kind == "doubt"]
 
     def resolved(self, doubts: Container[str]) -> None:
-        """Resume the messages that were waiting for these doubts to be resolved."""
+        """Resume the messages that wait for the effects whose ids are in `doubts`, now that their outcomes are known."""
         for id, doubt in self.doubts():
             if doubt in doubts:
                 self.write(approvals.resolved(self._messages, id, doubt, self._clock()))
                 self.serve(self._messages.get(id)[0].line)
 
     def set_alarm(self) -> None:
-        """Start or advance the alarm task, which resumes held and scheduled messages when they are due."""
+        """Make the background task that resumes waiting messages wake up at the earliest due time. Start it if necessary."""
         if self._is_held or (first := self._messages.next_due()) is None:
             return
         if self._alarm_at is None:
@@ -226,7 +230,7 @@ class Delivery:
             self._end_attempt(id, written)
         if cuts and (pending := self._pending.get(id)) is not None:
             pending.cancel()
-        # Deliver the cancelled message's clean-up, or else the next message.
+        # The queue can move on: deliver the message that cleans up the cancelled work, if any, or else the next message.
         self.serve(self._messages.get(id)[0].line)
 
     def refuse(self, id: str, error: AIPError) -> None:
@@ -241,7 +245,10 @@ class Delivery:
         self._is_held = True
 
     def cut(self) -> None:
-        """Abort running attempts without recording an outcome. The next process repeats them, and counts no failure."""
+        """Abort the running attempts without recording an outcome.
+
+        After a restart they are repeated, and no failure is counted.
+        """
         self._is_held = self._is_cut = True
         for pending in self._pending.values():
             pending.cancel()

@@ -5,7 +5,8 @@ whose user saw the error, and work that an approver denied. It remains a dead le
 
 Stalled messages (`retries.py`) are grouped in the same way, since a bad API key or an exhausted budget also needs a person.
 
-The console and the notifications poll every two seconds, so the cost of a listing depends only on the number of groups.
+The console and the notifications list the groups every two seconds. A listing must therefore be cheap: its cost depends only on
+the number of groups, not of messages.
 """
 
 from __future__ import annotations
@@ -49,14 +50,17 @@ def _is_under(name: str, wanted: str) -> bool:
 
 
 def needs_person(message: Message, progress: Progress) -> bool:
-    """Return whether a failed, refused or expired message is a dead letter, provided that it has not been retried."""
+    """Return whether a failed, refused or expired message is a dead letter. This does not check whether it was retried."""
     error = progress.error
     is_denied = error is not None and error.code == ApprovalDenied.code and error.details.get("by")
     return not (progress.is_dismissed or is_denied or person_waits(message))
 
 
 def group_of(message: Message, cause: str) -> Group:
-    """Return a message's group. The agent's key and URLs are omitted, since they may contain user data."""
+    """Return the group under which a message that failed for `cause` is listed.
+
+    The group omits the key in the recipient's address, and any URL, since these may contain user data.
+    """
     to = message.recipient
     agent = "webhook" if is_url(to) else to if is_channel(to) or message.keep_s else plain_type(to)
     person = "" if is_trigger(message.sender) else person_of(message.credential)

@@ -5,15 +5,16 @@ so that a restarted process rebuilds the same state. Failed messages are dead le
 again as new messages. Neither dead letters nor the keys of events (`event_ids.py`) are evicted when space runs out.
 
 **Order.** Messages from one sender to one recipient form a delivery queue, called a `Line` in the code. The first message is
-delivered, and retried, before the next. A message that is asking, held or scheduled leaves its queue and rejoins at the end; a
-stalled message keeps its position (`retries.keeps_place`). All versions of an agent's code share a queue, since a message names
-the version that was newest when it was sent, and an upgrade hands it to another version. The turns of a chat wait for each
-other even outside their queue (`chat_order.py`).
+delivered, and retried, before the next. A message in the state `asking`, `held` or `scheduled` leaves its queue and rejoins at
+the end; a message that an outage delays keeps its position (`retries.keeps_place`). All versions of an agent's code share a
+queue, because an upgrade hands queued messages from one version to another. The turns of a chat wait for each other even
+outside their queue (`chat_order.py`).
 
-**Clean-ups.** If a message is cancelled, expires or loses its service after its durable work may have begun, the same record
-creates a *clean-up*: another message for the same work, labelled `aip.cancel`, which makes the work's `finally` blocks run. It
-waits, fails and is retried like any message, and is done when the work ends in `Cancelled`. It takes the original's position in
-the queue, or else joins at the end. The clean-up of a chat turn goes first, and leaves the queue during backoff.
+**Clean-ups.** A message may be cancelled or expire, or its recipient's service may end, after its durable work may have begun.
+The same journal record then creates a *clean-up*: another message for the same work, labelled `aip.cancel`, which makes the
+work's `finally` blocks run. A clean-up waits, fails and is retried like any message, and is done when the work ends in
+`Cancelled`. It takes the original's position in the queue, or else joins at the end. The clean-up of a chat turn goes first,
+and leaves the queue during backoff.
 """
 
 from __future__ import annotations
@@ -86,17 +87,19 @@ WAITING_MAX = 10_000
 KEPT_EFFECTS_MAX = 100_000
 SIZE_BYTES_MAX = 256 * 2**20  # The maximum total size of a project's messages, which are all in memory.
 OVERHEAD_BYTES = 1_000  # The memory that a message takes in addition to its content.
-# The maximum total size of the messages of answered chat turns, whose content is also stored in their conversations.
+# The maximum total size of the messages kept for answered chat turns. Their conversations store the same content, so the oldest
+# messages can be deleted.
 ANSWERED_BYTES_MAX = 16 * 2**20
 KEPT_S = 7 * 86_400.0  # The time from acceptance to expiry, and from a message's end to its deletion.
 RETRY_AFTER_S = 5.0  # The retry delay that `QueueFull` suggests to the sender.
-# After a restart, changes from this last period are logged again, since a crashed broker may have missed them.
+# After a restart, the last this many seconds of state changes are sent to the audit log again, since the crashed broker may not
+# have logged them.
 TRAIL_AGAIN_S = 60.0
 
-# The journal's format versions. Version 2 adds webhooks, subscriptions and conversations; 3 approvals and timers; 4 chats; 5
-# several waits per message; 6 paged conversations with branches; 7 clean-ups; 8 outside events, turns' effects and decided
-# requests. In version 9, an event whose claim is released goes from `done` back to `accepted`, and turns overtake each other.
-# Version 10 holds and releases restored messages.
+# The journal format, now at version 10. The versions added: (2) webhooks, subscriptions and conversations; (3) approvals and
+# timers; (4) chats; (5) several waits per message; (6) paged conversations with branches; (7) clean-up messages; (8) outside
+# events, the effects of turns, and decided requests; (9) returning a claimed event to its queue, and chat turns that overtake
+# waiting turns; (10) holding and releasing messages restored from a backup.
 FORM = Form((Lift(),) * 9)
 
 Written = tuple[int, bytes]
@@ -128,7 +131,8 @@ class Ahead:
 
     def __init__(self) -> None:
         self.written: list[Written] = []
-        self.accepted: list[list[Message]] = []  # The accepted messages, grouped by `series`.
+        # The accepted messages, in runs with the same sender, recipient and time.
+        self.accepted: list[list[Message]] = []
         self.waiting: dict[str, int] = {}  # The number of accepted messages, by recipient.
         self.by_key: dict[str, Message] = {}
         self.forgotten: dict[str, None] = {}  # Ended messages that are evicted to make room for the batch.
@@ -137,7 +141,8 @@ class Ahead:
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True):
     kept: list[tuple[Message, Progress]]
-    order: list[str]  # The ids of ended and queued messages, in their order.
+    # The ids of ended, queued and waiting messages, in the order in which to re-index them on load.
+    order: list[str]
     webhooks: webhooks.Snapshot = webhooks.Snapshot()
     subscriptions: list[Subscription] = []
     chats: list[Chat] = []  # Used only up to journal version 5.
@@ -186,8 +191,9 @@ class Messages:
         self.asking: dict[str, None] = {}
         # The sizes of messages that have open waits for people, including those that are running again.
         self.pending: dict[str, int] = {}
-        self.pending_bytes = 0  # Pending messages have a separate size limit (`approvals.py`).
-        # Pending messages, by kind of wait.
+        # The total size of the messages in `pending`, which has its own limit (`approvals.py`).
+        self.pending_bytes = 0
+        # The ids of the `pending` messages that wait for an effect's unknown outcome ("doubt"), or that also sleep ("sleep").
         self.by_wait: dict[str, dict[str, None]] = {"doubt": {}, "sleep": {}}
         # Called when a message's waits may have changed.
         self.on_wait: Callable[[str], None] = lambda id: None
@@ -206,10 +212,14 @@ class Messages:
         self.on_clean_up: Callable[[Message, Progress], None] = lambda *_: None
         self.may_be_durable: Callable[[Message], bool] | None = None  # If None, no clean-ups are created.
         self._trail: dict[str, list[Any]] | None = None  # None until `begin_trail` is called.
-        self.on_trail: Callable[[], None] = lambda: None  # Called for the first new row after `take_trail`.
+        # Called when `take_trail` has audit rows to return again after being emptied.
+        self.on_trail: Callable[[], None] = lambda: None
 
     def begin_trail(self) -> None:
-        """Start collecting a row for each message that ends or has a cause, and include the most recently changed ones."""
+        """Start collecting audit rows for `take_trail`, one per message that ends or that has `causes`.
+
+        Messages that changed in the last `TRAIL_AGAIN_S` of the journal are collected again.
+        """
         self._trail = {}
         since = max((progress.at for progress in self._progress.values()), default=0.0) - TRAIL_AGAIN_S
         for id, progress in self._progress.items():
@@ -217,7 +227,10 @@ class Messages:
                 self._add_to_trail(self._messages[id], progress)
 
     def take_trail(self) -> list[list[Any]]:
-        """Return and clear the collected rows: each message's id and state, plus its direct cause and acceptance time, if any."""
+        """Return and clear the rows collected for the audit log.
+
+        A row is [message id, state], followed by the message's direct cause and its acceptance time if it has a cause.
+        """
         rows = list((self._trail or {}).values())
         if rows:
             self._trail = {}
@@ -251,7 +264,7 @@ class Messages:
         return None if clean_up is None else self.get(clean_up)
 
     def needs_clean_up(self, id: str) -> bool:
-        """Return whether an open message may have started durable work."""
+        """Return whether the unfinished message `id` may have started durable work, which must be cleaned up if it stops."""
         message, progress = self._messages[id], unheld(self._progress[id])
         if self.may_be_durable is None or message.cancels or message.keep_s or not message.line[0]:
             return False
@@ -279,7 +292,10 @@ class Messages:
         return self._lines.get(("", queue), ())
 
     def head(self, line: Line) -> tuple[Message, Progress] | None:
-        """Return the next message of a delivery queue, even if it is not due. Return None if that message is scheduled."""
+        """Return the first message of the delivery queue `line` with its progress, even if its backoff has not ended.
+
+        Return None if the queue has no deliverable message, or if the first is in the state `scheduled`.
+        """
         for id in self._lines.get(line, ()):
             if not self.chats.is_behind(id):
                 return None if id in self.scheduled else self.get(id)
@@ -307,7 +323,7 @@ class Messages:
         return bool(self.scheduled or self.by_wait["sleep"])
 
     def is_set(self, id: str) -> bool:
-        """Return whether a message is a timer that repeats or is not yet due."""
+        """Return whether the message `id` is a timer that will still fire: one that repeats, or is not yet due."""
         progress = unheld(self._progress[id])
         return progress.state is State.SCHEDULED and progress.since is None
 
@@ -338,7 +354,10 @@ class Messages:
         return first.id
 
     def accept_all(self, messages: Iterable[Message], ahead: Ahead) -> list[str | AIPError]:
-        """Add messages to a batch. Return each message's id or the error that refused it; a duplicate gets the original's id."""
+        """Add messages to the batch `ahead`, and return for each its id or the error that refused it.
+
+        For a duplicate, the id is that of the original message.
+        """
         answers: list[str | AIPError] = []
         for alike in series(messages):
             keys = set(map(_key, alike))
@@ -376,7 +395,8 @@ class Messages:
         waiting_max = KEPT_EFFECTS_MAX if alike[0].keep_s else WAITING_MAX
         if self._waiting.get(recipient, 0) + waiting > waiting_max:
             raise QueueFull(
-                f"{waiting_max} messages wait for {recipient}, the limit", retry_after_s=RETRY_AFTER_S
+                f"queue full: {waiting_max} messages wait for {recipient}, the limit",
+                retry_after_s=RETRY_AFTER_S,
             )
         room_bytes = SIZE_BYTES_MAX + self.pending_bytes - self.events.size_bytes
         excess = self.size_bytes + ahead.size_bytes + sum(map(_size, alike)) - room_bytes
@@ -406,7 +426,7 @@ class Messages:
         ahead.written += zip(repeat(_MESSAGE), map(_encode, alike))
 
     def take_over(self, ahead: Ahead) -> None:
-        """Apply a journaled batch. This has the same effect as `apply`, without decoding the records."""
+        """Apply the batch `ahead` once it is journaled. This equals calling `apply` on its records, but skips decoding them."""
         size_bytes = self.size_bytes + ahead.size_bytes
         for id in ahead.forgotten:
             self._forget(id)
@@ -437,7 +457,7 @@ class Messages:
             return self.move(id, State.REFUSED if is_refusal else State.FAILED, now, error=record, **counts)
         if age_s >= (message.keep_s or KEPT_S) or now >= message.deadline:
             return self.stop(id, State.EXPIRED, now, error=record, **counts)
-        # Long pauses use `scheduled`, because callers that follow a message expect `accepted` to last only seconds.
+        # A long pause uses the state `scheduled`, because callers that watch a message expect `accepted` to last only seconds.
         is_long = is_stall and (not error.retryable or counts["stalls"] >= FAILURES_MAX)
         state = (
             State.SCHEDULED if is_long or (message.cancels and message.cancels.is_turn) else State.ACCEPTED
@@ -447,7 +467,10 @@ class Messages:
         )
 
     def answer(self, id: str, answers: bytes, now: float) -> Written:
-        """Resume a message with the answers to its agent's questions. Raises `UsageError` if no question is open."""
+        """Return the journal record that resumes the message `id` with a person's answers to the agent's questions.
+
+        Raises `UsageError` if no question is open.
+        """
         progress = self._progress[id]
         if progress.state is not State.ASKING and all(wait.kind != "question" for wait in progress.waits):
             raise UsageError(f"message {id} has no open question", hint=f"see aip messages show {id}")
@@ -478,11 +501,14 @@ class Messages:
         return _PROGRESS, _encode((id, progress))
 
     def released(self, id: str, progress: Progress, held_s: float) -> Written:
-        """Give a restored message this progress, and extend its time limits by the time for which it was held."""
+        """Return the journal record that releases a message restored from a backup, and gives it this `progress`.
+
+        Its time limits are extended by `held_s`, the time for which it was held.
+        """
         return _RELEASED, _encode((id, progress, held_s))
 
     def say(self, id: str, *said: bytes) -> Written:
-        """Return the record that appends encoded `aip.Message`s to a message's conversation."""
+        """Return the journal record that appends `said`, encoded `aip.Message`s, to the exchange stored with the message `id`."""
         return _SAID, _encode((id, said))
 
     def cancel(self, id: str, now: float, *, cleans_up: bool = True) -> list[Written]:
@@ -491,23 +517,29 @@ class Messages:
         if state is State.CANCELLED:
             return []
         if state in ENDED:
-            raise UsageError(f"message {id} has ended: it is {state}")
+            raise UsageError(f"cannot cancel: message {id} has ended: it is {state}")
         return [(self.stop if cleans_up else self.move)(id, State.CANCELLED, now)]
 
     def stop(self, id: str, state: State, now: float, **changes: Any) -> Written:
-        """End a message whose work is unfinished, and create a clean-up if one is needed."""
+        """Return the journal record that ends the unfinished message `id` in `state`.
+
+        If its durable work may have begun, the record also creates a clean-up message, which runs the work's `finally` blocks.
+        """
         moved = self.move(id, state, now, **changes)
         if not self.needs_clean_up(id):
             return moved
         return _CLEAN_UP, _encode((*_progress.decode(moved[1]), new_id("m", now, random.Random(id))))
 
     def again(self, id: str, now: float, rng: random.Random, budget: str = "") -> Message:
-        """Copy an ended message for a retry. It keeps the original work key, so that completed effects are not repeated."""
+        """Return a copy of the ended message `id` for a retry.
+
+        The copy keeps the idempotency key of the original's attempts (`Message.work`), so completed effects are not repeated.
+        """
         message, progress = self.get(id)
         if progress.state not in ENDED - {State.DONE}:
             raise UsageError(
-                f"message {id} is {progress.state}",
-                hint="only messages that ended without an answer are sent again",
+                f"cannot retry: message {id} is {progress.state}",
+                hint="only messages that ended without an answer can be sent again",
             )
         return msgspec.structs.replace(
             message,
@@ -665,7 +697,7 @@ class Messages:
         return self.chats.map.named_pages()
 
     def _enter(self, alike: list[Message]) -> None:
-        """Add a series of new messages. They share one immutable `Progress`."""
+        """Add new messages that have the same sender, recipient and acceptance time. They share one immutable `Progress`."""
         first, now = alike[0], alike[0].accepted_at
         if first.timer is None:
             self._add(alike, Progress(State.ACCEPTED, now))
@@ -729,7 +761,8 @@ class Messages:
         self._place(message, progress)
         if progress.state in ENDED or before.state in ENDED:
             self._add_to_trail(message, progress, is_changed=True)
-        # An ended message changes only when it is dismissed, or when it is an event whose claim is released.
+        # An ended message changes in only two cases: a person dismisses it, or it is a consumed event that returns to its
+        # queue.
         if before.state in ENDED:
             if progress.state is State.ACCEPTED:
                 self._requeue_event(message, before.lease)
@@ -865,14 +898,17 @@ class Messages:
 
 
 def _is_of_durable_work(wait: ErrorRecord) -> bool:
-    """Return whether this kind of wait occurs only in durable work. The manifest cannot tell, since upgrades may change it."""
+    """Return whether the error `wait` describes a kind of wait that only durable work can have.
+
+    The agent's manifest is not consulted, since an upgrade may have changed whether the agent is durable.
+    """
     if asked := approval_in(wait):
         return asked.goes_on
     return wait.code == Sleeping.code and "order" not in wait.details
 
 
 def _decisions(turn: Turn, before: Progress, after: Progress) -> Iterator[Decision]:
-    """Yield the outcome of each approval that ended between two states of a turn."""
+    """Yield a `Decision` for each approval of `turn` that was open in `before` and is no longer open in `after`."""
     for wait in () if after.before else unheld(before).waits:
         if any(left.name == wait.name for left in after.waits) or (asked := approval_in(wait.error)) is None:
             continue
@@ -904,12 +940,15 @@ def _timer_key(message: Message) -> tuple[str, str]:
 
 
 def without_answer(progress: Progress) -> bytes:
-    """Encode a progress record for webhooks. The answer may be large, so it is stored only with the message."""
+    """Encode `progress` for a webhook notification, omitting the answer, which may be large and is stored with the message."""
     return _encode(msgspec.structs.replace(progress, answer=b"", left_out=()))
 
 
 def progress_then(state: bytes, now: Progress) -> Progress:
-    """Decode the result of `without_answer`, and restore the answer from `now` if the state was `done`."""
+    """Decode `state`, an earlier progress that `without_answer` encoded.
+
+    If it is `done`, its omitted answer is copied from `now`, the message's current progress.
+    """
     then = _state(state)
     return (
         msgspec.structs.replace(then, answer=now.answer, left_out=now.left_out)

@@ -28,7 +28,7 @@ class MovableMessages(Messages):
         return msgspec.msgpack.encode(msgspec.structs.replace(self.frozen, stored=self.chats.stored()))
 
     def kept(self) -> Iterable[Message]:
-        """Yield the messages in the order of their acceptance."""
+        """Return the messages of the `frozen` snapshot, in the order in which they were accepted."""
         return (message for message, _ in self.frozen.kept)
 
     def copy_messages(self, source: MovableMessages, ids: Collection[str]) -> None:

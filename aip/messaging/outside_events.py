@@ -1,10 +1,11 @@
 """Outside events, which durable work awaits with `ctx.wait_for_event` (semantics W25).
 
-An event is a message in the queue for its name, so it is stored, limited, listed and erased like any message. It may arrive
-before its wait begins. A wait *claims* the oldest event that arrived before its deadline: the event becomes done, with the
-wait's id as its lease, so a repeated attempt gets the same event. If the code cancels a wait, the work *releases* the claim
-(`aip/runtime/durable/event_claims.py`), and the event returns to its earlier position in the queue. An event that is unclaimed
-after seven days expires, and is listed as failed work.
+An event is a message in a queue named after the event, so it is stored, limited, listed and erased like any message. It may
+arrive before the work begins to wait. A wait *claims* the oldest event that arrived before the wait's deadline. The event then
+becomes `done` and records the wait's id in its `lease` field, so a repeated attempt gets the same event.
+
+If the code cancels a wait, the work *releases* the claim (`aip/runtime/durable/event_claims.py`), and the event returns to its
+earlier position in the queue. An event that is unclaimed after seven days expires, and is listed as failed work.
 """
 
 from __future__ import annotations

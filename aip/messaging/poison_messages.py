@@ -1,19 +1,20 @@
 """Isolates possible poison messages, which may have crashed a process, from other messages.
 
-A crash loses all attempts in the process, and nothing shows which of them caused it. So each is a *suspect* in its next
-attempt, which does not run alongside the other messages for the same pool of processes:
+A crash loses all attempts that run in the process, and nothing shows which message caused it. So each of these messages becomes
+a *suspect*. Its next attempt is kept apart from other messages for the same pool of processes, more strictly after each crash:
 
-    previous attempt           may run alongside
-    was not lost               all other messages in this row
-    lost, first failure        all other messages in this row, since no message is to blame for most crashes
-    lost, second failure       an eighth of the waiting messages in this row, or none if fewer than eight wait
-    lost, later failure        no other message
+    the message's last attempt     its next attempt may run alongside
+    was not lost in a crash        other messages that are not suspects
+    was lost, its first failure    all other first-time suspects, since most crashes are no message's fault
+    was lost, its second failure   one eighth of the waiting second-time suspects; none if fewer than eight wait
+    was lost, a later failure      no other message
 
-Suspects and other messages take turns, and an attempt blocks others only for its first `APART_S`. Durable work replays its
-records, so it soon reaches the point of the crash. Nothing here is journaled: a suspect is recognised by its last error.
+Suspects and other messages take turns, and an attempt blocks others only for its first `APART_S` seconds. That suffices because
+durable work replays its recorded steps, and soon reaches the point of the crash. Nothing here is journaled: a suspect is
+recognised by its last error.
 
-Broker partitions do not see each other's attempts. With partitions, the last two rows also need the pool's lock, which one
-partition holds at a time, so that a message that was lost twice does not run alongside the poison message again.
+Broker partitions do not see each other's attempts. So a suspect in the table's last two rows also needs a lock on the pool,
+which one partition holds at a time. Otherwise it could run alongside the poison message again.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ from .states import Message, Progress
 
 APART_S = 15.0  # Long enough for a process to restart and a short turn to end.
 LOOK_S = 0.05
-# Messages that were lost twice are retried one eighth at a time, so a thousand take about fifty rounds.
+# Messages whose attempts were lost in two crashes are retried in groups of one eighth of those still waiting. A thousand
+# messages take about fifty groups.
 PARTS = 8
 
 # Tries to lock a pool. Returns the function that releases the lock, or None if another partition holds it.
@@ -47,7 +49,8 @@ class Suspicion(IntEnum):
 @dataclass(slots=True)
 class _Pool:
     running: dict[str, float] = field(default_factory=dict)  # Start times by message id, newest last.
-    suspicion: Suspicion = Suspicion.NONE  # The suspicion level of the most recently started attempts.
+    # How strongly the most recently started attempts are suspected of causing a crash.
+    suspicion: Suspicion = Suspicion.NONE
     waiting: dict[str, tuple[Suspicion, asyncio.Future[None]]] = field(default_factory=dict)
     is_watched: bool = False
     release: Callable[[], None] | None = None  # Releases the pool's lock; None unless the lock is held.
@@ -81,14 +84,17 @@ class Suspects:
         self._pools: dict[str, _Pool] = {}
 
     def enter(self, message: Message, progress: Progress) -> asyncio.Future[None] | None:
-        """Return a future to await before an attempt, or None if it may begin now. Call `leave` afterwards in both cases."""
+        """Admit an attempt at `message`. Return None if it may begin now, or else a future to await first.
+
+        In both cases, call `leave` after the attempt.
+        """
         if not (name := _pool_name(message)):
             return None
         if (pool := self._pools.get(name)) is None:
             pool = self._pools[name] = _Pool()
         suspicion = _suspicion(progress)
-        # The retries after a crash arrive at slightly different times. Let them overtake other messages, so that they run
-        # together.
+        # The first retries after a crash arrive at slightly different times. Let each join the retries that are already
+        # running, ahead of waiting messages, so that they run as one group.
         joins = suspicion is Suspicion.FIRST or (suspicion is Suspicion.NONE and not pool.waiting)
         is_next = not (pool.waiting or self._needs_lock(suspicion)) and self._is_free(pool)
         if (joins and suspicion is pool.suspicion) or is_next:

@@ -1,11 +1,12 @@
 """Work queues: each message sent to `queue/NAME` waits until one consumer takes it.
 
-    accepted     taken by a consumer, under a lease                        working
-    working      the consumer reports success                              done
-                 the consumer reports an error, or the lease expires       accepted, up to five times; then failed: a dead letter
+    state      event                                                 next state
+    accepted   a consumer takes the message, under a lease           working
+    working    the consumer reports success                          done
+    working    the consumer reports an error, or the lease expires   accepted; after the fifth attempt, failed
 
 A queue hands out messages in the order of acceptance, without waiting for leased ones to finish. Only the latest lease of a
-message can settle it.
+message can settle it. A failed message becomes a dead letter.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ def settle(messages: Messages, id: str, lease: str, error: str, now: float, rng:
     """End a lease: the message is done, or failed with an `error`. Raises `LeaseEnded`."""
     progress = messages.get(id)[1]
     if progress.state is not State.WORKING or not lease or progress.lease != lease:
-        raise LeaseEnded(f"message {id} is not taken under this lease")
+        raise LeaseEnded(f"this lease on message {id} has ended or is invalid")
     return messages.failed(id, NotHandled(error), now, rng) if error else messages.done(id, b"", now)
 
 

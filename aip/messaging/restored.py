@@ -1,10 +1,12 @@
 """Holds the open messages of a restored backup until they are released, resolved or cancelled (semantics H3).
 
-A held message waits outside its delivery queue, without a time limit, and keeps its earlier progress in `before`.
+A held message waits outside its delivery queue, without a time limit. `Progress.before` keeps its progress from the backup.
 
-    release    Restores that progress. Approvals, questions and the deadline keep the time that they had left at the backup.
-    resolve    Ends it without a clean-up, as the original platform did the work. A repeating timer just skips its past times.
-    cancel     Cancels it like any other message, with a clean-up.
+    action    effect on the message
+    release   It resumes from that progress. Approvals, questions and the deadline keep the time that they had left.
+    resolve   It is cancelled without running its work's `finally` blocks, since the backed-up platform did the work.
+              A repeating timer only skips its past firings.
+    cancel    It is cancelled like any other message, and its work's `finally` blocks run.
 """
 
 from __future__ import annotations
@@ -19,7 +21,10 @@ from .states import ENDED, State, Wait, unheld
 
 
 def hold(messages: Messages, restore: Restore, now: float) -> list[Written]:
-    """Return the records that hold each open message which has not changed since the restore."""
+    """Return the journal records that put the unfinished messages of a restored backup on hold.
+
+    Messages that have changed since the restore are skipped.
+    """
     if not restore.held_before_s:
         return []
     error, written = to_record(restore.error()), []
@@ -42,7 +47,10 @@ def hold(messages: Messages, restore: Restore, now: float) -> list[Written]:
 
 
 def release(messages: Messages, id: str, now: float, skipped_until_s: float = 0.0) -> Written:
-    """Release a held message. A repeating timer skips its times up to `skipped_until_s`."""
+    """Return the journal record that resumes a message that was put on hold when its backup was restored.
+
+    If the message is a repeating timer, its firings up to the time `skipped_until_s` are skipped.
+    """
     message, held = messages.get(id)
     progress, held_s = unheld(held), max(0.0, now - held.waits[0].asked_at)
     waits = tuple(
@@ -60,7 +68,10 @@ def release(messages: Messages, id: str, now: float, skipped_until_s: float = 0.
 
 
 def resolve(messages: Messages, id: str, now: float, until_s: float) -> Written:
-    """End the hold of a message whose work the original platform already did, up to `until_s`."""
+    """Return the journal record that cancels a restored message, because the backed-up platform already did its work.
+
+    A repeating timer is resumed instead, and skips its firings up to the time `until_s`.
+    """
     timer = messages.get(id)[0].timer
     if timer and timer.repeats:
         return release(messages, id, now, until_s)

@@ -1,22 +1,23 @@
 """Decides whether a failed attempt is retried, stalls, or ends its message (semantics Q17, Q18).
 
-    the error                                            the message
-    has an outside cause (`runtime/outages.py`)          *stalls*: it is tried until it expires, and no failure is counted
-    is an interrupted answer from a model                is tried `COSTLY_FAILURES_MAX` times, since each may be paid for
-    is any other retryable error                         is tried `FAILURES_MAX` times, and twice for a bug (`bugs.py`)
-    is none of these                                     ends
+    kind of error                              what happens to the message
+    an external cause (`runtime/outages.py`)   it *stalls*: it is retried until it expires, and no failure is counted
+    an interrupted answer from a model         it gets `COSTLY_FAILURES_MAX` attempts and no more, since each may cost money
+    any other retryable error                  it gets `FAILURES_MAX` attempts, or two if the error is a bug (`bugs.py`)
+    any other error                            it ends
 
 A message does not stall if a person is waiting for it in a conversation. An explicit `attempts` limit counts every error. A
-kept effect (`keep_s`) is retried until its time is over, and a message to a URL for a day. No retry comes earlier than the last
-error requested.
+queued effect is retried for its `keep_s` seconds, and a message to a URL for a day. If an error requests a delay, no retry
+comes sooner.
 
 **Backoff.** The pause of a stalled message grows with its attempts, its age, and the number of messages stalled for the same
-cause (`crowd`), so that an endpoint that is down gets about two attempts a second however many wait. Each message that succeeds
-wakes `WOKEN_MAX` others, so the backlog clears quickly.
+cause (`crowd`). So an endpoint that is down gets about two attempts a second, regardless of how many messages wait. Each
+message that succeeds wakes `WOKEN_MAX` others, so the backlog clears quickly.
 
-**Probes.** An attempt that stalls in code whose steps are not recorded counts as a *start*, since the next attempt repeats its
-side effects. Later attempts therefore probe the cause first (`runtime/turns/probe.py`), except at the times in
-`UNPROBED_AFTER_S`, in case the probe is wrong. If a probe passes and the work still stalls, each start doubles the pause.
+**Probes.** If an attempt stalls in code whose steps are not recorded, the next attempt repeats that code's side effects. Such
+an attempt is counted as a *start*. To limit starts, later attempts first *probe* whether the outage is over
+(`runtime/turns/probe.py`). In case the probe is wrong, it is skipped after the delays in `UNPROBED_AFTER_S`. If the probe
+passes and the work still stalls, each start doubles the pause.
 """
 
 from __future__ import annotations
@@ -45,17 +46,20 @@ BACKOFF = Backoff(initial_s=1.0, factor=4.0)  # Pauses of 1, 4, 16 and 60 s outl
 COSTLY_FAILURES_MAX = 12
 COSTLY_BACKOFF = Backoff(initial_s=1.0, factor=4.0, max_s=900.0)  # Twelve attempts span an hour and a half.
 STALL_BACKOFF = Backoff(initial_s=1.0, max_s=30.0)
-# A stalled message pauses for this fraction of its age, since each attempt must read and extend its recorded steps.
+# A message that an outage delays pauses for at least this fraction of its age. Old work is thus retried less often, since each
+# attempt must read and extend its recorded steps.
 AGE_SHARE = 0.05
 STALL_PAUSE_S_MAX = 900.0  # About 800 attempts in seven days.
 CROWD_SPACING_S = 0.5
 CROWD_PAUSE_S_MAX = 3_600.0
 WOKEN_MAX = 4
-# The stall ages at which the work is retried without a probe, indexed by the number of starts (`FAILURES_MAX` in all).
+# During an outage, a retry normally first checks (probes) whether the outage is over. These are the delays after which the work
+# is rerun without that check, one for each successive rerun. They allow `FAILURES_MAX` runs in all.
 UNPROBED_AFTER_S = (0.0, 240.0, 7_200.0, 172_800.0)
-# This backoff allows twenty attempts in seven days.
+# The backoff for delayed work whose retries repeat its side effects. It allows twenty attempts in seven days.
 START_BACKOFF = Backoff(initial_s=1.0, max_s=7 * 86_400.0)
-# The maximum length of a probe label; two addresses take a fifth of it. A truncated label is ignored.
+# The maximum length of the label that tells a retry which outage to check for. A label with two agent addresses needs a fifth
+# of this length. A truncated label is ignored.
 PROBE_CHARS_MAX = 2_000
 _PROBE_DETAILS = RESTARTS, CALLEE, "unit", "wanted"
 LOOKED_AT_MAX = 100  # The maximum number of stalled messages that are considered for waking.
@@ -84,7 +88,10 @@ def retry_after(
     crowd: int,
     is_turn: bool,
 ) -> Retry | None:
-    """Return the retry that follows an attempt's error, or None if the message ends."""
+    """Return the pause before retrying a message whose attempt raised `error`, or None if the message ends.
+
+    `crowd` is the number of messages delayed by the same outage. `is_turn` says whether the message is a chat turn.
+    """
     failures, asked_s = progress.failures + 1, asked_in(error.details)
     if message.attempts and failures + progress.stalls >= message.attempts:
         return None
@@ -122,7 +129,10 @@ def counted(
 
 
 def _is_start(message: Message, error: ErrorRecord) -> bool:
-    """Return whether a stalled attempt counts as a start of the work. It does not if the sender limited the attempts."""
+    """Return whether an attempt that an outage interrupted ran code which the retry must run again from the start.
+
+    Always False if the message has an explicit `attempts` limit.
+    """
     return RESTARTS in error.details and PROBED not in error.details and not message.attempts
 
 
@@ -135,9 +145,10 @@ def probe_labels(progress: Progress, now: float) -> list[tuple[str, str]]:
 
 
 def keeps_place(message: Message, progress: Progress) -> bool:
-    """Return whether a scheduled message blocks its delivery queue, as a stalled message does to preserve the order.
+    """Return whether a message in the state `scheduled` blocks the later messages in its delivery queue.
 
-    It does not block if later messages may be chat turns, or belong to other people with their own budgets.
+    Only a message that an outage delays does so, to preserve the order. Even that message does not block if later messages may
+    be chat turns, or may belong to other people with their own budgets.
     """
     if not progress.is_stalled or progress.error is None or conversation_owner(message.recipient):
         return False

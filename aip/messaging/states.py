@@ -1,26 +1,33 @@
 """Defines a durable message, its states and its progress record. `messages.py` stores the messages of a project.
 
-    state        next state                                     cause
-    accepted     working                                        it is first in its queue, and any backoff is over
-                 cancelled, expired                             a person cancels it; seven days pass
-    working      done                                           the agent's answer
-                 accepted                                       a retryable error (`retries.py`)
-                 failed, refused                                any other error; the guard refuses it
-                 asking                                         the agent asks a question
-                 held                                           an approval, or an effect in doubt (`approvals.py`)
-                 scheduled                                      work that sleeps (`timers.py`), or has stalled
-                 cancelled, expired                             a person cancels it; it fails after seven days or its deadline
-    asking       accepted                                       an answer
-                 cancelled, expired                             a person cancels it; seven days pass
-    held         accepted                                       an approval; for durable work also a denial or a timeout
-                 refused, expired, cancelled                    a denial; a timeout; a person cancels it
-    scheduled    accepted, cancelled, expired                   it is due; a person or its agent cancels it; its deadline passes
-    done, failed, refused, cancelled, expired                   nothing: each message ends once
+    state       next state   cause
+    accepted    working      it is first in its queue, and any backoff is over
+                expired      seven days pass
+    working     done         the agent answers
+                accepted     the attempt raises a retryable error (`retries.py`)
+                refused      the guard refuses it
+                failed       the attempt raises any other error
+                asking       the agent asks a question
+                held         it waits for an approval, or for an effect's unknown outcome (`approvals.py`)
+                scheduled    its work sleeps (`timers.py`), or an outage delays it
+                expired      an attempt fails after seven days, or after its deadline
+    asking      accepted     a person answers
+                expired      seven days pass
+    held        accepted     it is approved; durable work also resumes after a denial or a timeout
+                refused      it is denied
+                expired      the approval times out
+    scheduled   accepted     it is due
+                cancelled    its agent cancels it
+                expired      its deadline passes
+    (any open)  cancelled    a person cancels it
+
+The states `done`, `failed`, `refused`, `cancelled` and `expired` are final: each message ends once.
 
 After a restore, a message is `held` from any open state, and returns to that state (`restored.py`).
 
-A message whose work has begun is also refused, in any open state, when its service ends. An outside event is the one
-exception to the last row: it goes from `done` back to `accepted` if its claim is released (`outside_events.py`).
+If its recipient's service ends, a message whose work has begun is `refused`, from any open state. An outside event is the one
+exception to ending once: it goes from `done` back to `accepted` if the work that consumed it gives it back
+(`outside_events.py`).
 """
 
 from __future__ import annotations
@@ -94,7 +101,7 @@ class Cancels(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An accepted durable message. It never changes, except that `said` grows, for protocols that show conversations."""
+    """An accepted durable message. Only its field `said` ever changes: it grows, for protocols that show the exchange."""
 
     id: str
     sender: str
@@ -102,7 +109,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     capability: str
     payload: bytes
     accepted_at: float
-    # The idempotency key, including the sender's name. Messages with the same key are duplicates.
+    # The idempotency key, which has the sender's name built in. Messages with the same key are duplicates.
     key: str = ""
     work: str = ""  # The idempotency key of all attempts, which a manual retry keeps.
     tenant: str = ""
@@ -115,13 +122,13 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     said: tuple[bytes, ...] = ()
     keep_s: float = 0.0  # If the message is a queued effect: how long it is retried, however often it fails.
     timer: Timer | None = None
-    # The sender's session, whose labels also apply to the recipient's work (`runtime/guard/sessions.py`).
+    # The sender's session. Its data labels, such as `secret`, also apply to the recipient's work (`runtime/guard/sessions.py`).
     session: str = ""
-    untrusted: str = ""  # The `untrusted` setting of the sending agent's plan.
+    untrusted: str = ""  # The value of the plan setting `untrusted:` that applies to the sender.
     cancels: Cancels | None = None  # Set only if this message is a clean-up.
     attempts: int = 0  # An explicit limit on attempts, which counts errors of any cause.
     within_s: float = 0.0  # An explicit deadline, in seconds after acceptance, for the start of any attempt.
-    event: str = ""  # If the message is a retry of an event: the key of the event's original message.
+    event: str = ""  # If this message retries an incoming event: the original message's idempotency key.
     # The messages, runs and trigger firings that caused this message, nearest first.
     causes: tuple[str, ...] = ()
     # How long the message was held, from a backup to its release. This time does not count towards its time limits.
@@ -148,7 +155,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def work_of(self) -> str:
-        """The id that identifies this message's work to agents, transcripts and receipts."""
+        """The message id under which agents and transcripts know this work. A clean-up message uses the original's id."""
         return self.cancels.id if self.cancels else self.id
 
     @property
@@ -181,7 +188,8 @@ class Wait(msgspec.Struct, frozen=True, array_like=True):
     """One thing that a message's work waits for, as described by the attempt's error."""
 
     kind: Literal["approval", "question", "doubt", "sleep", "restored"]
-    name: str  # The digest of an approval, or the id of an effect in doubt. All questions are one wait.
+    # An approval's digest, or the id of an effect with an unknown outcome. Questions share one wait named "".
+    name: str
     error: ErrorRecord
     asked_at: float
     due_at: float
@@ -211,12 +219,13 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     # The time at which the last wait for a timer or an approval ended. The message's age counts from then.
     since: float | None = None
     last: str = ""  # The id of the latest message that a repeating timer sent.
-    waits: tuple[Wait, ...] = ()  # The open waits, which stay open while the work runs again.
+    waits: tuple[Wait, ...] = ()  # What the work still waits for. These waits stay open during a new attempt.
     # The number of attempts that failed for an external cause. They do not count as `failures`.
     stalls: int = 0
-    is_stalled: bool = False  # The message is waiting for its next attempt after a stall.
+    # True while the message waits for a retry after an external failure, such as an outage.
+    is_stalled: bool = False
     is_dismissed: bool = False  # A person has dismissed this dead letter.
-    # The number of attempts that stalled in code without recorded steps, which a retry runs from the start.
+    # The number of attempts that an outage interrupted in code without recorded steps. A retry runs such code from the start.
     starts: int = 0
     # Until this time, each attempt first checks whether the cause of the last stall is gone.
     probes_until: float = 0.0
@@ -242,7 +251,7 @@ def with_decided(progress: Progress, *more: Decided) -> tuple[Decided, ...]:
 
 
 def answered(progress: Progress, answers: Mapping[str, Any]) -> Iterator[Decided]:
-    """Yield a `Decided` for each open question that these answers settle, except for logins."""
+    """Yield a `Decided` for each open question in `progress` that has an entry in `answers`. Login requests are skipped."""
     for wait in progress.waits:
         for question in questions_in(from_record(wait.error)):
             asked = Asked(run="", digest=question.id, question=question.text, approvers=())
@@ -252,7 +261,10 @@ def answered(progress: Progress, answers: Mapping[str, Any]) -> Iterator[Decided
 
 
 def age_from(message: Message, progress: Progress) -> float:
-    """Return the time from which a message's age is counted."""
+    """Return the time from which a message's age counts: the end of its last wait, or else its acceptance.
+
+    Time spent on hold after a restore from backup is excluded.
+    """
     return max(progress.since or 0.0, message.accepted_at + message.held_s)
 
 

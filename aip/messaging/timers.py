@@ -3,8 +3,9 @@
 A timer is *set* until it is due, and is an ordinary message from then on. A repeating timer stays set, and sends a new message
 each time, unless its previous message is unfinished. Missed times are skipped.
 
-A timer key is scoped to its agent, across versions of its code. Setting and cancelling are both messages with idempotency keys,
-so a repeated attempt at a turn never changes a timer twice, whatever other turns have done to it since.
+A timer key is scoped to its agent, across versions of the agent's code. Setting and cancelling a timer are both messages with
+idempotency keys. So a retried turn does not set or cancel the timer a second time, even if other turns have changed the timer
+in between.
 """
 
 from __future__ import annotations
@@ -69,14 +70,15 @@ def accept(messages: Messages, message: Message) -> tuple[str, list[Written]]:
     is_alike = old.timer == timer and old.content == message.content
     if not messages.is_set(old.id):
         if is_alike and timer.at and not timer.every_s:
-            # The timer has already fired. Its agent merely sets it again whenever the agent starts.
+            # This one-time timer has already fired. Agents set their timers again at every start, so ignore the repeat.
             return old.id, []
         _check_room(messages, message)
         return message.id, messages.accept(message)
     if is_alike and progress.before and (timer.repeats or timer.at):
         return old.id, []  # A timer that is held after a restore stays held.
     written = [*messages.cancel(old.id, now), *messages.accept(message)]
-    # Keep the due time, or an agent that restarts often would never get the timer.
+    # Keep the old timer's due time. Otherwise an agent that sets it at every start, and restarts often, would never see it
+    # fire.
     if is_alike and timer.repeats:
         written.append(messages.continued(message.id, progress))
     return message.id, written
@@ -116,7 +118,8 @@ def _check(timer: Timer, now: float) -> None:
             f"a timer's due time is invalid, or more than {AHEAD_S_MAX / 86_400:g} days away",
             hint="`at` is a datetime, or seconds since the Unix epoch",
         )
-    if timer.timezone or timer.cron:  # Validate now, since journal replay also computes the due time.
+    # Reject an invalid schedule before it is journaled, or it would also break every journal replay.
+    if timer.timezone or timer.cron:
         check_cron(timer.cron or "* * * * *")
         if not (timer.repeats and timer.timezone and math.isfinite(timer.next_due_at(now, now))):
             raise UsageError(f"cron: {timer.cron!r} never matches a future time")
@@ -130,5 +133,6 @@ def _check_room(messages: Messages, message: Message) -> None:
     assert message.timer is not None
     if not message.timer.cancels and messages.timers_set(message.sender) >= TIMERS_MAX:
         raise TooManyTimers(
-            f"{message.sender} has set {TIMERS_MAX} timers, the limit", retry_after_s=RETRY_AFTER_S
+            f"too many timers: {message.sender} has set {TIMERS_MAX} timers, the limit",
+            retry_after_s=RETRY_AFTER_S,
         )

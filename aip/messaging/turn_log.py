@@ -5,10 +5,10 @@ one. So a cursor does not depend on how the text was chunked, and the log keeps 
 
 A repeated attempt, after an approval or a crash, streams its answer again from the beginning:
 
-    the new attempt streams           result
-    what the log already has          the log is unchanged
-    additional output                 the output is appended
-    different or less output          the log is truncated there; readers past that point fail the checksum, and get a reset
+    output of the new attempt   effect on the log
+    the same as in the log      none
+    more than in the log        the additional output is appended
+    different, or less          the log is cut where they diverge; readers past that point fail the checksum, and start over
 """
 
 from __future__ import annotations

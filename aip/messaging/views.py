@@ -153,7 +153,10 @@ def _failure(
 def row(
     message: Message, progress: Progress, id: str, is_mine: bool, *, sees_all: bool = False
 ) -> ApprovalRow:
-    """Return the inbox row with this id. A reader with `sees_all` may also read people's conversations."""
+    """Return the row `id` of the approval inbox, which describes one of the waits of `message`.
+
+    `is_mine` says whether the reader may decide the row. With `sees_all`, the row may reveal details of private conversations.
+    """
     matches = (
         (wait, asked)
         for wait in open_waits(message, progress)
@@ -183,7 +186,10 @@ def row(
 
 
 def _next_act(message: Message, held: Progress, *, is_readable: bool) -> dict[str, Any]:
-    """Describe what a restored message would do next: the call that awaits approval, or else the message's own call."""
+    """Describe the call that a message restored from a backup would make if it were released.
+
+    This is the call that awaits approval, or else the message's own call. Without `is_readable`, its arguments are hidden.
+    """
     progress, timer = unheld(held), message.timer
     what = "clean-up" if message.cancels else "queued effect" if message.keep_s else "message"
     what = "timer that repeats" if timer and timer.repeats else "timer" if timer else what
@@ -192,7 +198,8 @@ def _next_act(message: Message, held: Progress, *, is_readable: bool) -> dict[st
         call, state = shown_of(asked), "awaited the approval of this call"
     else:
         arguments = codec.as_json(codec.decode(message.payload))
-        if message.keep_s:  # The rest of the payload is metadata about the sender.
+        # A queued effect wraps its arguments in "request", beside metadata about the sender.
+        if message.keep_s:
             arguments = arguments["request"]
         agent = plain_type(message.recipient) + (
             f"/{message.recipient.partition('/')[2]}" if is_readable else ""
@@ -214,7 +221,7 @@ def _next_act(message: Message, held: Progress, *, is_readable: bool) -> dict[st
 
 
 def waiting(message: Message, progress: Progress) -> list[WaitingMessage]:
-    """Return the approvals, questions and effects in doubt that a message is waiting for."""
+    """Return a view of each approval, question and unknown effect outcome that a message is waiting for."""
     return [_waiting(message, wait) for wait in waits_of(message, progress) if wait.kind != "sleep"]
 
 

@@ -1,14 +1,17 @@
 """Indexes the open waits of a project's messages by age, so that listing a page stays fast however many there are.
 
-Each row is in the following lists, and each list has a sorted *lane* for each kind and agent:
+A *row* is one request that a wait makes, such as an approval or a question. Each row is in several of the lists below. A list
+is split into sorted *lanes*, one for each kind of request and agent type.
 
-    `shared` or `private`    whether its message is in a person's conversation
-    its `Audience`           the people who may approve or answer it
-    ("of", PERSON)           the owners of that conversation
-    ("not", PERSON)          the requester, if they may not approve their own request
-    ("event", QUEUE)         the event that it waits for
+    list               the rows that it contains
+    "private"          those whose message belongs to a person's conversation
+    "shared"           all other rows
+    an `Audience`      those that this group of people may approve or answer
+    ("of", PERSON)     those from the conversations of PERSON
+    ("not", PERSON)    those that PERSON requested, and so may not approve
+    ("event", QUEUE)   those that wait for an event from QUEUE
 
-A page merges the lanes that its reader may see. Only per-person lists are read completely, to compute the total.
+A page of results merges the lanes that its reader may see. Only per-person lists are read completely, to compute the total.
 """
 
 from __future__ import annotations
@@ -66,7 +69,7 @@ class Found(NamedTuple):
 
 
 def open_waits(message: Message, progress: Progress) -> tuple[Wait, ...]:
-    """Return a message's open waits, including a scheduled message's waits for events, which only its error records."""
+    """Return a message's open waits. For a sleeping message, return its waits for outside events, parsed from its error."""
     if progress.state is not State.SCHEDULED or progress.error is None:
         return waits_of(message, progress)
     due = ((record, wakes_at(record, progress.at)) for record in records(progress.error) if event_in(record))
@@ -74,7 +77,7 @@ def open_waits(message: Message, progress: Progress) -> tuple[Wait, ...]:
 
 
 def asks(message: Message, wait: Wait) -> Iterator[tuple[str, Asked]]:
-    """Yield the id and request of each row of a wait: one row per question, and none for a sleep."""
+    """Yield (inbox row id, request) for each request in `wait`. Each question is a request of its own; a plain sleep has none."""
     return ((f"{message.id}/{asked.digest}", asked) for asked in asked_in(wait.error))
 
 

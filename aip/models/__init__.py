@@ -1,13 +1,15 @@
 """Models as agents, and agents that use models. Begin with `llm_agent.py`, the loop of a model and its tools.
 
-    agent.py     `ModelAgent`, which calls the vendors' APIs and meters each call
-    proxy        the same path for programs that call a vendor's API themselves
-    routing      which model answers a call, and when: fallbacks and rate limits
-    input        what a model is shown: history, tools, the context window
-    profiles     what is known of a model by its name: provider, prices, window, settings
+    module     contents
+    agent.py   `ModelAgent`, which calls the vendors' APIs and meters each call
+    proxy      the same metered access, for programs that call a vendor's API themselves
+    routing    which model answers a call, and when: fallbacks and rate limits
+    input      what a model is shown: history, tools, the context window
+    profiles   what is known about a model from its name: provider, prices, context window, settings
 
-Plans, chats and adapters use the last three without the agents, so the agents are imported on first use. The errors are
-imported eagerly, because an error from another process can be restored to its class only if that class is defined.
+Plans, chats and adapters use `routing`, `input` and `profiles` without needing the agent classes, so those classes are imported
+on first use. The errors are imported eagerly, because an error from another process can be restored to its class only if that
+class is defined.
 """
 
 from importlib import import_module

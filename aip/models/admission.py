@@ -1,18 +1,19 @@
 """Adjusts a vendor's concurrency and rate limiter (its gate, `routing/vendor_gate.py`) after each model call.
 
-outcome                                   the gate                      the call
-a quick answer                            allows more calls at once
-a late answer from a server that queues   allows fewer
-a time-out, 503 or 529                    allows half as many           uses one of its `retries`
-429                                       pauses, and finds the rate    keeps its place in the queue, or falls back
-a rare 429, or a call's fourth            is unchanged                  waits by itself
-429 for this call alone                   is unchanged                  waits by itself
-429 longer than a chat may wait           is unchanged                  fails, and so does the chat turn
-429 that asks for more than `WAIT_S_MAX`  is unchanged                  fails, since a quota is used up
-only 429s for `WAIT_S_MAX`                fails its waiting calls       fails
+    the vendor's response                         effect on the gate                  effect on the call
+    a quick answer                                allows more concurrent calls        succeeds
+    a slow answer from a server that queues       allows fewer concurrent calls       succeeds
+    a timeout, 503 or 529                         allows half as many calls           uses one of its `retries`
+    429, except as below                          pauses, and learns the rate limit   stays queued, or uses a fallback
+    a rare 429, or a call's fourth or later 429   none                                backs off on its own
+    429 that affects only this call               none                                backs off on its own
+    429 with a delay too long for a chat          none                                fails, and so does the chat turn
+    429 with a delay above `WAIT_S_MAX`           none                                fails, since a quota is used up
+    nothing but 429 for `WAIT_S_MAX` seconds      fails all waiting calls             fails
 
-A vendor may refuse a single request for its size, but report that as a rate limit. So a long or repeated pause stops the gate
-only if another call was also refused, or is waiting for the rate limit. One call causes at most one long pause of the gate.
+A vendor may refuse a single request for its size, but report that as a rate limit. So a long or repeated 429 pauses the whole
+gate only if another call was also refused, or is waiting for the rate limit. One call causes at most one long pause of the
+gate.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ UNUSED_S_MAX = 2.0
 ASKED_S_MIN = 0.1
 FALLBACK_AFTER_S = 1.0
 CHAT_LOOK_S = 5.0  # How often a waiting chat checks whether the vendor's gate is paused for too long.
-# The maximum number of times that one call may pause the vendor's gate, so that an oversized request cannot block the others.
+# The maximum number of times that one call's 429 responses may pause all calls to the vendor. Without it, an oversized request
+# that is always refused would block the others.
 PAUSES_MAX = 3
 REFUSALS_MAX = 30  # The maximum number of 429 responses for one call. Reaching it takes about twenty minutes.
 # Occasional 429 responses do not pause the vendor's gate. Each request earns an allowance of TOLERATED such responses, up to
@@ -51,7 +53,11 @@ BACKOFF = Backoff(initial_s=0.25, max_s=60.0)
 
 
 def lane_of(config: ModelConfig) -> Lane:
-    """Return the `Lane` that identifies a model's queue. The vendor account is identified by the names of its secrets."""
+    """Return the id and concurrency limit of the queue in which a model's calls wait.
+
+    Models share a queue if they have the same URL, model name and account. The account is identified by the names of its
+    secrets.
+    """
     headers: Mapping[str, str] = {name.lower(): value for name, value in config.headers.items()}
     account = sorted(
         header for header in headers.items() if header[0] in ACCOUNT_HEADERS or reference_in(header[1])
@@ -62,9 +68,10 @@ def lane_of(config: ModelConfig) -> Lane:
 
 
 class Admission:
-    """Admits one model call to its vendor's gate. Use `async with` around each attempt.
+    """Admits one model call through its vendor's concurrency and rate limiter. Use `async with` around each attempt.
 
-    A call that `falls_back` does not wait for a rate limit beyond its `retries`.
+    `falls_back` means that the call has a fallback model. Such a call gives up after the model's configured `retries`, instead
+    of waiting out a rate limit.
     """
 
     def __init__(self, call: VendorCall, config: ModelConfig, headers: RateHeaders, falls_back: bool) -> None:
@@ -76,7 +83,7 @@ class Admission:
         self._sent_at = self._alone_s = 0.0
         self._strain: float | None = None
         self._refusals = 0
-        # The queue stores this token instead of the call, to avoid keeping the turn alive.
+        # The shared queue identifies this call by this token. A reference to the call itself would keep its turn in memory.
         self._mark = object()
         self._has_paused_long = False
         self._patient_until = math.inf  # A chat's deadline for waiting, set at its first pause.
@@ -143,7 +150,7 @@ class Admission:
     def streaming(self) -> None:
         if self._strain is None:
             self._strain = (self._now() - self._sent_at) / self._config.idle_timeout_s
-            # A first chunk that arrives quickly already shows that the server has spare capacity.
+            # A quick first chunk already shows that the server has spare capacity, so vote for more concurrent calls.
             self._queue.news.widen += self._strain < EARLY
 
     def answered(self, usage: Usage) -> None:
@@ -159,9 +166,9 @@ class Admission:
             queue.news.widen += -1 if strain > max(LATE, 1.5 * queue.quickest) else 1
 
     def failed(self, error: ModelFailed) -> bool:
-        """Update the vendor's gate after a failed attempt.
+        """Report a failed attempt to the vendor's concurrency and rate limiter.
 
-        Return True if the call should wait without using one of its `retries`.
+        Return True if the call should wait and try again, without counting against the model's configured `retries`.
         """
         queue = self._queue
         if isinstance(error, RateLimited):

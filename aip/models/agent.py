@@ -40,9 +40,11 @@ LIMIT_UNITS = ("tokens", "usd_micro")
 
 
 class ChatAnswer(TypedDict):
-    """`parsed` is the value that fits the schema, where one was given. `usage` is of all attempts together.
+    """The result of a model's `chat` capability.
 
-    `message` is the answer in the form that the next request repeats: with its tool calls and its extra fields.
+    `parsed` is the answer decoded according to the call's `schema`, if it had one. `usage` is the total of all attempts.
+
+    `message` is the assistant message to send back in the next request, including tool calls and vendor-specific fields.
     """
 
     text: str
@@ -64,7 +66,7 @@ class ChatAnswer(TypedDict):
 
 
 class EmbedAnswer(TypedDict):
-    """`vectors` are in the order of the texts. `usage` is of all attempts together."""
+    """The result of a model's `embed` capability: one vector per text, in order, and the total `usage` of all attempts."""
 
     vectors: list[list[float]]
     usage: dict[str, Any]
@@ -178,10 +180,15 @@ class ModelAgent(Agent):
 
     @contextmanager
     def _exchange(self, ctx: Context, limit: dict[str, int] | None, wait: bool) -> Iterator[Exchange]:
-        """Check a call's limits and yield its `Exchange`. The call counts towards `WAITING_MAX` within the context."""
+        """Validate `limit`, and yield the `Exchange` that sends and meters one model call.
+
+        The call counts towards `WAITING_MAX` until the `with` block ends.
+        """
         wrong = [unit for unit, amount in (limit or {}).items() if unit not in LIMIT_UNITS or amount < 0]
         if wrong:
-            raise InvalidPayload(f"limit.{wrong[0]}: limits are whole numbers of {' and '.join(LIMIT_UNITS)}")
+            raise InvalidPayload(
+                f"limit.{wrong[0]}: unknown unit or negative amount; limits are whole numbers of {' and '.join(LIMIT_UNITS)}"
+            )
         if self._calls >= WAITING_MAX:
             raise BulkheadFull(
                 f"too many calls are queued for {self.config.model}: the limit is {WAITING_MAX}"

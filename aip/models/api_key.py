@@ -1,9 +1,9 @@
 """`ApiKey`: the key of one model, which may change while the model runs.
 
-    the key is fetched                        meanwhile, model calls
-    for the first request, and when expired   wait for it
-    `AHEAD_S` before it expires               use the old key, even if the fetch fails
-    after the endpoint has refused it         are resent once if the key has changed (a refused call is not billed)
+    when the key is fetched                  what model calls do meanwhile
+    at the first request, or after expiry    they wait for the key
+    `AHEAD_S` seconds before expiry          they use the old key, even if the fetch fails
+    after the endpoint has refused the key   they are resent once if the key has changed (a refused call is not billed)
 
 Only one fetch runs at a time, in a thread, and all calls share its outcome. Cancelling a call does not cancel the fetch. The
 key comes from a secret (`aip/secret.py`) or from the machine's cloud credentials (`cloud.py`).
@@ -136,6 +136,6 @@ class ApiKey:
                 hint="can this machine reach the login service, or the keyring?",
             )
         if (error := reading.result()) is not None:
-            # Each call gets its own error object, of a class that is not charged to the budget.
+            # Give each waiting call its own error object. Both classes mean that the failed call costs no budget.
             kind: type[ModelFailed] = Unreachable if isinstance(error, Unreachable) else Rejected
             raise kind(error.message, hint=error.hint, is_of_key=True)

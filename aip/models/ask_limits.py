@@ -2,16 +2,18 @@
 
 A model may invent tool names, repeat itself and write invalid JSON. It gets a warning before it is stopped.
 
-    tool call                                  the model reads           the ask ends
-    a name that was not offered                `refused: …`
-    more calls at once than CALLS_AT_ONCE_MAX  `refused: …`
-    arguments that do not fit the tool         `error: …`                in the third step in a row: BadArguments
-    the same call again, without progress      its result, and a note    after `repeats_max` of them: Looped
-    a failed effect, repeated (`aip/v2`)       its error, and a note     after `repeats_max` of them: Looped
-    the same effect a third time (`aip/v2`)    `refused: …`              after `repeats_max` of them: Looped
+    tool call                                reply to the model          error that aborts `ask`
+    to a tool that was not offered           `refused: …`                none
+    beyond CALLS_AT_ONCE_MAX in one answer   `refused: …`                none
+    with invalid arguments                   `error: …`                  BadArguments, in the third step in a row
+    repeated without progress                its result, and a warning   Looped, after `repeats_max` repeats
+    a failed effect, repeated (*)            its error, and a warning    Looped, after `repeats_max` repeats
+    the same effect a third time (*)         `refused: …`                Looped, after `repeats_max` repeats
 
-Progress means a call that is new in this ask, or a new result for an earlier call. So polling a job that advances, or running
-the tests after each edit, is not a loop. Time is ignored, because a replay must reach the same verdict.
+(*) These rows apply only under `aip/v2`, not under `aip/v1`.
+
+Progress means a tool call that is new in this `ask` call, or a new result for an earlier tool call. So polling a job that
+advances, or running the tests after each edit, is not a loop. Time is ignored, because a replay must reach the same verdict.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from .input.tool_list import ends_the_ask
 
 STEPS_MAX = 2_000  # The hard limit, regardless of configuration.
 REPEATS = 6  # The default of `repeats_max`.
-REPEATS_NOTED = 3  # The model is warned from this repetition on.
+REPEATS_NOTED = 3  # The model is warned once it has repeated the same tool call this many times.
 # The maximum number of identical effects without progress. A third is more likely a duplicate refund than a poll.
 SAME_EFFECT_MAX = 2
 SLIPS_MAX = 2  # The maximum number of consecutive steps in which one tool gets only invalid arguments.
@@ -51,7 +53,7 @@ class CheckedCall:
 
 @dataclass(slots=True)
 class AskLimits:
-    """Counts the steps and checks the tool calls of one ask. No I/O."""
+    """Counts the steps and checks the tool calls of one `LLMAgent.ask` call. Does no I/O."""
 
     tools: Mapping[str, Tool]
     steps_max: int
@@ -59,14 +61,15 @@ class AskLimits:
     own_effects: Container[str] = ()  # The agent's own capabilities that count as effects.
     steps: int = 0
     refused: int = 0
-    _seen: set[tuple[str, int]] = field(default_factory=set)  # The key and result hash of each call so far.
+    # A (digest of tool name and arguments, hash of the result) pair for each tool call so far.
+    _seen: set[tuple[str, int]] = field(default_factory=set)
     # How many steps have repeated each call since the last progress.
     _repeats: Counter[str] = field(default_factory=Counter)
     _done: Counter[str] = field(default_factory=Counter)  # Successful calls since the last progress.
     # The errors of failed calls that may have had an effect.
     _raised: dict[str, str] = field(default_factory=dict)
     _slips: dict[str, int] = field(default_factory=dict)  # Consecutive steps with invalid arguments, by tool.
-    # Calls of this step, with what was wrong with their arguments.
+    # Maps each tool call of this step that had invalid arguments, by `CheckedCall.key`, to its error message.
     _unfit: dict[str, str] = field(default_factory=dict)
 
     def begin_step(self) -> None:
@@ -119,7 +122,7 @@ class AskLimits:
         return CheckedCall(call, tool, arguments, key)
 
     def failed(self, call: CheckedCall, error: AIPError) -> str:
-        """Return the text that the model gets for a failed call. Raises the error if it must end the ask."""
+        """Return the text that the model gets for a failed tool call. Raises the error if it must abort `LLMAgent.ask`."""
         assert call.tool is not None
         error = call.tool.outcome_of(error)
         if ends_the_ask(call.tool.agent, error):
@@ -153,7 +156,7 @@ class AskLimits:
         for name, count in self._slips.items():
             if count > SLIPS_MAX:
                 raise BadArguments(
-                    f"the model cannot call {name}: {slipped[name]}",
+                    f"the model cannot call {name} with valid arguments: {slipped[name]}",
                     tool=name,
                     steps=self.steps,
                 )

@@ -1,16 +1,17 @@
 """Adds to a model request the files that user messages link to, and the scanned pages that the model opened
 (`reading_tools.py`).
 
-A refused request is retried in the next of these forms, so that no file can break a conversation:
+The request is first sent in form 1 below. Each time it is refused, it is retried in the next form, so that no file can break a
+conversation:
 
 1. all texts and pictures; small PDFs are sent whole if the vendor reads them and the context window bounds their cost;
-2. with the other pictures scaled down (`large_pictures.py`), and then with the text of each PDF instead of the PDF;
-3. with fewer pictures: first omitting one at a time, since it may be the cause, and finally omitting all;
+2. with large embedded pictures scaled down (`large_pictures.py`), and then with the text of each PDF instead of the PDF;
+3. with fewer pictures: first omitting one at a time, to find a picture that causes the refusal, and finally omitting all;
 4. without the file-reading tools if the caller has no other tools, since the model may not support tools;
 5. with a quarter of the text, and then a sixteenth.
 
-Each text gets a minimum share of the space, and the rest goes to the newest message's files first. The model is told what is
-missing from each file, and the answer's `left_out` reports the same to the user.
+Each file's text gets a minimum share of the context window, and the remaining space goes to the newest message's files first.
+The model is told what is missing from each file, and the answer's `left_out` reports the same to the user.
 
 A model with a workspace can process data with commands, so it need not read the data. It gets only the head and size of a large
 table, and the location of a file that has no text.
@@ -99,7 +100,10 @@ async def with_files(
     config: ModelConfig | None,
     answer: Callable[[Request], AsyncGenerator[dict[str, Any], None]],
 ) -> AsyncGenerator[dict[str, Any], None]:
-    """Yield the answer to the first form of the request that the model accepts. The last part adds `files` and `left_out`."""
+    """Add the linked files to `request`, and yield the parts that `answer` streams for it.
+
+    If the model refuses the request, retry with less file content. The last part gains the keys `files` and `left_out`.
+    """
     window = config.context_tokens or 0 if config else 0
     pdf_tokens = window if config and config.provider in READ_PDF and not config.is_context_approximate else 0
     files = await _read(ctx, request, bool(pdf_tokens))
@@ -152,7 +156,11 @@ def _may_be_caused_by_files(error: AIPError) -> bool:
 
 
 def _picture_subsets(pictures: list[_Picture], is_full: bool) -> Iterator[list[_Picture]]:
-    """Yield subsets of the pictures (newest first) to try in turn. A refusal costs nothing, but does not name the bad picture."""
+    """Yield subsets of `pictures`, which are ordered newest first, to retry a refused request with.
+
+    A refusal is free but does not name the bad picture, so subsets are tried. `is_full` means that the request was too large or
+    costly.
+    """
     by_size = sorted(pictures, key=lambda picture: -len(picture.data))
     halves = [count for shift in range(1, 8) if (count := len(pictures) >> shift)]
     choices = [
@@ -171,7 +179,10 @@ def _picture_subsets(pictures: list[_Picture], is_full: bool) -> Iterator[list[_
 
 
 async def _read(ctx: Context, request: Request, takes_pdf: bool) -> list[_File]:
-    """Load the request's files, newest first. A file linked twice keeps its first position, to preserve prompt caches."""
+    """Load the files that the request links to, newest first.
+
+    A file that is linked twice is shown at its first link, so that earlier messages stay unchanged for the prompt cache.
+    """
     attached: dict[str, tuple[int, File]] = {}
     copies: dict[File, _File] = {}
     has_workspace = any(
@@ -228,7 +239,8 @@ async def _data_note(ctx: Context, link: File, file: _File) -> str:
     name, text, problem = file.name, file.text, file.view.problem
     where = "The whole file is in /attachments: work on it with commands."
     if problem and name.lower().endswith(PLAIN_TABLES) and file.view.document.mime.startswith("text/"):
-        with suppress(NotFound):  # The file is too long for a view, or its encoding is unknown.
+        # The table was too long to parse or has an unknown encoding, so read its raw text.
+        with suppress(NotFound):
             text = (await turn_of(ctx).read_file(link.link, True))[0].decode(errors="replace")
     if len(text) <= TABLE_CHARS_MAX or not name.lower().endswith(TABLES):
         return problem and f"[{name} is not shown ({problem.partition('; ')[0]}). {where}]"
@@ -285,7 +297,10 @@ def _shown(request: Request, files: list[_File], form: _Form) -> tuple[Request, 
 
 
 def _parts(file: _File, share: int, pictures: list[_Picture], opener: str) -> tuple[list[Any], str, bool]:
-    """Return the content parts for a file, a note on what they omit, and whether the model could read more with its tools."""
+    """Return a file's content parts, a note on what they omit, and whether the model could read more with its tools.
+
+    `share` is the number of characters to show. `opener` is the name of the tool that opens a page, or "".
+    """
     name, document, seen = file.name, file.view.document, {picture.page for picture in pictures}
     is_picture = document.mime.startswith("image/") and len(document.pages) == 1
     unseen = [page for page in file.view.scans if page not in seen]

@@ -1,16 +1,15 @@
-"""Checks the `settings` and `web_search` of one call.
+"""Checks the `settings` and `web_search` arguments of one model call.
 
-Each setting is applied or refused by name; the plan's value takes precedence.
+A setting that the model's API lacks is refused with an error that names it. A value in the plan overrides the call's value.
 
-    setting                                chat   responses   messages
-    top_p, reasoning_effort                yes    yes         yes
-    parallel_tool_calls                    yes    yes         yes
-    verbosity                              yes    yes
-    seed, presence_, frequency_penalty     yes
+    setting                                        the APIs that support it
+    top_p, reasoning_effort, parallel_tool_calls   `chat`, `responses`, `messages`
+    verbosity                                      `chat`, `responses`
+    seed, presence_penalty, frequency_penalty      `chat`
 
-`web_search` has the format of `web_search_options` in chat completions, plus `filters` from Responses, `max_uses` from
-Messages, and `sources`, which requests the pages that were found but not cited. The formats follow the types of the `openai`
-and `anthropic` packages.
+`web_search` has the format of `web_search_options` in chat completions. It also takes `filters` from OpenAI's Responses API,
+`max_uses` from Anthropic's Messages API, and `sources`, which requests the pages that were found but not cited. The formats
+follow the types of the `openai` and `anthropic` packages.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ SEARCH_LACKING = {
     "responses": ("filters.blocked_domains", "max_uses"),
     "messages": ("search_context_size",),
 }
-# Each setting's key in a plan's model.
+# Maps a call setting's name to the key that sets it in a plan's model configuration.
 KEYS = {"reasoning_effort": "reasoning", "seed": "seed", "top_p": "top_p"}
 # Other `extra_body` fields that control a setting, besides the field with the setting's own name.
 FIELDS = {"reasoning_effort": FILLED["reasoning"], "verbosity": ("text.verbosity",)}
@@ -103,11 +102,14 @@ def _checked(what: str, given: Mapping[str, Any], kind: type[_Fields]) -> dict[s
     try:
         return dict(msgspec.to_builtins(msgspec.convert(given, kind)))
     except msgspec.ValidationError as error:
-        raise InvalidPayload(f"{what}: {str(error)[:200]}") from None
+        raise InvalidPayload(f"invalid {what}: {str(error)[:200]}") from None
 
 
 def in_force(given: Mapping[str, Any], config: ModelConfig) -> dict[str, Any]:
-    """Return the plan's settings, plus the call's where the plan has none. Raises `Rejected` for a setting that the API lacks."""
+    """Merge the call's settings (`given`) with the plan's (`config`); the plan wins on a conflict.
+
+    Raises `Rejected` for a setting that the model's API lacks.
+    """
     planned = {name: value for name, key in KEYS.items() if (value := getattr(config, key)) is not None}
     if not given:
         return planned
@@ -161,6 +163,6 @@ def search_in(search: Mapping[str, Any] | None, api: str) -> dict[str, Any] | No
         other = "responses" if api == "messages" else "messages"
         raise Rejected(
             f"web_search.{option}: the search of `api: {api}` has no such option",
-            hint=f"leave it out in the code, or let a model with `api: {other}` answer",
+            hint=f"remove the option from the call, or use a model with `api: {other}`",
         )
     return options

@@ -11,19 +11,20 @@ stream that ends with neither a `finish_reason` nor `[DONE]` was cut off. A frag
 `id`, or else by `index`: a different id means a different call, whatever the index. A fragment with neither continues the
 previous call, unless that call is complete and the fragment names a function.
 
-**Extra fields.** An endpoint may put fields into an assistant message that OpenAI's format does not have, and refuse the next
-request (400) when they are missing beside the tool calls:
+**Extra fields.** An endpoint may add fields to an assistant message that OpenAI's format does not have. If the next request
+repeats that message's tool calls without those fields, the endpoint may refuse it with status 400:
 
+    vendor       extra field (source)
     Gemini       extra_content.google.thought_signature of a tool call (ai.google.dev, "Thought signatures")
-    DeepSeek     reasoning_content, also where it is "" (api-docs.deepseek.com, "Thinking Mode")
+    DeepSeek     reasoning_content, even if it is "" (api-docs.deepseek.com, "Thinking Mode")
     OpenRouter   reasoning_details (openrouter.ai, "Reasoning Tokens")
     Mistral      thinking, as a part of `content` (docs.mistral.ai, "Reasoning")
-    LiteLLM      the signature behind `__thought__` in a tool call's id (litellm_core_utils/prompt_templates/factory.py)
+    LiteLLM      Gemini's signature, after `__thought__` in a tool call's id (litellm_core_utils/prompt_templates/factory.py)
 
-So this module does not rely on their names. Every non-standard field is kept, up to `EXTRA_BYTES_MAX` per answer, and sent back
-unchanged to that endpoint only (`history.py`), unless it refuses the field (`dialect.py`). In a stream, such a field arrives in
-fragments. Strings are concatenated, including those in adjacent parts of the same type; for other values the last fragment
-wins.
+These fields vary, so this module does not rely on their names. Every non-standard field is kept, up to `EXTRA_BYTES_MAX` per
+answer. It is sent back unchanged, and only to the same endpoint (`history.py`), unless that endpoint refuses it (`dialect.py`).
+In a stream, such a field arrives in fragments. Strings are concatenated, including those in adjacent parts of the same type;
+for other values the last fragment wins.
 """
 
 from __future__ import annotations
@@ -68,7 +69,9 @@ MESSAGES_MAX = 10_000
 TOOLS_MAX = 512  # Endpoints accept at most 128 tools; this only bounds the work of measuring a request.
 # The size limit for one answer's extra fields: about 500,000 tokens of thinking, which every later step resends.
 EXTRA_BYTES_MAX = 2 * 2**20
-PARTS = "aip_parts"  # The extra field that holds the parts of a Responses or Messages answer (`history.py`).
+# The message field that keeps the original content parts of an answer from OpenAI's Responses API or Anthropic's Messages API
+# (`history.py`).
+PARTS = "aip_parts"
 ROLES = ("system", "developer", "user", "assistant", "tool")
 TOOL_CHOICES = ("auto", "none", "required")
 ToolChoice = str | dict[str, Any]  # One of TOOL_CHOICES, or {"type": "function", "function": {"name": …}}.
@@ -186,10 +189,10 @@ def _check_tool_choice(choice: ToolChoice, tools: list[dict[str, Any]]) -> None:
     if isinstance(choice, str):
         if choice not in TOOL_CHOICES:
             raise InvalidPayload(
-                f"tool_choice: {choice[:80]!r}; use {', '.join(TOOL_CHOICES)}, or name a function"
+                f"tool_choice: {choice[:80]!r} is invalid; use {', '.join(TOOL_CHOICES)}, or name a function"
             )
         if choice == "required" and not tools:
-            raise InvalidPayload("tool_choice: required, but there are no tools to choose from")
+            raise InvalidPayload("tool_choice is 'required', but there are no tools to choose from")
         return
     function = choice.get("function")
     name = function.get("name") if isinstance(function, Mapping) else None
@@ -351,7 +354,9 @@ def typed_parts(parts: Any) -> list[Mapping[str, Any]]:
     if not isinstance(parts, list) or not all(
         isinstance(part, Mapping) and isinstance(part.get("type"), str) for part in parts
     ):
-        raise Garbage("the endpoint's answer has no list of typed parts")
+        raise Garbage(
+            "the endpoint's answer is malformed: its content is not a list of objects with a `type`"
+        )
     if len(parts) > PARTS_MAX:
         raise Garbage(f"the endpoint's answer has {len(parts)} parts; at most {PARTS_MAX} are taken")
     return parts
@@ -545,7 +550,10 @@ class StreamedAnswer(EventStream):
         self._texts_in_parts = len(self._text)
 
     def _broken(self, error: Any) -> Exception:
-        """Build the error for a failure within the stream. The call is free if the error has a status and precedes all output."""
+        """Build the exception for an error that the endpoint reports in the middle of a stream.
+
+        The model call counts as free only if the error has an HTTP status and came before any output.
+        """
         failure = endpoint_error(error)
         begun = self._text or self._calls or self._usage
         failure.cost_unknown = bool(begun) or "status" not in failure.details
@@ -555,7 +563,7 @@ class StreamedAnswer(EventStream):
         index = given.get("index")
         index = index if isinstance(index, int) and not isinstance(index, bool) else None
         if index is not None and not 0 <= index < TOOL_CALLS_MAX:
-            raise Garbage(f"the endpoint's stream has a tool call at index {str(index)[:40]!r}")
+            raise Garbage(f"the endpoint's stream has a tool call at the invalid index {str(index)[:40]!r}")
         function = as_mapping(given.get("function")) or {}
         identity, name = str(given.get("id") or ""), str(function.get("name") or "")[:NAME_CHARS_MAX]
         call = self._call_of(index, identity, name)

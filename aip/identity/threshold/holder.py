@@ -1,18 +1,20 @@
 """A share holder: stores one node's key shares, and uses them only for requests that it has verified.
 
-    request                   condition
-    cosign a checkpoint       it continues the last one that this holder saw, and the stated time is now
-    sign a document           such a checkpoint has the entry that this holder derives from the document
-    deal                      such a checkpoint has the entry that this holder derives from the terms
-    advance to a later epoch   all its holders have confirmed it; this holder took part, or more than t current holders did
+    request                          condition
+    cosign an audit log checkpoint   it extends the last checkpoint that this holder saw, and the stated time is now
+    sign a document                  a checkpoint that extends the last one includes an audit entry for that document
+    distribute (deal) new shares     a checkpoint that extends the last one includes an audit entry for that dealing
+    advance to a later epoch         all holders of that epoch have confirmed it; and either this holder took part in
+                                     the dealing, or more of the current holders did than may be faulty
 
 Guarantees
-  - A new share is on disk before it is confirmed, and the old one is erased only for a confirmed record. One file has both.
+  - A new share is on disk before it is confirmed. The old share is erased only once all holders confirm. One file has both.
   - Nonces are in memory only, bound to one message, and removed before they are used. So neither a crash nor a folder from a
     backup can bring one back.
 
-Limits: a holder pins the audit log's name and history but not its key, which a restored data directory may have lost. Use of
-the data directory's encryption key is not logged, since that key is needed before the log opens.
+Limits: a holder checks the audit log's name and history. It does not check the key that signs the log, because a restored data
+directory may have lost that key. Use of the data directory's encryption key is not logged, since that key is needed before the
+log opens.
 """
 
 from __future__ import annotations
@@ -99,7 +101,8 @@ class _PendingSignature:
 class Holder:
     """Holds one node's key shares, and handles one request at a time.
 
-    `unseals` permits requests for the data directory's encryption key, and is set only while a platform starts.
+    With `unseals`, the holder answers requests for its part of the data directory's encryption key. The flag is set only while
+    a platform starts.
     """
 
     def __init__(
@@ -119,7 +122,7 @@ class Holder:
         try:
             request = _requests.decode(payload)
         except ValueError as error:
-            raise HolderRefused(f"not a request for a holder: {error}") from None
+            raise HolderRefused(f"the payload is not a request for a holder: {error}") from None
         return encode(self._answer(request))
 
     def _answer(self, request: Request) -> object:
@@ -159,7 +162,7 @@ class Holder:
         return Presence(tuple(held), tuple(later))
 
     def _settle(self, record: KeyRecord) -> Holding:
-        """Advance to the record's epoch if the record can be trusted, and return the resulting state."""
+        """Adopt a newer key record if it can be trusted. Return this holder's resulting state for that key."""
         new, holding = record.committee, self._store.read(record.committee.id)
         old, pending = holding.record.committee if holding.record else None, holding.pending
         if old is not None and new.epoch <= old.epoch:
@@ -174,13 +177,17 @@ class Holder:
         )
         self._store.write(new.id, holding)
         if has_dealt:
-            self._participant = None  # Discard the dealt shares, which could rebuild the old share.
+            # Discard the shares that this holder dealt, since together they reveal its old share.
+            self._participant = None
         if share is not None:
             self._remove_other_sharings(record.key)
         return holding
 
     def _remove_other_sharings(self, key: SharedKey) -> None:
-        """Erase shares of this key left over from an interrupted dealing or from before a recovery, since refreshes miss them."""
+        """Erase this holder's other shares of the same key, left by an interrupted dealing or from before a recovery.
+
+        They are stored under other ids, so refreshing the key's shares would never replace them.
+        """
         for id in set(self._store.ids()) - {key.committee.id}:
             other = self._store.read(id)
             shared = other.record.key if other.record else other.pending[0] if other.pending else None
@@ -191,7 +198,9 @@ class Holder:
 
     def _dealing(self, session: bytes) -> Participant:
         if self._participant is None or self._participant.session != session:
-            raise HolderRefused("this holder was restarted, or has joined another dealing")
+            raise HolderRefused(
+                "unknown dealing session: this holder was restarted, or has joined another dealing"
+            )
         return self._participant
 
     def _share_to_deal(self, terms: Terms, proof: LogProof | None) -> bytes | None:
@@ -199,9 +208,11 @@ class Holder:
         if holding.record is not None:
             old = holding.record.committee
             if new.epoch <= old.epoch or (new.group, new.log) != (old.group, old.log):
-                raise HolderRefused(f"the dealing does not continue epoch {old.epoch}, which this holder has")
+                raise HolderRefused(
+                    f"the dealing is not a valid successor to this holder's current epoch, {old.epoch}"
+                )
         elif len({new.id, *self._store.ids()}) > KEYS_MAX:
-            raise HolderRefused(f"this holder has shares of {KEYS_MAX} keys already")
+            raise HolderRefused(f"key limit reached: this holder has shares of {KEYS_MAX} keys already")
         if new.log:
             self._verify(new, proof, requests.dealing_entry(terms))
         return holding.share if holding.record is not None and holding.record.key == terms.source else None
@@ -220,7 +231,9 @@ class Holder:
             self._verify(key.committee, request.proof, requests.signing_entry(subject))
             message = subject.message
         elif abs(subject - self._clock()) > LEEWAY_S:
-            raise HolderRefused("the cosignature would state another time than this holder's clock shows")
+            raise HolderRefused(
+                "clock mismatch: the cosignature would state another time than this holder's clock shows"
+            )
         else:
             message = signed_note.cosigned(self._verify(key.committee, request.proof, None).text, subject)
         nonces, commitment = frost.commit(share, self._entropy)
@@ -232,7 +245,7 @@ class Holder:
     def _sign(self, request: requests.Sign) -> bytes:
         promise = self._promises.pop(request.session, None)
         if promise is None:
-            raise HolderRefused("the nonces of this signature were used, or lost in a restart")
+            raise HolderRefused("cannot sign: the nonces of this signature were used, or lost in a restart")
         key, share = self._share(promise.request.id, promise.request.epoch, "ed25519")
         index, commitments = key.committee.index(self.identity.public), request.commitments
         if (
@@ -241,12 +254,16 @@ class Holder:
             or not all(1 <= signer <= len(key.committee.holders) for signer in commitments)
             or not all(frost.is_commitment(pair) for signer, pair in commitments.items() if signer != index)
         ):
-            raise HolderRefused("the commitments are too few, outside the group, or lack this holder's")
+            raise HolderRefused(
+                "cannot sign: the commitments are too few, lie outside the group, or lack this holder's commitment"
+            )
         return frost.Signing(key.public, promise.message, commitments).sign(index, share, promise.nonces)
 
     def _unseal(self, request: requests.Unseal) -> bytes:
         if not self._unseals or not is_box_key(request.public):
-            raise HolderRefused("the key of a data directory is given out only at a start, and encrypted")
+            raise HolderRefused(
+                "request refused: the data directory's key is given out only at a start of the platform, and only encrypted"
+            )
         from . import bls
 
         _, share = self._share(request.id, request.epoch, "bls12-381")
@@ -258,11 +275,13 @@ class Holder:
         if holding.record is None or holding.share is None or holding.record.committee.group != group:
             raise HolderRefused("this holder has no share of that key")
         if (held := holding.record.committee.epoch) != epoch:
-            raise HolderRefused(f"this holder has a share of epoch {held}, not of epoch {epoch}")
+            raise HolderRefused(
+                f"wrong key epoch: this holder has a share of epoch {held}, not of epoch {epoch}"
+            )
         return holding.record.key, holding.share
 
     def _verify(self, committee: Committee, proof: LogProof | None, entry: Entry | None) -> Checkpoint:
-        """Verify a checkpoint and the entry's inclusion in it, and store it as the last checkpoint seen."""
+        """Verify the audit log checkpoint in `proof`, and that it includes `entry`. Store it as the last checkpoint seen."""
         if proof is None or (checkpoint := signed_note.parse(proof.note)).origin != committee.log:
             raise HolderRefused(f"the request has no checkpoint of the audit log {committee.log}")
         if entry is not None:
@@ -271,7 +290,7 @@ class Holder:
             )
             logged = read_document(proof.line)
             if any(logged.get(name) != value for name, value in msgspec.structs.asdict(entry).items()):
-                raise HolderRefused("the entry in the audit log is about something else")
+                raise HolderRefused("the entry in the audit log is about something else than this request")
         witness = Witness(self._witness_key, self._store.checkpoints(committee.id))
         log = Verifier.parse(proof.log_key)
         witness.add_checkpoint(proof.old_size, proof.consistency, proof.note, log, int(self._clock()))
@@ -305,7 +324,7 @@ class HolderFolder:
             return
         with path.open("r+b", buffering=0) as old:
             write_private(path, msgspec.json.encode(holding), replace=True)
-            # Do not wipe a file that a backup hard-links.
+            # Wipe the old share only if its file has no link left: a remaining hard link belongs to a backup.
             if not (status := os.fstat(old.fileno())).st_nlink:
                 old.write(bytes(status.st_size))
                 sync_file(old.fileno())

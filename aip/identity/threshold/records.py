@@ -65,7 +65,7 @@ def read_json(path: Path, kind: type[T], hint: str) -> T | None:
 
 
 class Receipt(msgspec.Struct, frozen=True):
-    """A signed message without its body."""
+    """A signed message in which a digest replaces the body. Its signature can still be verified."""
 
     author: bytes
     digest: bytes
@@ -76,7 +76,7 @@ class Receipt(msgspec.Struct, frozen=True):
 
 
 class Signed(msgspec.Struct, frozen=True):
-    """A signed message, valid only for one step in one context, such as the terms of a dealing."""
+    """A signed protocol message. The signature also covers a step name and a context, so it is invalid anywhere else."""
 
     author: bytes
     body: bytes
@@ -104,7 +104,7 @@ def _statement(step: str, context: bytes, digest: bytes) -> bytes:
 
 
 class Recovery(msgspec.Struct, frozen=True):
-    """The public side of a recovery key (`recovery.py`)."""
+    """The public data of a recovery key (`recovery.py`): its public key, and the people who share its private key."""
 
     people: tuple[str, ...]
     commitments: Points
@@ -124,11 +124,11 @@ class Recovery(msgspec.Struct, frozen=True):
 
 
 class Committee(msgspec.Struct, frozen=True):
-    """The holders of a key during one epoch. Each dealing begins the next epoch."""
+    """The nodes that hold shares of a key during one epoch. A new epoch begins each time that new shares are distributed."""
 
-    id: KeyId  # Stays the same in all epochs, even when the key is replaced.
+    id: KeyId  # This id stays the same in all epochs, even when a new key pair replaces the old one.
     group: GroupName
-    # The origin of the audit log that must record each use; empty for a key that signs no documents.
+    # The name of the audit log that must record each use of the key; empty if the key signs no documents.
     log: str
     epoch: int
     holders: Points
@@ -160,7 +160,7 @@ class SharedKey(msgspec.Struct, frozen=True):
 class KeyRecord(msgspec.Struct, frozen=True):
     """A shared key, with each holder's signed confirmation that its share is on disk.
 
-    The body of a confirmation is the share, encrypted for the recovery key.
+    The body of each confirmation is that holder's share, encrypted with the public recovery key.
     """
 
     key: SharedKey

@@ -1,12 +1,13 @@
-"""Recovery shares: a key pair whose private half is shared among people, and exists nowhere else.
+"""The recovery key: a key pair whose private half exists only as shares that people keep.
 
-Holders encrypt each new share with the public half. So the people's shares stay valid through every refresh and replacement,
-even for a key that never existed in one place, and they are useless without the data directory's records.
+Each node that holds a share of a platform key encrypts that share with the public recovery key, whenever it gets a new share.
+So the people's shares stay valid when the platform key is refreshed or replaced, even if that key never existed in one place.
+They are useless without the encrypted shares in the data directory. A person's share is encoded as follows:
 
     code = format (1 byte) · id of the recovery key (4) · index (1) · share (32) · checksum (4, of SHA-256)
 
-A file has the code as 84 hexadecimal digits. Case, spaces, line breaks and the quoting of a mail do not matter, and O, I and L
-count as 0, 1 and 1.
+A share file contains the code as 84 hexadecimal digits. Case, spaces, line breaks and email quote marks are ignored, and O, I
+and L are read as 0, 1 and 1.
 """
 
 from __future__ import annotations
@@ -51,14 +52,15 @@ def deal(people: Sequence[str], need: int, now_s: int, entropy: Entropy) -> tupl
     for person in people:
         if not _PERSON.match(person):
             raise UsageError(
-                f"{person[:80]!r} cannot name a share", hint="use up to 60 letters, digits and . @ + -"
+                f"invalid name of a person: {person[:80]!r} cannot name a share file",
+                hint="use up to 60 letters, digits and . @ + -",
             )
     if len({person.casefold() for person in people}) < len(people):
         raise UsageError("a person is named twice", hint="each gets one share")
     if not 2 <= need <= len(people) <= PEOPLE_MAX:
         raise UsageError(
-            f"a recovery cannot need {need} of {len(people)} people",
-            hint=f"name 2 to {PEOPLE_MAX} people, and need at least 2 of them",
+            f"invalid recovery threshold: a recovery cannot need {need} of {len(people)} people",
+            hint=f"name 2 to {PEOPLE_MAX} people, and require the shares of at least 2 of them",
         )
     coefficients = polynomial(ED25519, ED25519.random(entropy), need, entropy)
     public = sealed_box.public_of(_private(coefficients[0]))
@@ -87,7 +89,10 @@ def parse(text: str, source: str) -> PersonShare:
     digits = codes.pop().translate(str.maketrans("OIL", "011"))
     if stray := re.search("[^0-9A-F]", digits):
         if _BEGIN not in plain and len(digits) != DIGITS:
-            raise BadShare(f"{source} has no recovery share", hint="one follows BEGIN AIP RECOVERY SHARE")
+            raise BadShare(
+                f"{source} has no recovery share",
+                hint="a share starts with the line 'BEGIN AIP RECOVERY SHARE'",
+            )
         raise BadShare(
             f"{source} has {stray.group()!r} in group {stray.start() // 4 + 1}, which is not a hex digit"
         )
@@ -108,20 +113,22 @@ def private_key(recovery: Recovery, shares: Sequence[PersonShare]) -> bytes:
         if share.recovery != recovery.id:
             raise BadShare(
                 f"{share.source} is a share of the recovery key {share.recovery}, not of {recovery.id}",
-                hint=f"it belongs to another data directory or dealing; this recovery takes {recovery}",
+                hint=f"it belongs to another data directory or set of shares; use the shares of {recovery}",
             )
         is_known = 1 <= share.index <= len(recovery.people)
         if not is_known or not is_share(ED25519, recovery.commitments, share.index, share.value):
-            raise BadShare(f"{share.source} is not the share that was dealt")
+            raise BadShare(f"verification failed: {share.source} is not the share that was dealt")
         if share.index in valid:
             raise BadShare(
                 f"{valid[share.index].source} and {share.source} are both the share of "
                 f"{recovery.people[share.index - 1]}",
-                hint=f"it takes {recovery}",
+                hint=f"a recovery needs the shares of {recovery}",
             )
         valid[share.index] = share
     if len(valid) < recovery.need:
-        raise BadShare(f"a recovery takes {recovery}", hint=f"bring {recovery.need - len(valid)} more")
+        raise BadShare(
+            f"too few shares: a recovery takes {recovery}", hint=f"bring {recovery.need - len(valid)} more"
+        )
     return _private(secret_of(ED25519, {index: share.value for index, share in valid.items()}))
 
 
@@ -138,8 +145,8 @@ def recover(record: KeyRecord, shares: Sequence[PersonShare]) -> bytes:
             liars.append(name_of(confirmation.author))
     if len(good) < committee.need:
         raise Corrupt(
-            f"{', '.join(liars)} left wrong shares for a recovery",
-            hint="take the key's record in keys/ from an earlier backup of this data directory",
+            f"cannot recover the key: the holders {', '.join(liars)} stored invalid shares",
+            hint="restore the key's record in keys/ from an earlier backup of this data directory",
         )
     return secret_of(group, good)
 

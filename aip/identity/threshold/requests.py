@@ -27,9 +27,14 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 def signing_entry(document: Signable) -> Entry:
-    """Build the audit entry required to sign a document. Raises `ProofRefused` if the body is not a JSON object."""
+    """Build the audit entry that must be logged before `document` is signed.
+
+    Raises `ProofRefused` if the document's body is not a JSON object.
+    """
     if document.form == "jws" and len(document.message) <= PROOF_MESSAGE_BYTES:
-        raise HolderRefused("a JWS this short could pass for the hashes of another document")
+        raise HolderRefused(
+            "cannot sign a JWS this short: it could be mistaken for another document's hashes"
+        )
     body = read_document(document.body, DOCUMENT_BYTES_MAX)
     kind, about = body.get("type", "card"), body.get("credentialSubject")
     detail = {
@@ -101,7 +106,10 @@ class SumShares(_Request, frozen=True):
 
 
 class Commit(_Request, frozen=True):
-    """A request for FROST's round one, to sign either a document or a cosignature of the proof's checkpoint at a given time."""
+    """Requests a holder's nonce commitment, which is round one of a FROST threshold signature.
+
+    `subject` is the document to sign, or the timestamp with which to cosign the audit log checkpoint in `proof`.
+    """
 
     id: KeyId
     epoch: int
