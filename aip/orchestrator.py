@@ -39,11 +39,11 @@ class Orchestrator:
     def register_agent(
         self, agent: type[Agent] | Agent | Callable[..., Any], capabilities: Sequence[str] = ()
     ) -> str:
-        """Make an agent available to plans, and return its name in them. Raises `UsageError` if it lacks a capability.
+        """Make an agent available to plans, and return the name by which they refer to it.
 
         Args:
             agent: A class or a function, in a module that is not the main script. For an instance, only its class is used.
-            capabilities: Names that the agent must have. They are checked, and do not restrict it.
+            capabilities: Raise `UsageError` if the agent lacks any of these. Its other capabilities stay available too.
         """
         source = type(agent) if isinstance(agent, Agent) else agent
         kind = agent_of(source)

@@ -1,20 +1,23 @@
 """The values of a run: what expressions see, what attempts are given, and what results must be.
 
-Expressions see `inputs`, `run`, `tasks`, and in a `for_each` `item` and `index`. The scope of a task has only those tasks that
-its expressions name; the task depends on all of them, so no expression can read a value that may still change. A scope is built
-once for a generation of the task. It consists of recorded values only, so after a crash it is built again with the same content.
+Expressions see `inputs`, `run` and `tasks`; in a `for_each` they also see `item` and `index`. A task's scope has only the tasks
+that its expressions name. The task depends on those tasks, so no expression can read a value that may still change. A scope is
+built once per task, and again when a person retries the task. It consists of recorded values only, so after a crash it is built
+again with the same content.
 
-    state of tasks.NAME         `tasks.NAME.output` (`tasks.NAME.status` is the state itself)
-    succeeded                   its result; for a `for_each` the list of results in the order of the items (also as `outputs`);
-                                for a vote the tally, for a vote on each item the list of tallies; for a gate the decision
-    failed, skipped, cancelled  null
+    `tasks.NAME.status`          kind of task       `tasks.NAME.output`
+    succeeded                    an ordinary task   its result
+    succeeded                    `for_each`         the list of results, in the order of the items (also as `outputs`)
+    succeeded                    a vote             the tally; with `for_each`, the list of tallies
+    succeeded                    a gate             the person's decision
+    failed, skipped, cancelled   any                null
 
-    `tasks.NAME.added`          by name: `output` and `status` of the tasks that NAME's agent has added to the run and that have
-                                ended. Tasks that wait for NAME see all of them
+An agent may add tasks to its run. `tasks.NAME.added` maps the name of each ended task that NAME added to its `output` and
+`status`. A task that waits for NAME sees all of the added tasks.
 
-`check_result` checks a result against its task's `output.schema` and `output.files`. The rule holds for the answer to each
-attempt: in a `for_each` for the result of each item, in a vote for the answer of each voter. An answer that breaks it fails the
-attempt, which is retried as `retry` says (family transient); it is never passed on.
+`check_result` checks each attempt's answer against its task's `output.schema` and `output.files`. In a `for_each` that is each
+item's result, and in a vote each voter's answer. An invalid answer is never passed on. It fails the attempt with a transient
+error, and the task's `retry` setting applies.
 """
 
 from __future__ import annotations
@@ -40,11 +43,11 @@ from .run_lifecycle import TaskState
 from .run_state import Run
 from .run_tasks import TaskRun
 
-# Receivers store keys to recognise repeats, so a key must not carry a payload.
+# The maximum length of an idempotency key. Receivers store these keys to recognise repeats, so they must be short.
 IDEMPOTENCY_KEY_CHARS_MAX = 512
 # A file name must be a single path segment, so that no file escapes its folder.
 FILE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_. +-]{0,199}\Z")
-# The cost of starting an attempt, in expression steps, and the number of argument bytes that count as one step.
+# A run measures its work in expression steps. Starting an attempt counts as 100 steps, plus one per 16 bytes of arguments.
 START_STEPS, STEP_BYTES = 100, 16
 
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
@@ -98,7 +101,8 @@ class Scopes:
             names = {name for template in _templates(task) for name in template.tasks}
             if task.spec.role not in (Role.UNDO, Role.CLOSE):
                 base = self._scope({need.name: self._seen(need) for need in task.needs if need.name in names})
-            else:  # All work has ended, so every task can be read without waiting for it.
+            # `compensate` and `finally` tasks start after all ordinary tasks have ended, so they can read any task.
+            else:
                 base = self._scope({name: self._seen(self._run.tasks[name]) for name in sorted(names)})
                 assert self._run.verdict is not None
                 state, error = self._run.verdict
@@ -110,7 +114,7 @@ class Scopes:
         return base
 
     def unit(self, task: TaskRun, unit: int, attempt: int) -> dict[str, Any]:
-        """Return the variables for one attempt of one unit. In a `for_each` they include `item` and `index`."""
+        """Return the expression variables for an attempt. In a `for_each`, `unit` determines `item` and `index`."""
         base = self.base(task)
         if attempt > 1:
             base = {**base, "run": {**base["run"], "attempt": attempt}}
@@ -131,7 +135,7 @@ class Scopes:
                     position=str(task.spec.position),
                 )
             voters = task.spec.voter_count
-            # The limit applies to units, and each vote on an item is a unit.
+            # `fan_out_max` limits the number of calls, and each item needs one call per voter.
             items_max = self._limits.fan_out_max // voters
             if len(value) > items_max:
                 raise InvalidPayload(
@@ -167,13 +171,15 @@ class Scopes:
     def arguments(self, task: TaskRun, unit: int, attempt: int) -> tuple[Any, str, bytes]:
         """Return an attempt's arguments, its idempotency key, and the hash of the arguments. Raises `AIPError`.
 
-        After a crash, the arguments must be the same as before. Different arguments would mean that the journal does not match
-        the plan.
+        An attempt that is repeated after a crash must get the same arguments as before. Otherwise the journal does not match
+        the plan, and this raises `Corrupt`.
         """
         if (work := task.cleans) is not None:
             original = self.arguments(self._run.tasks[work.task], work.unit, work.number)
             if original[2] != work.arguments_sha256:
-                raise Corrupt(f"{task.name} would get different arguments from the work that it cancels")
+                raise Corrupt(
+                    f"the arguments of {task.name} differ from those recorded for the attempt that it cleans up"
+                )
             return original
         scope = self.unit(task, unit, attempt)
         arguments = task.spec.arguments.evaluate(scope)
@@ -205,7 +211,7 @@ class Scopes:
         key = template.evaluate(scope)
         if not isinstance(key, str) or not 0 < len(key) <= IDEMPOTENCY_KEY_CHARS_MAX:
             raise InvalidPayload(
-                f"idempotency_key of task {task.name} must be a text of 1 to {IDEMPOTENCY_KEY_CHARS_MAX} characters",
+                f"invalid idempotency_key of task {task.name}: it must be a text of 1 to {IDEMPOTENCY_KEY_CHARS_MAX} characters",
                 position=str(task.spec.position),
             )
         return key
@@ -253,7 +259,7 @@ class Scopes:
         decisions: list[dict[str, Any] | None] = []
         for item, tally in enumerate(task.votes.tallies):
             assert tally is not None, f"task {task.name} has succeeded without a tally of item {item}"
-            # The vote on this item failed, but `allow_failures` tolerated that.
+            # A vote without a decision fails. If its task succeeded anyway, `allow_failures` tolerated the failure.
             undecided = tally.decision is None
             decisions.append(None if undecided else vote.output(tally, self.answers(task, item), rule))
         return decisions

@@ -49,7 +49,7 @@ def view(machine: RunMachine) -> RunView:
 
 
 def short_view(run: Run) -> RunView:
-    """Return only the part of the view that a list of runs needs, which is much cheaper to build."""
+    """Return a reduced view of the run, for lists of runs. It is much cheaper to build than the complete view."""
     tasks = {task.name: {"state": str(task.state), "error": _error(task.error)} for task in run.order}
     return _overview(run, tasks)
 
@@ -201,7 +201,8 @@ def _gate(task: TaskRun, run: Run) -> GateView:
     asked = run.asked_by(task.name)
     if asked is not None and asked.is_doubt:
         result["doubt"] = asked.digest
-    elif asked is not None and asked.schema is None and task.adder is not None:  # An approval or an event.
+    # The gate awaits an approval or an event.
+    elif asked is not None and asked.schema is None and task.adder is not None:
         result |= {"for_task": task.adder.name, "goes_on": asked.goes_on}
         result |= cast(GateView, waiting.shown(asked))
     return result

@@ -1,28 +1,28 @@
 """Schedules: at which times a plan runs, and what happens to times that were missed.
 
-A schedule has a cron expression of five fields (minute, hour, day of month, month, day of week; at most once a minute) and a time
-zone. A *planned time* identifies a run: whatever restarts or repeats, there is one run for each time. Nothing here reads a clock
-or starts anything. `decide` looks at all planned times since the last one that was decided (`upto`). The shell journals the
-result, then starts whatever is `startable`, and journals that it has `begun`.
+A schedule has a cron expression of five fields (minute, hour, day of month, month, day of week; at most once a minute) and a
+time zone. Each time that the expression matches is a *planned time*. It gets at most one run, even across restarts and retries.
+Nothing here reads a clock or starts anything. `decide` handles all planned times after `Progress.upto`. Its caller journals the
+result, starts the runs that `startable` returns, and records each start with `begun`.
 
 Every planned time has exactly one outcome:
 
-    it is noticed                       outcome
-    on time                             owed (its run will start), or skipped by `overlap`
-    more than LATE_S late               owed or missed, by `catch_up`: none of them, the newest one, or all (the newest ten)
-    while the schedule is paused        none: `resumed` continues with the next time from then on
+    when the time is noticed       outcome
+    on time                        its run will start (it is *owed*), unless `overlap` skips it
+    more than LATE_S late          it is missed, unless `catch_up` selects it (none, the newest, or the newest ten)
+    while the schedule is paused   it is ignored; after `resumed`, the schedule continues with the next time
 
-    overlap   a time that comes while an earlier run has not ended       owed runs start
-    skip      is skipped                                                 one after the other
-    queue     waits; at most WAITING_MAX times do, others are skipped    one after the other
-    allow     starts, up to RUNNING_MAX at once, others are skipped      at once
+    `overlap`   if a run is due while an earlier run has not ended                owed runs start
+    skip        the new run is skipped                                            one after the other
+    queue       it waits, or is skipped if WAITING_MAX runs already wait          one after the other
+    allow       it starts, or is skipped if RUNNING_MAX runs are already active   at once
 
-A late time that is caught up is not skipped again: it waits for its turn even under `skip`.
+A missed time that `catch_up` selects is never skipped. Even with `overlap: skip`, its run waits for the earlier run to end.
 
 `aip/base/formats/cron.py` has the rules for daylight saving.
 
-`jitter` delays the start of a run by an amount that follows from the schedule's name and the time, so it is the same after a
-restart.
+`jitter` delays the start of a run. The delay is derived from the schedule's name and the planned time, so it is the same after
+a restart.
 """
 
 from __future__ import annotations
@@ -91,19 +91,19 @@ class Schedule(msgspec.Struct, frozen=True):
     Args:
         name: The schedule's name, or "" to use the plan's name.
         cron: The times, as minute, hour, day, month and weekday.
-        created_at: The current time, in seconds since the Unix epoch. The first run is the first time after it.
+        created_at: The current time, in seconds since the Unix epoch. Only later times get a run.
         template: Set by AIP: the prepared run that is copied for each scheduled run.
         plan: Set by AIP: the name of the plan.
-        by: Set by AIP: the person who has created it.
+        by: Set by AIP: the person who created the schedule.
         timezone: The time zone of `cron`, such as `Europe/Zurich`.
         overlap: What to do if an earlier run has not ended.
         catch_up: How many missed times to run after the platform was down.
         starts_at: Start no run before this time, in seconds since the Unix epoch.
         ends_at: Start no run after this time.
         jitter_s: Start each run up to this much later, at most an hour.
-        service: Set by AIP: the run of the service that declares it.
+        service: Set by AIP: the run of the service that declares the schedule.
         project: Set by AIP: the project of that service.
-        trigger: Set by AIP: the name of that service's trigger. If set, each time sends a message instead of starting a run.
+        trigger: Set by AIP: the name of that service's trigger. If set, the schedule sends messages instead of starting runs.
     """
 
     name: str
@@ -136,7 +136,7 @@ class Progress(msgspec.Struct, frozen=True):
     missed: int = 0
     skipped: int = 0
     trouble: str = ""  # Why the last run could not be started.
-    # The times that were due at a restore. They are held, since the original platform may have run them.
+    # The planned times that were due when a backup was restored. They are on hold: the original platform may have run them.
     held: tuple[float, ...] = ()
 
 
@@ -232,7 +232,7 @@ def wake_at(schedule: Schedule, progress: Progress) -> float:
 
 
 def decide(schedule: Schedule, progress: Progress, now: float) -> Progress:
-    """Mark each planned time since `progress.upto` as owed, skipped or missed, and return the new progress."""
+    """Decide which planned times since `progress.upto` will run and which are skipped or missed. Return the new progress."""
     if progress.paused:
         return progress
     late: list[int] = []
@@ -263,7 +263,10 @@ def decide(schedule: Schedule, progress: Progress, now: float) -> Progress:
 
 
 def restored(schedule: Schedule, progress: Progress, held_before_s: float) -> Progress:
-    """Hold the missed times that a restored schedule would run. Do nothing if it was already checked after the restore."""
+    """After a restore from backup, put on hold the runs that the schedule would start for times up to `held_before_s`.
+
+    Do nothing if the schedule is paused, or has already handled those times.
+    """
     if progress.paused or progress.upto >= held_before_s:
         return progress
     decided = decide(schedule, progress, held_before_s + schedule.jitter_s)
@@ -280,7 +283,7 @@ def hold_ended(progress: Progress, at: float, *, is_released: bool) -> Progress:
 
 
 def _caught_up(rule: CatchUp, late: list[int], followed: bool) -> list[int]:
-    """Return the missed times that should still run. For `one`, that is the newest, or none if an on-time run follows."""
+    """Return the `late` planned times that should still run. `followed` means that an on-time run comes after them."""
     match rule:
         case CatchUp.NONE:
             return []
@@ -307,7 +310,7 @@ def startable(schedule: Schedule, progress: Progress) -> tuple[float, ...]:
 
 
 def begun(progress: Progress, at: float, run: str) -> Progress:
-    """Record that the run of this time was started."""
+    """Record that `run` was started for the planned time `at`."""
     running = progress.running if run in progress.running else (*progress.running, run)
     return msgspec.structs.replace(
         progress,
@@ -321,7 +324,7 @@ def begun(progress: Progress, at: float, run: str) -> Progress:
 
 
 def refused(progress: Progress, at: float, why: str) -> Progress:
-    """Record that the run of this time cannot be started, now or later."""
+    """Record that no run can be started for the planned time `at`, now or later. `why` is the reason."""
     return msgspec.structs.replace(
         progress, owed=_without(progress.owed, at), missed=progress.missed + 1, trouble=why[:1_000]
     )
@@ -350,7 +353,7 @@ def _without(owed: tuple[float, ...], at: float) -> tuple[float, ...]:
     return tuple(planned for planned in owed if planned != at)
 
 
-# Names of times and runs
+# Timestamps, run ids and idempotency keys
 
 
 def stamp(at: float, timezone: str = "UTC") -> str:

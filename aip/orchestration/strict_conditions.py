@@ -13,7 +13,7 @@ from typing import Any
 from .cel import ExpressionFailed, Node
 from .conditions import compiled, holds
 
-# Arguments that could not be read as a map reach the guard as one text, under one of these names.
+# If a call's arguments cannot be parsed as a map, the guard gets `{NAME: raw text}`, where NAME is one of these.
 WRAPPERS = frozenset({"json", "arguments", "input"})
 _KINDS = {bool: "a boolean", int: "a number", float: "a number", str: "a text", list: "a list", dict: "a map"}
 _JSON = re.compile(r'\s*(\[\s*[-\d"\[\]{]|\{\s*["}])')
@@ -23,7 +23,8 @@ Bound = Mapping[str, list[Any]]  # The values that each name takes.
 
 def holds_strictly(text: str, scope: Mapping[str, Any], *, is_validated: bool) -> bool:
     """Return whether the condition holds. `is_validated` means the recipient gets exactly `args`. Raises `ExpressionFailed`."""
-    result = holds(text, scope)  # Evaluate first, since that enforces the limit on work.
+    # Evaluate before the type check, since only evaluation limits an expression's cost.
+    result = holds(text, scope)
     _check(text, scope, is_validated)
     return result
 
@@ -41,7 +42,7 @@ def _check(text: str, scope: Mapping[str, Any], is_validated: bool) -> None:
         ((name, value),) = arguments.items()
         read = {ref.path[1:2] for ref in expression.references if ref.path[0] == "args"}
         if name in WRAPPERS and isinstance(value, str) and read and (name,) not in read:
-            raise ExpressionFailed("the arguments are one text, not a map", text)
+            raise ExpressionFailed("cannot read a field, since the arguments are one text, not a map,", text)
     walk, bound = _TypeChecker(text, is_validated), {name: [value] for name, value in scope.items()}
     if expression.tree is not None:
         walk.values(expression.tree, bound)
@@ -59,7 +60,10 @@ class _TypeChecker:
         self._is_validated = is_validated
 
     def values(self, node: Node, bound: Bound) -> list[Any]:
-        """Return the values that a node may take. A literal gives a sample value of its type, and most computed nodes give []."""
+        """Return the values that `node` may take, given the variables in `bound`.
+
+        A literal is represented by a sample value of its type. For most computed nodes, the result is [].
+        """
         if node.kind == "macro":
             members = _members(self.values(node.children[0], bound))
             bodies = [self.values(body, {**bound, node.variable: members}) for body in node.children[1:]]
@@ -98,7 +102,9 @@ class _TypeChecker:
                 if not self._is_validated and any(
                     isinstance(value, str) and _JSON.match(value) for value in parts[0]
                 ):
-                    raise ExpressionFailed("it takes the size of a text that may be read as JSON", self._text)
+                    raise ExpressionFailed(
+                        "ambiguous size of a text that the recipient may parse as JSON", self._text
+                    )
                 result = [0]
         return result
 
@@ -108,7 +114,7 @@ class _TypeChecker:
         if not self._is_validated and any(
             key != name and _bare(key) == _bare(name) for key in _members(maps)
         ):
-            raise ExpressionFailed(f"`{name}` is given in another spelling", self._text)
+            raise ExpressionFailed(f"ambiguous field: `{name}` is given in another spelling", self._text)
         return [value[name] for value in maps if name in value]
 
     def _compare(self, left: list[Any], right: list[Any]) -> None:
@@ -116,7 +122,9 @@ class _TypeChecker:
             {_KINDS[type(value)] for value in side if type(value) in _KINDS} for side in (left, right)
         )
         if ours and theirs and len(ours | theirs) > 1:
-            raise ExpressionFailed(f"it compares {' with '.join(sorted(ours | theirs))}", self._text)
+            raise ExpressionFailed(
+                f"type mismatch: the condition compares {' with '.join(sorted(ours | theirs))}", self._text
+            )
         if ours == theirs == {"a list"}:
             self._compare(_members(left), _members(right))
 

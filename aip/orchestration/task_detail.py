@@ -117,7 +117,7 @@ def task_values(run: Run, load: Load, task: TaskRun, unit: int) -> TaskValues:
     if task.spec.gate is not None:
         values.input = task.gate and {"question": task.gate.question}
     elif units is not None and units.count and (units.attempts[unit] or unit in units.delays):
-        # An attempt that ended in a wait was not counted, so add it back.
+        # `attempts` does not count an attempt that was suspended and will be repeated, so add 1 for such an attempt.
         number = units.attempts[unit] + ((task.number, unit) in run.repeats) or 1
         values.input = _value(lambda: task.spec.arguments.evaluate(scopes.unit(task, unit, number)))
     if task.spec.for_each is None:

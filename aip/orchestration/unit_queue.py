@@ -1,8 +1,9 @@
-"""The queue of a run's units that can start, which decides the unit to start next.
+"""The queue that decides which unit of a run starts next. A unit is one call of a task, such as one item of a `for_each`.
 
 Tasks are ordered as in `ready_queue.py`. Within a task, a unit whose retry is due comes first, then the next unit that has
-never started. A task is passed over while it has `max_parallel` units running, while one of its labels is at its limit, and
-while it waits for budget that others have reserved. While too many of its units wait for people, it starts no new one.
+never started. A task is passed over while it has `max_parallel` units running, while one of its labels has reached
+`concurrency_by_label`, and while it waits for budget that other tasks have reserved. A task also starts no new unit while too
+many of its units wait for people.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ class UnitQueue:
     def __init__(self, run: Run, weights: Mapping[str, float] | None = None) -> None:
         """`weights` holds the expected duration of each task in seconds."""
         order, ranks = run.order, upward_ranks(run.plan, weights)
-        if len(order) > len(ranks):  # Bids precede the auctioned task and all that depends on it.
+        # The run has extra tasks that collect bids. Rank each above the task that is auctioned.
+        if len(order) > len(ranks):
             ranks |= {task.bids.name: 1.0 + ranks[task.name] for task in order if task.bids is not None}
         self._run = run
         self._tasks = ReadyQueue([ranks[task.name] for task in order], [task.spec.priority for task in order])
@@ -35,19 +37,22 @@ class UnitQueue:
     # Tasks
 
     def add_new(self) -> list[TaskRun]:
-        """Register and return the tasks that have joined the run. They start after tasks of equal rank, in order of arrival."""
+        """Register and return the tasks that were added to the run since the last call.
+
+        Among tasks of equal urgency they start last, in the order in which they were added.
+        """
         new = self._run.order[self._tasks.task_count :]
         for task in new:
-            # Tasks that wait for the adding task also wait for this one, so it is as urgent as the adding task.
+            # A task that another task added inherits that task's rank, since the same dependent tasks wait for both.
             rank = 0.0 if task.adder is None else self._tasks.rank(task.adder.number)
             self._tasks.add_task(rank, task.spec.priority)
         return new
 
     def remove_gone(self) -> None:
-        """Forget tasks that were removed from the end of the run's order."""
+        """Forget the tasks that a retry has removed from the end of the run's task list."""
         self._tasks.remove_tasks(len(self._run.order))
 
-    # Work
+    # Queueing and starting units
 
     def push(self, task: TaskRun) -> None:
         """Queue a task that may have a unit to start."""
@@ -59,7 +64,10 @@ class UnitQueue:
         self._tasks.push(task.number)
 
     def started(self, task: TaskRun, unit: int) -> None:
-        """Remove a started unit from the due units, since it may be delayed again before its task is next checked."""
+        """Remove a unit that has started from the retries that are due.
+
+        Otherwise, if the unit failed again soon, the stale entry would make its next retry start without the delay.
+        """
         due = self._due.get(task.number)
         while due and due[0] == unit:
             heappop(due)
@@ -107,7 +115,7 @@ class UnitQueue:
             return None
         limit = task.spec.max_parallel
         if limit is not None and units.running >= limit:
-            return None  # The task is queued again when one of its running units ends.
+            return None  # The task is at `max_parallel`. It is queued again when one of its calls ends.
         due = self._due.get(task.number)
         while due:
             if units.phases[due[0]] == DELAYED:

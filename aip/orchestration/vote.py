@@ -10,30 +10,32 @@ invalid. `true` and `"true"` are the same answer, since the keys of a JSON objec
     ranked      a list of strings, the best first   votes in the last round of an instant run-off
     auction     a price                             bids: the lowest bid wins
 
-    valid < quorum                                    no decision: vote.no_quorum; in an auction: market.no_bids
-    the leader has <= threshold of what is counted    no decision: vote.undecided
-    another answer is tied with the leader            no decision: vote.undecided
-    otherwise                                         the leader's answer
+    condition                                           decision
+    there are fewer valid votes than `quorum`           none: vote.no_quorum, or in an auction market.no_bids
+    the leading answer's share is at most `threshold`   none: vote.undecided
+    two answers are tied for the lead                   none: vote.undecided
+    otherwise                                           the leading answer
 
 The order of the answers never matters. The methods assume honest voters: they give no protection against voters that collude.
 
-Instant run-off (Hare's rule for one seat; Robert's Rules of Order, 45:62). While no answer has enough votes, the last one is
-struck out, and its votes pass to the next answer that they rank; a vote whose answers are all struck out no longer counts. A tie
-for the last place goes against the answer that was behind in the latest round that tells them apart; if no round does, against
-the later name. An answer that more than half of the voters rank first always wins. Like every such rule (Arrow, 1951), run-off
-has a flaw: it may pass over an answer that would win against every other one in a direct comparison.
+Ranked votes use an instant run-off (Hare's rule for one seat; Robert's Rules of Order, 45:62). While no answer has enough
+votes, the answer with the fewest is eliminated, and each of its votes passes to that voter's next choice. A vote with no choice
+left no longer counts. If answers tie for last place, the latest round in which their counts differed decides which is
+eliminated. If there is no such round, the answer that sorts last is eliminated. An answer that more than half of the voters
+rank first always wins. Like every such rule (Arrow, 1951), run-off has a flaw: it may pass over an answer that would beat every
+other answer in a direct comparison.
 
 Auctions are sealed-bid, at the second price: the winner is paid what the next bidder asked, or the highest price that the plan
 allows (Vickrey, "Counterspeculation, auctions, and competitive sealed tenders", Journal of Finance 16(1), 1961). A bidder's
 payment does not depend on its own bid, so its best bid is its true cost: a higher one can only lose the work, a lower one can
 only win it below cost. This holds for bidders that do not collude, and for one piece of work at a time.
 
-With `weight: reputation` the lowest price ÷ reputation wins, and is paid the most at which it would still have won: the next
-bidder's price ÷ reputation, times its own reputation. The payment still does not depend on its own bid, so the best bid is the
-true cost.
+With `weight: reputation`, the bidder with the lowest price ÷ reputation wins. It is paid the highest price at which it would
+still have won: the runner-up's price ÷ reputation, times the winner's reputation. The payment still does not depend on the
+winner's bid, so the best bid is the true cost.
 
-An auction in dollars (`max_price: {usd: …}`) is one among sellers with fixed prices (`aip/offers.py`). The lowest price wins, and
-is what the work costs: the winner spends it from the budget, as any agent does, and gets no credits.
+In an auction in dollars (`max_price: {usd: …}`), the bidders are sellers with fixed prices (`aip/offers.py`). The lowest price
+wins and is the cost of the work. The winner charges that cost to the budget, as any agent does, and earns no credits.
 """
 
 from __future__ import annotations

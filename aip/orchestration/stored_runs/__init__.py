@@ -162,7 +162,10 @@ def stored_run(home: Home, run: str) -> RunView:
 
 
 def with_warnings(home: Home, view: RunView) -> RunView:
-    """Adjust an unfinished run's view after a restore from backup: show it as held, or add a warning to its approvals."""
+    """Adjust an unfinished run's view after a restore from backup.
+
+    If the restore put the run on hold, show the state `held`. Otherwise add a warning to the question of each approval.
+    """
     if view.get("finished_at_s") is not None or not stores.RESTORED.at(home).exists():
         return view
     from ...runtime.guard.restore_note import last_restore
@@ -214,7 +217,9 @@ def stored_files(home: Home, run: str) -> dict[str, str]:
 
     files = journaled_files(_folder(home, run), home.artifacts)
     if sum(map(len, files.values())) > FILES_CHARS_MAX:
-        raise InvalidPayload(f"the files of {run} have more than {FILES_CHARS_MAX >> 20} MiB together")
+        raise InvalidPayload(
+            f"the files of {run} are too large: more than {FILES_CHARS_MAX >> 20} MiB together"
+        )
     return files
 
 
@@ -261,7 +266,7 @@ def last_logs(home: Home, run: str, task: str | None, most: int) -> list[LogLine
     """Return the last `most` lines of a run's log, or of one task's. Only those are decoded, since a log may have 64 MiB."""
     from ...storage.at_rest.lines import line_opener
 
-    # Quotation marks inside JSON strings are escaped, so this pattern cannot match within a message.
+    # Searching the raw JSON lines is safe: these bytes cannot occur in a log message, whose quotation marks are escaped.
     wanted = b'"task": ' + json.dumps(task, ensure_ascii=False).encode() if task else b""
     folder = _folder(home, run)
     with ExitStack() as stack:

@@ -3,11 +3,11 @@
 It is a cache. The orchestrator fills it from the files of runs (`actors/retention/catalog.py`), and rebuilds it if it is
 missing. Any process may read it. It is neither replicated nor encrypted, so it stores names and idempotency keys as hashes.
 
-    an open run     has not ended, or its end is not recorded yet. The catalog has its id, and readers use its files
-    an ended run    has its state, its size, and the names of what it uses: types, code and artifacts
+An *open* run has not ended, or its end is not recorded yet. The catalog lists its id, and readers get the rest from its files.
+For an *ended* run, the catalog has its state, its size, and the names of the agent types, code and artifacts that it uses.
 
-The catalog records the time of the last change of `runs/`. If anything but the orchestrator has changed that folder, the times
-differ, and `reading` gives no catalog until the orchestrator has caught up.
+The catalog records the modification time of `runs/`. If anything but the orchestrator changes that folder, the recorded time no
+longer matches, and `reading` yields None until the orchestrator has updated the catalog.
 """
 
 from __future__ import annotations
@@ -236,7 +236,7 @@ class RunCatalog:
 def reading(home: Home, *, exact: bool = True) -> Iterator[RunCatalog | None]:
     """Yield a consistent snapshot of the catalog, or None if the caller must read the runs' folders instead.
 
-    If `exact` is false, the catalog may lack runs that the orchestrator did not create.
+    With `exact=False`, accept a catalog that is out of date because runs were copied in or deleted by hand.
     """
     try:
         uri = f"{(home.root / FILE).absolute().as_uri()}?mode=ro"
@@ -258,7 +258,10 @@ class CatalogWriter(RunCatalog):
     """The orchestrator's writable catalog. Each change is durable when its method returns. Raises `sqlite3.Error`."""
 
     def __init__(self, home: Home, term: int) -> None:
-        """Open the catalog left by the previous orchestrator, whose term was `term`. Any other catalog is reset to empty."""
+        """Open the catalog that the previous orchestrator left, or reset the catalog to empty if it has another origin.
+
+        `term` is the previous orchestrator's number, which grows by one with each start.
+        """
         home.runs.mkdir(mode=0o700, parents=True, exist_ok=True)
         super().__init__(home, _connect(home.root / FILE))
         owned(self, CatalogWriter.close)
@@ -267,7 +270,10 @@ class CatalogWriter(RunCatalog):
         self.note(term=term + 1)
 
     def _is_of(self, term: int) -> bool:
-        """Return whether the catalog belongs to this term and folder. A copied catalog may not match the copied runs."""
+        """Return whether the catalog was written for this very `runs/` folder, by orchestrator number `term` or the next.
+
+        The catalog in a copy of a data directory is rejected, since it may not match the copied runs.
+        """
         try:
             return (
                 self._column("PRAGMA user_version") == [FORMAT]
@@ -323,7 +329,7 @@ class CatalogWriter(RunCatalog):
                 self.note(stamp=_stamp(self._home))
 
     def differences(self) -> tuple[list[str], list[str]]:
-        """Begin catching up. Return the run folders that have no entry, and the entries that have no folder."""
+        """Mark the catalog as being updated. Return the run ids found only on disk, and those found only in the catalog."""
         with self._transaction():
             is_new = self.noted("progress") == Progress.BUILDING
             self.note(
@@ -333,7 +339,7 @@ class CatalogWriter(RunCatalog):
         return sorted(on_disk - listed, reverse=True), sorted(listed - on_disk)
 
     def enter(self, entries: Iterable[Entry]) -> None:
-        """Add or replace the entries of runs. A run that is open again keeps its key and the record of what it uses."""
+        """Add or replace the entries of runs. A run that is reopened keeps its idempotency key and its list of used resources."""
         run = self.connection.execute
         with self._transaction():
             for entry in entries:
@@ -354,7 +360,7 @@ class CatalogWriter(RunCatalog):
                     self.release(entry.released)
 
     def forget(self, runs: Iterable[str], today_s: float) -> None:
-        """Remove runs, but keep their spending if it counts against the quotas of the day that began at `today_s`."""
+        """Remove runs from the catalog. Keep the spending of those that ended since `today_s`, for the daily quotas."""
         spent = """INSERT OR REPLACE INTO spent SELECT run, project, ended_s, usd_micro FROM runs
                    WHERE run = ? AND ended_s >= ? AND parent IS NULL AND usd_micro > 0"""
         with self._transaction():
@@ -373,7 +379,7 @@ class CatalogWriter(RunCatalog):
         return self._column("SELECT digest FROM released")
 
     def settle(self, digests: Iterable[str]) -> None:
-        """Remove artifacts from the released list, because they were deleted or another run uses them."""
+        """Remove artifacts from the candidates for deletion, because they were deleted or another run uses them."""
         with self._transaction():
             self.connection.executemany("DELETE FROM released WHERE digest = ?", zip(digests))
 

@@ -37,7 +37,7 @@ class RunFilter(msgspec.Struct, frozen=True):
 
     states: frozenset[str] = frozenset()
     search: str = ""  # Text to find in the run's id, plan name, person or error, ignoring case.
-    by: str = ""  # The person, with or without `user:`.
+    by: str = ""  # Only runs that this person submitted. The prefix `user:` is optional.
     since_s: float | None = None  # Only runs accepted at this time or later.
     until_s: float | None = None  # Only runs accepted before this time.
     waits: bool = False  # Only runs that wait for a person: for a decision, an answer, or more budget.

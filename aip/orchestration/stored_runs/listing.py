@@ -1,8 +1,8 @@
 """Lists, counts and finds the runs of a data directory, at a cost that does not grow with the number of ended runs.
 
-The catalog (`catalog.py`) selects the runs, and only their views are read. A search by time also counts the runs of that
-period. A search by text reads all runs (`index.py`), since the catalog has no plain text. Without a catalog, so does every
-query.
+The catalog (`catalog.py`) selects the runs, and only their views are read. There are exceptions. The cost of a search by time
+grows with the number of runs in that period. A search by text reads all runs (`index.py`), since the catalog has no plain text.
+If there is no catalog, every query reads all runs.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Computes a service's turns, failures, latency and cost from its transcript files. These functions do blocking I/O.
 
-A turn is a durable call that did not come from an agent of the service itself. Costs include such inner calls. The result has
-only sums and error codes, and no personal data or message content.
+Here a turn is a durable call from outside the service. Calls between the service's own agents count only towards the cost. The
+result has only totals and error codes, and no personal data or message content.
 
-The work is bounded, however many turns there are. The index gives the number of rows in each interval by bisection, and files
-are then sampled at random from each interval in rotation. If some stay unread, each sampled file is weighted by its share of
-its interval, and the figures are marked `is_estimate`.
+The number of files read is bounded, however many turns there are. A binary search of the transcript index counts the
+transcripts in each time interval. Files are then sampled at random, one from each interval in turn. If some stay unread, each
+interval's sample is scaled up to the interval's count, and the figures are marked `is_estimate`.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class _FiguresReader:
         listed = summary(msgspec.structs.replace(log, entries=entries), transcript)
         code = listed["error_code"] or log.state
         outcome: str = log.state
-        # Records of earlier releases lack `is_nested`.
+        # Transcripts of earlier releases lack `is_nested`, so also recognise a sub-agent by its address.
         if log.work.is_nested or levels_below(log.work.agent) is not None or log.state == "running":
             outcome = ""
         elif log.state == "interrupted":
@@ -189,7 +189,7 @@ def activity(home: Home, run: str, now: float, period: str = PERIOD) -> Json:
     intervals: list[list[tuple[_WorkFigures, float]]] = [[] for _ in spans]
     for span, works in zip(spans, read, strict=True):
         for work in filter(None, works):
-            if work.at_s >= since_s:  # Its file may have been written long after the work ended.
+            if work.at_s >= since_s:  # A recently written file may hold work that ended before the period.
                 intervals[min(int((work.at_s - since_s) // step_s), count - 1)].append(
                     (work, len(span) / len(works))
                 )

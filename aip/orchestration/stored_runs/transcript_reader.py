@@ -1,7 +1,7 @@
 """Reads the transcripts of a data directory. This needs no running platform, takes no lock and changes nothing.
 
-Work in progress is read from a copy of the journal, and all other work from its file, which the index locates. The journal is
-read first, so any work that leaves the journal meanwhile is already in its file.
+The transcript of unfinished work is read from a copy of the journal. Every other transcript is read from its own file, which
+the index locates. The journal is read first, so a transcript that moves from the journal to a file meanwhile is not missed.
 """
 
 from __future__ import annotations
@@ -51,17 +51,17 @@ _NEWEST = 10**18, b""
 class Viewer:
     """A project member whose rights limit which transcripts are shown. The platform's owner needs no viewer.
 
-    transcript of                          its own person    an admin                other members
-    a task (runs are shared in a project)  may read          may read                may read
-    a call or a message                    may read          may read                no access
-    work in or for a conversation          may read          sees it in lists only   no access
+    transcript of           the person it was made for   an admin                other members
+    a task of a run         may read                     may read                may read
+    a call or a message     may read                     may read                no access
+    a conversation's work   may read                     sees it in lists only   no access
     """
 
     tenant: str
     person: str
     is_admin: bool = False
     has_tasks: bool = True  # Whether the scopes of the member's key cover runs.
-    has_calls: bool = True  # Whether the scopes of the member's key cover agents.
+    has_calls: bool = True  # Whether the member's API key has a scope for calls to agents.
 
     def sees(self, work: Work) -> bool:
         return self.reads(work) or (self.is_admin and self._covers(work))
@@ -148,7 +148,8 @@ class TranscriptReader:
         """Return the view of a log that this reader has returned."""
         result = view(log, whole=whole)
         result["rating"], result["comment"] = self.rating_of(log.work)
-        if self._viewer is not None and not self._viewer.has_tasks:  # Code and logs belong to runs.
+        # Tracebacks need the API key's scope for runs.
+        if self._viewer is not None and not self._viewer.has_tasks:
             for error in filter(
                 None, (part["error"] for part in (result, *result["attempts"], *result["steps"]))
             ):
@@ -170,10 +171,10 @@ class TranscriptReader:
         limit: int = LISTED,
         before: str = "",
     ) -> TranscriptPage:
-        """Return a page of transcript summaries, newest first. Its `next` is the `before` of the following page, or None.
+        """Return a page of transcript summaries, newest first. For the following page, pass this page's `next` as `before`.
 
-        `message` selects the work for one message of the broker, such as a turn of a conversation; a viewer gets only their
-        own. `search` and `rating` match only transcripts that the viewer may read.
+        `message` is the id of a durable message, such as a chat turn, and selects the transcripts of its work. With `message`,
+        a project member gets only their own transcripts. `search` and `rating` match only transcripts that the member may read.
         """
         if not 1 <= limit <= LISTED_MAX:
             raise UsageError(f"a page must have 1 to {LISTED_MAX} transcripts, not {limit}")
@@ -285,10 +286,13 @@ class TranscriptReader:
                 on_damage(id)
 
     def unindexed(self, person: str) -> list[str]:
-        """Return the person's transcripts that a damaged index lacks, so that an erasure can include them. Reads every file."""
+        """Return the ids of the person's transcripts that a damaged index lacks.
+
+        Erasing the person's data must include these transcripts. This reads every file that is not indexed for the person.
+        """
         indexed, missing = {*self._files.index.ids(person_key(person)), *self._table.logs}, []
         for id in (name for name in self._files.ids_on_disk() if name not in indexed):
-            # Damaged files are reported elsewhere, by the search for mentions of the person.
+            # Skip damaged files. A separate search, for remaining mentions of the person, reports them.
             with suppress(Corrupt):
                 if (log := self._files.read(id)) and lifetime.is_of_person(log.work, person, None):
                     missing.append(id)
@@ -304,7 +308,10 @@ class TranscriptReader:
         return {work.person for work in works if lifetime.is_of_person(work, person, None)}
 
     def knows(self, person: str) -> bool:
-        """Return whether the spending totals or the index still mention this person, as after an interrupted erasure."""
+        """Return whether the spending totals or the transcript index mention this person.
+
+        They may still do so if the erasure of the person's data was interrupted.
+        """
         return self._table.spending.knows(person, None) or bool(self._files.index.ids(person_key(person)))
 
     def count_of(self, person: str, tenant: str | None) -> int:
@@ -316,7 +323,8 @@ class TranscriptReader:
             try:
                 log = self._log(id)
             except Corrupt:
-                continue  # An erasure also removes a damaged file without counting it.
+                # Match the count of the erasure itself, which deletes damaged files but does not count them.
+                continue
             count += log is not None and lifetime.is_of_person(log.work, person, tenant)
         return count
 

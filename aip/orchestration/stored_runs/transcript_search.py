@@ -58,7 +58,7 @@ def _prompts(transcript: Transcript) -> Iterator[Any]:
     if arguments:
         yield arguments
         return
-    # A guarded program has no arguments: its prompts are in its requests to models.
+    # The transcript of an external program has no arguments, so take the prompts from its requests to models.
     for step in transcript.steps.values():
         for raw in reversed(transcript.addition(step).messages if step.begun.kind == "model" else ()):
             match codec.decode(bytes(raw)):

@@ -19,7 +19,7 @@ from .transcript_view import UNITS, WAIT_CODES
 
 Json = dict[str, Any]
 
-# The tree stops following calls after this many transcript lookups. The next constant limits the bytes read.
+# The tree stops following calls after this many transcript lookups, or after reading `BYTES_MAX` bytes.
 LOOKS_MAX = 2_000
 BYTES_MAX = 16 * 2**20
 AGENTS_DEEP_MAX = 32
@@ -39,7 +39,7 @@ def tree(reader: TranscriptReader, id: str) -> Json:
         for sums in (total, *(outer["total_usage"] for outer in above)) if step["usage"] else ():
             for unit in UNITS:
                 sums[unit] += step["usage"][unit]
-        # A call that was repeated after a wait began before its last try, so take the earliest start.
+        # A call that is repeated after a wait can be dated later than its own steps, so use their earliest start.
         for outer in above:
             outer["first_at_s"] = min(outer["first_at_s"], step["first_at_s"])
     return {**view, "steps": steps, "total_usage": total, "is_partial": walk.is_partial}
@@ -49,7 +49,8 @@ class _TreeWalker:
     def __init__(self, reader: TranscriptReader, id: str) -> None:
         self.is_partial = False
         self._reader = reader
-        self._seen = {id}  # A repeated call has only one transcript, which must not be counted twice.
+        # The ids of the visited transcripts. All repeats of a call share one, which counts once.
+        self._seen = {id}
         self._looks = self._size_bytes = 0
 
     def steps(self, log: Log, view: Json, depth: int, agents_deep: int) -> Iterator[Json]:

@@ -197,7 +197,7 @@ def _usage(step: Step) -> dict[str, int] | None:
 
 
 def told_by(begun: StepBegun, ended: StepEnded) -> Json | None:
-    """Return a model's answer, or its error's details, provided that it contains a `usage`. Otherwise return None."""
+    """Return a step's result, or its error's details if it failed. Return None unless that value is a dict with a `usage`."""
     payload = ended.error.details if ended.error else result_of(begun, ended)
     return payload if isinstance(payload, dict) and isinstance(payload.get("usage"), dict) else None
 
@@ -223,7 +223,8 @@ def _approvals(step: Step, granted: Grants) -> list[Json]:
             waiting["decision"], waiting["by"] = ("denied", [by]) if by else ("expired", [])
             waiting["comment"] = error.details.get("comment", "")
         elif waiting is not None and (error is None or request is not None):
-            waiting["decision"] = "approved"  # A repeated request resets this below.
+            # This is overwritten below if the step asks for the same approval again.
+            waiting["decision"] = "approved"
         waiting = None
         if request is not None:
             by = list(granted.approvers(request.digest))
@@ -252,7 +253,7 @@ def _check_whole(log: Log, transcript: Transcript) -> None:
             sizes[number] = sizes.get(transcript.addition(step).base, 0) + len(step.begun.request)
     if sum(sizes.values()) > WHOLE_BYTES_MAX:
         raise InvalidPayload(
-            f"the whole requests of {log.work.id} have up to {sum(sizes.values())} bytes, the limit is {WHOLE_BYTES_MAX}",
+            f"{log.work.id} has too much model input: up to {sum(sizes.values())} bytes, the limit is {WHOLE_BYTES_MAX}",
             hint="read it without `whole`: each request then shows only what it adds to an earlier request",
         )
 

@@ -33,7 +33,7 @@ class _StoredTurns:
     def history(self, work: Work) -> History | None:
         from ...messaging import chat_context
 
-        # A retry shares the key, and so the history, of the turn whose work it continues.
+        # Look up by idempotency key first: a retry has the key of the turn that it continues, and needs that turn's history.
         located = self._find(work, work.idempotency_key) or self._find(work, work.labels.get("message"))
         return located and chat_context.history(*located)
 

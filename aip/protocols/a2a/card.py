@@ -1,7 +1,8 @@
 """Builds A2A 1.0 agent cards, which a client reads before it sends an agent its first message. Does no I/O.
 
-A card is built from an agent type's manifest: each capability is a skill, whose id a client may put in its message's metadata.
-A card has no empty members, so that every reader computes the same canonical JSON (A2A 1.0, 8.4.1).
+A card is built from an agent type's manifest. Each capability becomes an A2A skill, which a client selects by putting the
+skill's id in a message's metadata. Empty fields are omitted, so that every client computes the same canonical JSON to verify
+the card's signature (A2A 1.0, 8.4.1).
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
 """Converts AIP's errors to the error formats of A2A 1.0 (9.5, 11.6). Does no I/O.
 
-Errors that the protocol defines are raised as the SDK's exceptions. All others, such as a refusal by policy or quota, keep
-AIP's code as the reason of an `ErrorInfo` in the domain `aip`:
+Errors that the protocol defines are raised as the SDK's exceptions. Any other error, such as a refusal by policy or quota, is
+described by a `google.rpc.ErrorInfo` whose `reason` is AIP's error code and whose `domain` is `aip`:
 
-    JSON-RPC      an error of JSON-RPC, whose `data` has the `ErrorInfo`
-    HTTP+JSON     the status of the same error in `/v1`, and a `google.rpc.Status` with the `ErrorInfo`
+    binding     response
+    JSON-RPC    a JSON-RPC error with the `ErrorInfo` in its `data`
+    HTTP+JSON   a `google.rpc.Status` with the `ErrorInfo`, and the HTTP status that AIP's REST API uses for this error
 """
 
 from __future__ import annotations

@@ -1,11 +1,12 @@
 """Preserves integers that pass through protobuf, whose `Struct` has only doubles. Does no I/O.
 
-The SDK keeps data and metadata in a `Struct`: 1042 comes out as 1042.0, and a 19-digit id loses precision. JSON, which both
-bindings send, has neither problem. So integers are restored whenever a value leaves protobuf, for an agent or for the wire:
+The SDK keeps data and metadata in a `Struct`: 1042 comes out as 1042.0, and a 19-digit id loses precision. The JSON that A2A
+sends has neither problem. So integers are restored whenever a value is converted from protobuf, for an agent or for sending:
 
-    below 2**53       a double without a fraction is an integer. 2.0 becomes 2 as well: SDKs write both alike
-    up to 64 bits     inside protobuf the integer is `{TAG: "its digits"}`
-    larger ones       stay doubles: AIP's messages cannot carry them as integers
+    size            treatment
+    below 2**53     any double without a fraction becomes an integer. That includes 2.0, since SDKs write 2 and 2.0 alike
+    up to 64 bits   the integer passes through protobuf as the object `{TAG: "DIGITS"}`
+    larger          the number stays a double, since AIP's messages cannot carry such an integer
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Chooses an interface from an external agent's card, and encodes requests and decodes answers for it. Does no I/O.
 
-                  JSON-RPC                                HTTP+JSON
-    URL           the card's URL, unchanged               the card's URL plus the method's path
-    tenant        in the parameters                       before the method's path
-    0.3           the SDK's 0.3 models                    the SDK's 0.3 protobuf, under `/v1`; neither binding has a tenant
+    aspect                  JSON-RPC binding            HTTP+JSON binding
+    request URL             the card's URL, unchanged   the card's URL plus the method's path
+    tenant (A2A 1.0 only)   in the parameters           in the URL, before the method's path
+    encoding for A2A 0.3    the SDK's 0.3 models        the SDK's 0.3 protobuf, with paths under `/v1`
 
 The SDK's transports are not used, because they open their own connections, and AIP connects only to checked addresses.
 """

@@ -20,7 +20,7 @@ from .integers import restored
 from .legacy import task_json
 from .tasks import ENDED, status_of, task_of
 
-FORM = "a2a"  # The key under which `aip.actors.broker.webhooks.FORMS` lists `notification`.
+FORM = "a2a"  # The name of this webhook format in `aip.actors.broker.webhooks.FORMS`.
 CHARS_MAX = 4_000  # The maximum length of an id, token or credentials. These are stored and sent as headers.
 
 Json = Mapping[str, Any]
@@ -36,7 +36,7 @@ def webhook_of(config: TaskPushNotificationConfig, version: str = VERSION) -> We
     for name, text in {"id": config.id, **fields}.items():
         if len(text) > CHARS_MAX or not text.isprintable():
             raise InvalidPayload(
-                f"{name} of a push notification config must be printable text of up to {CHARS_MAX} characters"
+                f"invalid {name} of a push notification config: it must be printable text of up to {CHARS_MAX} characters"
             )
     return {"url": config.url, "webhook": config.id, "form": FORM, "config": {**fields, "version": version}}
 
@@ -56,7 +56,7 @@ def push_config(task: str, webhook: Json) -> TaskPushNotificationConfig:
 
 
 def notification(message: Json, id: str, now: float, config: Json) -> tuple[dict[str, str], bytes]:
-    """Return the headers and body of a notification request (`aip.messaging.webhooks.Form`)."""
+    """Return the headers and body of the HTTP request that notifies a client of the state of its durable `message`."""
     is_legacy = config.get("version") == LEGACY
     headers = {"Content-Type": "application/json" if is_legacy else "application/a2a+json"}
     if config["token"]:

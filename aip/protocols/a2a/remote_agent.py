@@ -3,20 +3,22 @@
     agents:
       historian: {use: "a2a://agents.example.com/a2a/historian", config: {headers: {Authorization: "Bearer secret:KEY"}}}
 
-A call passes guard, policy and budget like any other (`tool_calls: 1`), and becomes a message to the outside agent:
+A call passes guard, policy and budget like any other (`tool_calls: 1`), and becomes an A2A message to the external agent:
 
-    argument `text`              its text
-    all other arguments          its data
-    the capability               `metadata.capability`, which AIP understands; others may ignore it
+    in the call           in the A2A message
+    the argument `text`   a text part
+    all other arguments   one data part
+    the capability        `metadata.capability`, which AIP understands and other servers may ignore
 
 The answer is the task's artifacts (`parts.py`). If the external agent asks for input, the caller gets a question. Cancelling
 the call cancels the task.
 
-The card is fetched from below the plan's address, or else from the root of its host. The root card may describe another agent
-on that host, so only its interfaces at or below the plan's address are used.
+The agent's card is fetched from below the URL in the plan, or else from the root of that URL's host. A card at the root may
+describe another agent, so only its interfaces at or below the plan's URL are used.
 
-The outside agent is not trusted. Requests go to the address that the plan names and nowhere else, whatever its card says, and
-only to public addresses unless the plan writes the address itself (`aip/governance/effects/destination.py`).
+The external agent is not trusted. Requests go only to the host that the plan names, whatever the card says. That host must
+resolve to a public IP address, unless the plan names it as an IP address or `localhost`
+(`aip/governance/effects/destination.py`).
 """
 
 from __future__ import annotations
@@ -146,7 +148,8 @@ class RemoteAgent(Agent):
             reply = await self._send(_parts(arguments), key, metadata=metadata)
         if isinstance(reply, Message):
             return read_message_answer(reply.parts)
-        for text in answered:  # A restarted turn must repeat its questions in the same order.
+        # Repeat the questions already answered: a restarted turn must ask in the same order.
+        for text in answered:
             await ctx.question(text, WholeMessage)
         try:
             return await self._follow(reply, answered, ctx)
@@ -214,7 +217,7 @@ class RemoteAgent(Agent):
             with contextlib.suppress(AIPError):  # The task may have ended, or may not be cancellable.
                 await self._request(self._interface.cancel(id))
 
-        # Use a fresh context, since the turn's context would keep this agent alive.
+        # The turn's context variables reference this agent, so inheriting them would keep the agent in memory.
         task = asyncio.get_running_loop().create_task(cancel(), context=contextvars.Context())
         self._cancelling.add(task)
         task.add_done_callback(self._cancelling.discard)
@@ -236,7 +239,7 @@ class RemoteAgent(Agent):
         try:
             return read(result)
         except Unreadable as error:
-            raise self._failed(f"does not answer as A2A says: {clean(error, 300)}") from None
+            raise self._failed(f"sent a response that is not valid A2A: {clean(error, 300)}") from None
 
     def _failed(self, what: str) -> RemoteAgentFailed:
         return RemoteAgentFailed(f"{self.config.name} {what}", agent=self.config.name)

@@ -88,7 +88,10 @@ class Recipient(Protocol):
     async def send(
         self, message: Json, capability: str, *, wait: bool, webhook: WebhookView | None = None
     ) -> Json:
-        """Send a new message. With `wait`, return once it has ended or asks a question, or after a timeout."""
+        """Send a new durable message, and return its state.
+
+        With `wait`, first wait until the message has ended, its agent asks a question, or a timeout passes.
+        """
 
     async def answer(self, id: str, answers: Json, said: Sequence[Json], *, wait: bool) -> Json: ...
 
@@ -107,7 +110,7 @@ class Recipient(Protocol):
         before: tuple[float, str] | None,
         limit: int,
     ) -> Json:
-        """Return a page of the client's messages, like the broker's `sent`."""
+        """Return a page of the messages that the client has sent. `before` is the time and id of the previous page's last one."""
 
     async def watch(self, id: str) -> Json: ...
 
@@ -189,7 +192,9 @@ class Tasks(RequestHandler):
         call = _call(context)
         with translated(call, about_task=True), call.stream():
             if (await call.recipient.show(params.id))["state"] in ENDED:
-                raise UnsupportedOperationError("The task has ended: get it instead")
+                raise UnsupportedOperationError(
+                    "The task has ended and cannot be subscribed to: use GetTask for its result"
+                )
             async for event in _events(call.recipient, params.id):
                 yield call.shown(event)
 
@@ -207,7 +212,7 @@ class Tasks(RequestHandler):
         if not 1 <= size <= PAGE_MAX:
             raise InvalidParamsError(f"page_size is {size}; it must be 1 to {PAGE_MAX}")
         if params.HasField("history_length") and params.history_length < 0:
-            raise InvalidParamsError("history_length is negative")
+            raise InvalidParamsError("history_length is negative; it must be 0 or more")
         states = [name for name, state in STATES.items() if state == params.status]
         with translated(call):
             page = await call.recipient.sent(
@@ -269,7 +274,7 @@ class Tasks(RequestHandler):
         with translated(call, about_task=True):
             configs = [c for c in await _configs(call, params.task_id) if c.id == params.id]
             if not configs:
-                raise TaskNotFoundError("The task has no such configuration")
+                raise TaskNotFoundError("The task has no push notification config with this id")
             return configs[0]
 
     @validate_request_params
@@ -291,7 +296,7 @@ class Tasks(RequestHandler):
 
 
 def _is_answer(message: Json) -> bool:
-    """Return whether a blocking request should return this task now. Unlike a stream, such a request does not await approvals."""
+    """Return whether a blocking request should stop waiting for this message. Unlike a stream, it stops at an approval too."""
     return message["state"] in (*SETTLED, "held") or sleeps_long(message)
 
 
@@ -323,19 +328,21 @@ def translated(call: Call, *, about_task: bool = False) -> Iterator[None]:
 
 
 async def _accept(params: SendMessageRequest, call: Call, *, wait: bool) -> Json:
-    """Send the request as a new message or as an answer to an existing task, and return that task's message."""
+    """Send a new durable message, or answer the question of the A2A task that the request names. Return the durable message."""
     message, chosen, recipient = params.message, params.configuration, call.recipient
     has_webhook = chosen.HasField("task_push_notification_config")
     webhook = webhook_of(chosen.task_push_notification_config, call.version) if has_webhook else None
     if message.task_id:
         return await _go_on(message, recipient, webhook, wait=wait)
     if len(message.context_id) > CONTEXT_CHARS_MAX:
-        raise InvalidParamsError(f"a contextId has {CONTEXT_CHARS_MAX} characters at most")
+        raise InvalidParamsError(f"contextId is too long: {CONTEXT_CHARS_MAX} characters at most")
     incoming = read_message(message, message.context_id or str(uuid.uuid4()))
     named_by = {**value_of(params.metadata), **incoming["metadata"]}
     capability = named_by.get(CAPABILITY, "")
     if not isinstance(capability, str):
-        raise InvalidPayload(f"metadata.{CAPABILITY} is not a string", hint="it is the id of a skill")
+        raise InvalidPayload(
+            f"metadata.{CAPABILITY} is not a string", hint="send the id of a skill from the agent's card"
+        )
     return await recipient.send(incoming, capability, wait=wait, webhook=webhook)
 
 

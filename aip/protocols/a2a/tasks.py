@@ -1,18 +1,18 @@
-"""Converts the broker's messages to A2A tasks. Does no I/O. `message` is always a dict from `aip.messaging.views`.
+"""Converts the broker's messages to A2A tasks. Does no I/O. A parameter `message` is a dict from `aip.messaging.views`.
 
-    message                             task
-    accepted                            SUBMITTED
-    working                             WORKING
-    asking                              INPUT_REQUIRED, with the questions in the status
-    held                                AUTH_REQUIRED (A2A 1.0, 7.6), with the approval in the status
-    scheduled                           WORKING, with the end of its sleep in the status
-    done                                COMPLETED, with the answer as an artifact, or as the status's message if it is one
-    failed, expired                     FAILED, with the error
-    refused                             REJECTED, with the reason
-    cancelled                           CANCELED
+    state of the message   state of the A2A task
+    accepted               SUBMITTED
+    working                WORKING
+    asking                 INPUT_REQUIRED; the status has the agent's questions
+    held                   AUTH_REQUIRED (A2A 1.0, 7.6); the status has the pending approval
+    scheduled              WORKING; the status has the time at which the sleeping agent continues
+    done                   COMPLETED; the answer is an artifact, or the status message if the agent answered with a message
+    failed, expired        FAILED, with the error
+    refused                REJECTED, with the reason
+    cancelled              CANCELED
 
-A task has the same id as its message. If parts of the files did not reach the model, a completed task says so in its status
-message, and under that message's `LEFT_OUT_KEY`.
+A task has the same id as its message. If some content of the attached files did not reach the model, the status message of the
+completed task says so, both in its text and in its metadata under `LEFT_OUT_KEY`.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ def _agents(message: Json, text: str) -> Message:
 
 
 def reply_of(message: Json) -> Message:
-    """Convert an answer that is itself a message to an A2A message."""
+    """Convert the answer in the broker's `message` to an A2A message, for an agent that answered with a message of parts."""
     return _with_left_out(
         _said(message, {**message["answer"], "role": "agent"}, len(message["said"])), message
     )

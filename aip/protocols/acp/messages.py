@@ -1,14 +1,15 @@
 """Queues, topics and receipts under `/acp/messages`. No version of ACP has them: they are AIP's own.
 
-POST   /acp/messages                   {to, message, capability?, conversation?, key?}  send to an agent, a queue or a topic
-POST   /acp/messages                   a list of them                                 send them together
-GET    /acp/messages                   ?conversation=                                 the client's messages in a conversation
-GET    /acp/messages/ID                                                               the message, with its receipt
-POST   /acp/messages/take              {queue, count?, lease_s?, wait_s?}             take messages from a queue
-POST   /acp/messages/ID/settle         {lease, error?}                                mark a message as done or failed
-GET    /acp/messages/subscriptions     ?topic=
-POST   /acp/messages/subscriptions     {topic, to, capability?}
-DELETE /acp/messages/subscriptions     ?topic=&to=
+request                              body or query                                     purpose
+POST   /acp/messages                 {to, message, capability?, conversation?, key?}   send to an agent, a queue or a topic
+POST   /acp/messages                 a list of such objects                            send several messages together
+GET    /acp/messages                 ?conversation=                                    list the client's messages
+GET    /acp/messages/ID              -                                                 get a message and its delivery status
+POST   /acp/messages/take            {queue, count?, lease_s?, wait_s?}                take messages from a queue
+POST   /acp/messages/ID/settle       {lease, error?}                                   mark a message as done or failed
+GET    /acp/messages/subscriptions   ?topic=                                           list a topic's subscriptions
+POST   /acp/messages/subscriptions   {topic, to, capability?}                          subscribe to a topic
+DELETE /acp/messages/subscriptions   ?topic=&to=                                       unsubscribe
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from ...runtime.batcher import REQUESTS_MAX
 from ...runtime.codec import as_json, decode
 from ..message_bodies import Address, Draft, RequestBody, SettleBody, SubscribeBody, TakeBody
 
-# Maps each message state to its receipt. The last five states are final, and every message ends in one of them.
+# Maps each message state to the delivery status that a client is shown. Every message ends in one of the last five states.
 RECEIPTS = {
     "accepted": "accepted",
     "working": "delivered",
@@ -48,7 +49,7 @@ Json = Mapping[str, Any]
 
 
 class Host(Protocol):
-    """One client's access to the broker. `aip.gateway.messages.CallersMessages` implements it."""
+    """The broker's operations, on behalf of one client. `aip.gateway.messages.CallersMessages` implements this protocol."""
 
     async def send_all(self, drafts: Iterable[Draft | AIPError]) -> Sequence[str | AIPError]: ...
     async def conversation(self, name: str) -> Sequence[Json]: ...

@@ -1,24 +1,25 @@
-"""Converts the broker's messages to ACP runs. Does no I/O. `message` is always a dict from `aip.messaging.views`.
+"""Converts the broker's messages to ACP runs. Does no I/O. A parameter `message` is a dict from `aip.messaging.views`.
 
-    message                             run
-    accepted                            created; in-progress after a failed attempt or an answer
-    working                             in-progress
-    asking                              awaiting, with the questions in `await_request`
-    held                                awaiting, with the approval in `await_request`; only an approver can end this wait
-    scheduled                           in-progress
-    done                                completed, with the answer in `output`
-    failed, expired, refused            failed, with the error
-    cancelled                           cancelled
+    state of the message       status of the ACP run
+    accepted                   created; but in-progress once an attempt has failed or a question has been answered
+    working                    in-progress
+    asking                     awaiting, with the questions in `await_request`
+    held                       awaiting, with the approval in `await_request`; only an approver can end this wait
+    scheduled                  in-progress
+    done                       completed, with the answer in `output`
+    failed, expired, refused   failed, with the error
+    cancelled                  cancelled
 
 ACP's run ids are UUIDs. `run_id` encodes a message id as a version 7 UUID (RFC 9562; both begin with a timestamp), and
 `message_id` decodes it.
 
-    part of ACP                                          part of AIP (docs/guides/tools.md)
-    text without a name                                  text, with `mime` unless it is text/plain
-    application/json                                     data
-    image/*, audio/* in base64                           image, audio
-    any other content                                    blob; resource, if it is text with a name
-    content_url                                          link
+    ACP message part             type of the AIP part (docs/guides/tools.md)
+    text without a name          `text`, with `mime` unless that is text/plain
+    application/json             `data`
+    image/*, audio/* in base64   `image`, `audio`
+    text with a name             `resource`
+    any other content            `blob`
+    `content_url`                `link`
 """
 
 from __future__ import annotations

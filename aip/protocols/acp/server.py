@@ -60,7 +60,7 @@ class Host(Protocol):
     async def send(self, agent: str, message: Json) -> Json: ...
     async def show(self, id: str) -> Json: ...
     async def settled(self, id: str) -> Json:
-        """Return a message once it has ended or asks a question, or after a timeout."""
+        """Wait until the message has ended, its agent asks a question, or a timeout passes. Then return the message."""
 
     async def answer(self, id: str, answers: Json, said: Sequence[Json]) -> Json: ...
     async def cancel(self, id: str) -> Json: ...
@@ -155,7 +155,7 @@ async def agent(request: Request, name: str) -> Response:
 async def create(request: Request, body: RunCreate) -> Response:
     host, session = host_of(request), body.session.id if body.session else body.session_id
     if body.session and body.session_id not in (None, session):
-        raise UsageError("session_id is not the id of the session")
+        raise UsageError("`session_id` differs from `session.id`")
     incoming = read_input([msg.model_dump() for msg in body.input], str(session or uuid.uuid4()))
     if body.mode == "sync":
         message = await host.while_connected(request, host.call(body.agent_name, incoming))

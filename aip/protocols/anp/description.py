@@ -1,8 +1,9 @@
 """Builds the documents that ANP uses to discover and describe agents. Does no I/O.
 
-    collection_page      the public agents of a host, in pages (ANP-08)
-    agent_description    one agent with its interface: each capability is a method of JSON-RPC (ANP-07, OpenRPC 1.3.2)
-    card_of              the description of a foreign agent as a card, under which the registry keeps it
+    function            result
+    collection_page     one page of the list of a host's public agents (ANP-08)
+    agent_description   one agent's description, with a JSON-RPC method for each capability (ANP-07, OpenRPC 1.3.2)
+    card_of             an external agent's description, converted to an entry of AIP's agent registry
 
 Each method has a description and a result, because `anp` 1.0.7 cannot read an interface without them. Arguments are passed by
 name, and shared schemas are in `components`. Streaming capabilities are left out, since a call has only one answer.
@@ -33,7 +34,7 @@ Json = dict[str, Any]
 
 
 def place_of(url: str, name: str) -> str:
-    """Return the URL at which an agent type's methods are called, or the registry's URL if `name` is empty."""
+    """Return the JSON-RPC URL of the agent type `name` at the gateway `url`, or the agent registry's URL if `name` is empty."""
     return f"{url}{PATH}/{name}" if name else f"{url}{PATH}"
 
 
@@ -41,7 +42,7 @@ def collection_page(url: str, agents: Sequence[tuple[str, str]], page: int) -> J
     """Return one page of the `agents`, given as (name, URL) pairs. Raise `InvalidPayload` if there is no such page."""
     last = max(1, -(-len(agents) // PAGE_ITEMS))
     if not 1 <= page <= last:
-        raise InvalidPayload(f"there is no page {page}", hint=f"there are 1 to {last}")
+        raise InvalidPayload(f"there is no page {page}", hint=f"ask for a page from 1 to {last}")
     collection: Json = {
         "@context": _CONTEXT,
         "@type": "CollectionPage",
@@ -55,7 +56,7 @@ def collection_page(url: str, agents: Sequence[tuple[str, str]], page: int) -> J
 
 
 def agent_description(name: str, manifest: Mapping[str, Any], url: str, place: str, did: str) -> Json:
-    """Build the ANP description of an agent at the gateway `url` from its type's manifest."""
+    """Build an agent's ANP description from its type's manifest. `url` is the gateway's URL, and `place` the agent's own."""
     about = _text(manifest.get("doc"), name)
     return {
         "protocolType": "ANP",
@@ -165,7 +166,7 @@ def card_of(description: Mapping[str, Any], did: str) -> Card:
         if isinstance(method, dict) and isinstance(method.get("name"), str)
     ]
     if len(methods) > METHODS_MAX:
-        raise InvalidPayload(f"an agent has at most {METHODS_MAX} methods here")
+        raise InvalidPayload(f"the description has too many methods: the limit is {METHODS_MAX}")
     return Card(
         id=did,
         address=name,

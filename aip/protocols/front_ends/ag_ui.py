@@ -1,14 +1,16 @@
 """Maps AG-UI 1.0 runs (github.com/ag-ui-protocol/ag-ui, docs/spec/1.0) onto conversation turns.
 
-A thread is a conversation. A user's message maps to the same turn until a run has read that turn to its end. After that, a new
-run that ends with the same message regenerates the answer. Message and interrupt ids contain their conversation and turn.
+An AG-UI thread is a conversation. A user's message maps to the same turn until an AG-UI run has streamed that turn to its end.
+After that, a new run whose input ends with the same message regenerates the answer. Message and interrupt ids contain the ids
+of their conversation and turn.
 
-assistant-ui regenerates only the last step of an answer, so its run ends with a tool result. So may a run that follows a
-disconnect which the gateway did not notice. The new turn therefore runs no tools: its model is given the old turn's results.
+A run's input may end with a tool result. This happens with the front end assistant-ui, which regenerates only the last step of
+an answer, and after a disconnect that the gateway did not notice. The tools have already run in these cases, so the new turn
+calls none, and its model is given the old turn's results.
 
-A run reads its turns from their first event, and sends whatever the client's `messages` lack (`ag_ui_messages.py`). So a run
-after a broken stream, a resume and a repeated resume are all handled alike. If a turn waits in the background, the run
-continues past it, and ends with that turn's interrupts.
+A run reads its turns from their first event, and sends whatever the client's `messages` lack (`ag_ui_messages.py`). This one
+mechanism covers a broken stream, a resume and a repeated resume. If a turn awaits approval in the background, the run streams
+the later turns too, and ends with the waiting turn's interrupts.
 """
 
 from __future__ import annotations
@@ -130,7 +132,7 @@ async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
     turns = list(await turns_from(host, agent, *place)) if place else []
     seen = {name[1] for message in dialog if (name := turn_named(message.id))}
     if place and given.resume and any(turn.get("overtaken") for turn in turns):
-        # The client already has the answers of the turns in between.
+        # Later turns ran while a turn awaited approval. Stream only the resumed turns and those that the client lacks.
         ids = {name[1] for name in named if name}
         ids |= {turn["turn"] for turn in turns if turn["state"] in (*OPEN, "done")} - seen
         turns = [turn for turn in await turns_by_answer(host, agent, place[0]) if turn["turn"] in ids]
@@ -140,13 +142,15 @@ async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
     *history, last = _history(to_prompt) or [{}]
     if place and not given.resume and last.get("role") == "user":
         is_own = not turns or turns[0]["prompt"] == last["content"]
-        turns = turns[:1] if is_own else turns  # The client has dropped the later turns.
+        # The client's history ends with this turn, so omit later turns.
+        turns = turns[:1] if is_own else turns
         if is_own and _lacks_only_the_answer(dialog, turns) and await host.takes_tool_choice(agent):
             return [await _send(host, agent, given, to_prompt, history, last["content"], "none")]
     if is_asking:
         if last.get("role") != "user":
             raise UsageError("the user's message is empty")
-        # If an agent asked a question before producing any output, the resuming input still ends with that turn's own prompt.
+        # Do not send the last user message again if it is a resumed turn's own prompt. The input ends with that prompt if the
+        # agent asked a question before producing any output.
         passed = seen & {turn["turn"] for turn in turns if turn.get("in_background") or turn.get("overtaken")}
         if not any(turn["prompt"] == last["content"] and turn["turn"] not in passed for turn in turns):
             turn = await _send(host, agent, given, dialog, history, last["content"])
@@ -175,7 +179,10 @@ async def _awaited(host: Host, agent: str, conversation: str, said: Sequence[Mes
 
 
 def _lacks_only_the_answer(said: Sequence[Message], turns: Sequence[Json]) -> bool:
-    """Return whether the client's messages end with all tool results of a finished turn, or any of a replaced turn."""
+    """Return whether the client's messages (`said`) end with a tool result, and only the final answer is missing.
+
+    That requires all `turns` to be done, and all their tool results to be in `said`. A replaced turn is absent from `turns`.
+    """
     held = {msg.id for msg in said}
     return said[-1].role == "tool" and all(
         turn["state"] == "done"
@@ -185,7 +192,10 @@ def _lacks_only_the_answer(said: Sequence[Message], turns: Sequence[Json]) -> bo
 
 
 def _history(said: Sequence[Message]) -> list[dict[str, str]]:
-    """Convert the client's messages to a history. If an answer mixes steps of several turns, keep only the last turn's steps."""
+    """Convert the client's messages (`said`) to a chat history.
+
+    If the messages that answer one prompt come from several turns, keep only those of the last turn.
+    """
     entries, answering = [], None
     for msg in reversed(said):
         named = turn_named(msg.id)
@@ -249,7 +259,8 @@ def _decision(payload: Any) -> Json:
     fields = payload if isinstance(payload, dict) else {"approved": payload}
     if not isinstance(fields.get("approved"), bool) or not isinstance(fields.get("comment", ""), str):
         raise UsageError(
-            "the payload is not a decision", hint='send {"approved": true} or {"approved": false}'
+            "the resume payload is not a decision on the approval",
+            hint='send {"approved": true} or {"approved": false}',
         )
     edited = fields.get("editedArgs") if fields["approved"] else None
     return {"approve": fields["approved"], "comment": fields.get("comment", ""), "arguments": edited}
@@ -301,7 +312,10 @@ def run_error(error: AIPError) -> Json:
 
 
 def _interrupt_id(turn: Json, asked: Json | None) -> str:
-    """Return an interrupt's id. The id names the waiting turn, which may be earlier than `turn`."""
+    """Return the interrupt id for the approval or question `asked`, or for the turn's sleep if `asked` is None.
+
+    The id includes the id of the turn that waits, which may be earlier than `turn`.
+    """
     return f"{place_of(turn)}/sleep" if asked is None else f"{turn['conversation']}/{asked['id']}"
 
 

@@ -46,7 +46,8 @@ class Messages:
     def begin(self, turn: Json) -> None:
         """Start processing the events of this turn."""
         self._turn, self._place = turn, f"{place_of(turn)}/"
-        self._read: dict[str, int] = {}  # The text length read so far, by the id of each message of the turn.
+        # For each message id of the turn, the number of characters read so far.
+        self._read: dict[str, int] = {}
         self._step, self._has_calls, self._has_results = 1, False, False
         # True once reading has passed everything that the client has of this turn.
         self._has_caught_up = False

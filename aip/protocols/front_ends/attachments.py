@@ -23,9 +23,8 @@ ATTACHED_MAX = 200  # The maximum number of attachments processed per request, n
 NOTE = "[Left out of the attachments: "
 
 _NOTE = re.compile(rf"(?:\n\n)?{re.escape(NOTE)}[^\[\]\n]*\]")
-_NO_MARKUP = str.maketrans(
-    "[]<>", "()‹›"
-)  # The note may quote a file, and front ends render Markdown and HTML.
+# Replaces markup characters in the note on omitted content: it may quote a file, and front ends render Markdown and HTML.
+_NO_MARKUP = str.maketrans("[]<>", "()‹›")
 
 
 def note_of(end: Json) -> str:
@@ -73,7 +72,7 @@ def _file_in(part: Part) -> File:
             named = fields
         case _:
             raise InvalidPayload(
-                f"content of the type {part.type[:50]!r} is not supported in this form",
+                f"content of the type {part.type[:50]!r} is not supported, or lacks its data",
                 hint="send text, or the content of a picture or a document",
             )
     name = named.get("filename") or named.get("name") or part.type.removesuffix("_url")

@@ -1,18 +1,19 @@
 """Maps chat completion requests onto conversation turns.
 
-**The conversation** is found by the history and `user` (`aip/messaging/chat_branches.py`).
+**The conversation** is looked up by the request's message history and its `user` field (`aip/messaging/chat_branches.py`).
 
-**Retries.** OpenAI's SDKs send no idempotency key, but they number their attempts. The first attempt creates a new turn under
-the request's digest, and a retry gets that same turn. The same request with attempt number 0, or without one, asks for a new
-answer.
+**Retries.** OpenAI's SDKs send no idempotency key, but they number their attempts. The first attempt creates a new turn, keyed
+by a hash of the request, and a retry gets that same turn. An identical request with attempt number 0, or with no number, asks
+for a new answer.
 
-**Regenerating** informs the model of the effects of earlier answers. This includes answers to a first message, where
-regenerating begins a new conversation. If the model repeats an effect, the answer ends with a note.
+**Regenerating.** When an answer is regenerated, the model is told which effects the earlier answers performed. This also holds
+for a chat's first message, although regenerating its answer begins a new conversation. If the model repeats an effect, a note
+at the end of the answer says so.
 
 **Waits.** The protocol cannot pause. If a turn waits for a person or sleeps, the answer says so and ends with a `Bookmark`. The
-client sends the bookmark back in its history, and the next answer continues from there. After a question, the user's next
-message is the answer to it, not a new turn. A message never counts as an approval. While turns wait in the background, each
-answer ends with a bookmark for every turn whose outcome the client lacks.
+client sends the bookmark back in its history, and the next answer continues from there. If the agent asked a question, the
+user's next message answers that question and starts no new turn. A message never counts as an approval. While turns wait in the
+background, each answer ends with a bookmark for every turn whose outcome the client has not received.
 """
 
 from __future__ import annotations
@@ -66,7 +67,8 @@ class Bookmark:
     turn: str
     shown_chars: int
     question: str = ""  # The short id (`_short`) of the question that the answer asked.
-    is_alone: bool = False  # If false, the bookmark also covers all later turns.
+    # True if the bookmark refers to its own turn only, and not to all later turns too.
+    is_alone: bool = False
 
     def __str__(self) -> str:
         ending = (self.question and f"/{self.question}") + ("/only" if self.is_alone else "")
@@ -155,7 +157,7 @@ class Reply:
             if turn is self.turns[-1]:
                 self.has_failed = True
                 error = error_in(event)
-                # A non-streamed response shows only the error.
+                # Append the note on repeated effects, since a non-streamed response shows nothing but the error.
                 error.message = f"{error.message} {note}".rstrip()
                 raise error
             yield f"The earlier request has ended without an answer: {in_words(error_in(event))}"
@@ -166,7 +168,11 @@ class Reply:
     def _last_paragraphs(
         self, ends: Sequence[Json], unread: Sequence[Json], shown_chars: Mapping[str, int]
     ) -> str:
-        """Describe what the open turns wait for, and add their bookmarks. The last open turn blocks the `unread` turns."""
+        """Return the closing text of an answer: what the unfinished turns wait for, followed by their bookmarks.
+
+        `ends` has the last event of each waiting turn, and `unread` the turns queued behind them. `shown_chars` maps turn ids
+        to the number of characters that the client has received.
+        """
         paragraphs = [turn["notice"] for turn in (*ends, *unread)[-1:] if "notice" in turn]
         questions = dict.fromkeys((turn["turn"] for turn in (*ends, *unread)), "")
         for end in ends:
@@ -206,8 +212,8 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
     if asking := next((turn for turn in waited if turn["turn"] in questions), None):
         was_open = await _answer(host, asking, questions[asking["turn"]], text)
         if was_open or (history[-1]["role"] == "assistant" and asking["state"] in (*OPEN, "done")):
-            # The turn whose question was answered counts as this request's turn, so outcomes that arrived meanwhile are sent
-            # before it.
+            # This request answered a question, so it starts no new turn. Send the outcomes of finished turns first, and then
+            # continue the turn that asked.
             return Reply(
                 host,
                 sorted(waited, key=lambda turn: turn["state"] in OPEN) if marks[0].is_alone else waited,
@@ -225,10 +231,10 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
         "conversation": marks[0].conversation if waited else "",
     }
     if (asked.stream or user) and not (key or is_retry or waited):
-        options["run"] = digest(now_s)  # A person sent this, and may have pressed "regenerate".
+        options["run"] = digest(now_s)  # A person may have pressed "regenerate": mark this as a new request.
     try:
-        # A bookmark is unique to one chat, so a repeated request with one maps to the same turn. Regenerating only polls that
-        # turn again.
+        # With a bookmark (`waited`), do not force a new turn. Bookmarks are unique to one chat, so an identical request is a
+        # repeat, and only polls the same turn again.
         turn = await host.send(text, fresh=not (key or is_retry or waited), **options)
         is_old = is_retry and not waited and turn["at_s"] < now_s - RETRY_WITHIN_S
         if not key and (is_old or (waited and not is_retry and turn["state"] == "cancelled")):
@@ -239,7 +245,8 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
     if turn["turn"] in ids:
         waited = waited[: ids.index(turn["turn"])]
     elif waited and turn["conversation"] != waited[0]["conversation"]:
-        waited = [] if waited[0]["state"] in OPEN else waited[:1]  # A fork does not wait for open turns.
+        # Another conversation began: skip unfinished turns.
+        waited = [] if waited[0]["state"] in OPEN else waited[:1]
     elif len(waited) > 1:  # The new turn may have replaced some of the waiting turns.
         waited = [
             other for other in await _marked(host, asked.model, marks, user) if other["turn"] != turn["turn"]
@@ -248,7 +255,7 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
 
 
 async def _marked(host: Host, agent: str, marks: Sequence[Bookmark], user: str) -> list[Json]:
-    """Return the turns whose outcomes the client lacks."""
+    """Return the turns that the bookmarks in `marks` refer to. The client has not received their outcomes yet."""
     if not marks:
         return []
     if not marks[0].is_alone:
@@ -262,7 +269,10 @@ async def _marked(host: Host, agent: str, marks: Sequence[Bookmark], user: str) 
 
 
 def _without_answers(history: Sequence[dict[str, str]]) -> list[dict[str, str]]:
-    """Return the history as the turns store it, with each question and its answer merged into the agent's message."""
+    """Return the history in the form in which turns store it.
+
+    A user's reply to an agent's question is not a turn of its own, so it is quoted inside the agent's message.
+    """
     entries: list[tuple[str, str]] = []
     for before, msg in zip([None, *history], history, strict=False):
         marks = Bookmark.all_ending(before["content"]) if before and before["role"] == "assistant" else []

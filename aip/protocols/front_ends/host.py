@@ -1,4 +1,4 @@
-"""The interface to one client's conversations, and the helpers for history and turns that both protocols share.
+"""The interface to one client's conversations, and helpers that the OpenAI and AG-UI endpoints share.
 
 Conversations, turns, events and interrupts are the dicts described in docs/guides/chat.md.
 """
@@ -114,7 +114,7 @@ async def turns_from(host: Host, agent: str, conversation: str, turn: str, user:
 
 
 async def turns_by_answer(host: Host, agent: str, conversation: str, user: str = "") -> Sequence[Json]:
-    """Return the recent turns of the client with this agent, in the order of their answers."""
+    """Return the client's recent turns with this agent, ordered as their answers appear in the conversation."""
     view = await _recent(host, agent, conversation, user)
     turns = {turn["turn"]: turn for turn in view["turns"]}
     return [turns[message["turn"]] for message in view["messages"] if message["role"] == "assistant"]

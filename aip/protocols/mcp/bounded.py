@@ -30,7 +30,7 @@ async def bound_response(response: httpx2.Response) -> None:
     if response.headers.get("content-encoding", "identity") != "identity":
         await response.aclose()
         raise httpx2.DecodingError(
-            "the answer is compressed, which was not asked for", request=response.request
+            "the answer is compressed, and only uncompressed answers are accepted", request=response.request
         )
     events = response.headers.get("content-type", "").lower().startswith("text/event-stream")
     if not events and isinstance(response.stream, httpx2.AsyncByteStream):

@@ -27,7 +27,11 @@ OF_AGENTS = (ToolsListChanged(), ResourcesListChanged(), PromptsListChanged())
 
 
 class Updated(Protocol):
-    """A poll's result: the agents' revision, and the (project, URI) of each resource changed up to update number `last`."""
+    """The result of one poll for changes.
+
+    `revision` grows when the agents change. `changed` has the (project, URI) of each resource that changed since the previous
+    poll. `last` is the sequence number of the newest resource change, from which the next poll continues.
+    """
 
     @property
     def revision(self) -> int: ...
@@ -71,7 +75,8 @@ class Changes:
         revision: int | None = None
         last = -1
         while True:
-            with contextlib.suppress(AIPError):  # The platform may be restarting; the next poll catches up.
+            # Ignore a failed poll, as during a restart: the next poll catches up.
+            with contextlib.suppress(AIPError):
                 updated = await self._look(last)
                 listeners = list(self._listeners.values())
                 if revision is not None and updated.revision != revision:

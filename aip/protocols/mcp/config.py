@@ -101,25 +101,27 @@ class ServerConfig(BaseModel):
         """Refuse malformed secret references, which would otherwise be sent to the server literally."""
         for name, value in values.items():
             if _LIKE_A_REFERENCE.search(value) and not SECRET.match(value):
-                raise ValueError(f"{name}: write secret:NAME, or one word before it: Bearer secret:NAME")
+                raise ValueError(
+                    f"{name}: malformed secret reference; write secret:NAME, or one word before it: Bearer secret:NAME"
+                )
         return values
 
     @field_validator("allow", "effects")
     @classmethod
     def _all_or_names(cls, names: list[str], field: ValidationInfo) -> list[str]:
         if ALL in names and len(names) > 1:
-            raise ValueError(f"`{field.field_name}` has '*' beside names: keep ['*'], or the names")
+            raise ValueError(f"`{field.field_name}` has '*' beside names: write either ['*'] or only names")
         return names
 
     @field_validator("approval")
     @classmethod
     def _one_approval_each(cls, approvals: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
         if len(set(map(identity, approvals))) < len(approvals):
-            raise ValueError("`approval` names one tool in two spellings")
+            raise ValueError("`approval` has duplicate entries: it names one tool in two spellings")
         try:
             for approval in approvals.values():
                 if unknown := approval.keys() - Approval.from_json(approval).as_json().keys():
-                    raise ValueError(f"an approval has no field {min(unknown)!r}")
+                    raise ValueError(f"an approval has the unknown field {min(unknown)!r}")
         except UsageError as error:
             raise ValueError(error.message) from None
         return approvals
@@ -139,12 +141,14 @@ class ServerConfig(BaseModel):
         if self.client_secret and not (self.client_id and is_reference(self.client_secret)):
             raise ValueError("`client_secret` needs a `client_id`, and is written secret:NAME")
         if self.is_shared and (self.login == PERSONAL or self.sessions_max):
-            raise ValueError("`login: personal` and `sessions_max` need `session: person` or `conversation`")
+            raise ValueError(
+                "`login: personal` and `sessions_max` cannot use a shared session: set `session` to `person` or `conversation`"
+            )
         allowed = {ALL, *map(normal_name, self.allow)}
         if ALL not in self.allow and (
             idle := [tool for tool in self.effects if normal_name(tool) not in allowed]
         ):
-            raise ValueError(f"`effects` names {idle[0]}, which `allow` does not")
+            raise ValueError(f"`effects` names {idle[0]}, which `allow` does not list")
         return self
 
     @property
@@ -172,8 +176,8 @@ class ServerConfig(BaseModel):
     def working_folder(self) -> Path | None:
         """The directory in which the command runs; None means this process's working directory.
 
-        The plan's own folder is preferred to its packed copy, which lacks what servers often need: `.git`, `node_modules`,
-        `dist`.
+        The plan's original folder is preferred to the copy that was made when the plan was submitted. That copy lacks what
+        servers often need: `.git`, `node_modules`, `dist`.
         """
         folder, cwd = self.folder, self.cwd and Path(os.path.expanduser(self.cwd))
         if folder is None:
@@ -187,7 +191,7 @@ class ServerConfig(BaseModel):
 
     @property
     def mode(self) -> str:
-        """The SDK's name for `protocol`."""
+        """The `mode` argument for the SDK's client that selects the configured protocol version."""
         return _MODES[self.protocol]
 
 

@@ -178,8 +178,8 @@ class Connection:
             ) as client:
                 self._client = client
                 self.catalogue = await self._list_tools(client)
-                # Skip the check for a personal login, which may not see all configured tools. With `allow: '*'` it still runs,
-                # since a misspelt name would leave a tool unguarded.
+                # Check that the configured tools exist, except with a personal login: that person may not see them all. With
+                # `allow: '*'` always check, since a misspelt name in `effects` or `approval` would leave a tool unguarded.
                 if config.login != PERSONAL or ALL in config.allow:
                     self.catalogue.require("allow", config.allow)
                     self.catalogue.require("effects", config.effects)
@@ -202,7 +202,7 @@ class Connection:
         async with anyio.create_task_group() as group:
             tools = client.server_capabilities.tools
             notifies = tools is not None and tools.list_changed
-            # A pinned version is not negotiated, so the server's capabilities are unknown and `_follow` has to try.
+            # If the plan fixes the protocol version, no handshake says whether the server reports changes, so listen anyway.
             if client.protocol_version in MODERN_PROTOCOL_VERSIONS and (
                 notifies or self._config.protocol != "auto"
             ):
@@ -241,7 +241,7 @@ class Connection:
         if (records, unusable) == self._listing:
             return self.catalogue
         self._listing = records, dict(unusable)
-        # A pinned version is not negotiated, so the server's capabilities are unknown.
+        # If the plan fixes a protocol version that has no handshake, the server never declares its capabilities.
         is_known = client.protocol_version not in MODERN_PROTOCOL_VERSIONS or config.protocol == "auto"
         return build_catalogue(
             config.name,
@@ -350,14 +350,19 @@ class Connection:
             if len(items) > LISTED_MAX:
                 break
         raise InvalidPayload(
-            f"{self._config.name}.{tool.name} lists more than {LISTED_MAX}",
+            f"{self._config.name}.{tool.name} lists more than {LISTED_MAX} items, which is the limit",
             hint="use one of the server's tools to search, and read by URI",
         )
 
     async def _converse(
         self, tool: Tool, request: Any, kind: TypeAdapter[Any], answer: Any, call: OpenCall
     ) -> Any:
-        """Resend a request with the input that the server asks for, as the protocol requires since 2026-07-28."""
+        """While the server's `answer` asks for input, resend `request` with that input.
+
+        Return the final result, of type `kind`.
+
+        This is how servers ask questions since protocol version 2026-07-28.
+        """
         for _ in range(ROUNDS_MAX):
             if not isinstance(answer, types.InputRequiredResult):
                 return answer
@@ -462,7 +467,8 @@ class Connection:
         what = what or f"is gone: {self._transport.fault or 'it ended'}"
         last = stderr.splitlines()[-1] if stderr else ""
         detail = f"; it last said: {last}" if last else ""
-        if hint or not last:  # With no hint, stderr's last line is the better reason.
+        # Quote stray stdout text, unless stderr's last line is enough of an explanation.
+        if hint or not last:
             detail += self._quoted(self._transport.stray())
         return kind(
             f"tool server {self._config.name} {what}{detail}",

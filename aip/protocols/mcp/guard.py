@@ -1,17 +1,17 @@
 """A proxy between a client and an external MCP server that lets the platform check each call first. Does no I/O.
 
-Both sides exchange JSON-RPC lines, which are forwarded unchanged. So structured content, annotations, progress, sampling,
-elicitation, roots and future protocol features get through without being modelled here. Using two SDK sessions, as server and
-as client, would add a second to the start, drop unknown fields, and negotiate separate versions.
+Both sides exchange JSON-RPC lines, whose content is forwarded unchanged. So structured content, annotations, progress,
+sampling, elicitation, roots and future protocol features get through without being modelled here. Using two SDK sessions, as
+server and as client, would slow the start by one second, drop unknown fields, and negotiate separate versions.
 
-    the client sends                                        treatment
-    a request in `UNGUARDED`: the session, and lists        forwarded at once
-    `subscriptions/listen` for changes of lists only        forwarded at once
-    any other request, also one that is unknown here        a `Call`: forwarded when the platform admits it
-    a notification, an answer to the server                 forwarded at once
-    a message that two parsers may read differently         refused
+    the client sends                                   treatment
+    a session or listing request (`UNGUARDED`)         forwarded at once
+    `subscriptions/listen` for changes of lists only   forwarded at once
+    any other request, even with an unknown method     a `Call`: forwarded when the platform admits it
+    a notification, or an answer to the server         forwarded at once
+    a message that two parsers may read differently    refused
 
-    a call       event                          next state   the client gets              the server gets
+    call state   event                          next state   the client gets              the server gets
     waiting      the platform admits it         sent         -                            the call
                  the platform refuses it        over         the reason                   -
                  the client cancels it          over         -                            -
@@ -20,8 +20,8 @@ as client, would add a second to the start, drop unknown fields, and negotiate s
                  the client cancels it          over         -                            `notifications/cancelled`
                  the server ends                over         the reason                   -
 
-For a tool, the reason is a result with `isError`, since only results reach the model; for anything else it is a JSON-RPC error.
-It says what refused the call, and gives a hint.
+"The reason" says what refused or stopped the call, and gives a hint. For a tool it is a result with `isError`, since only
+results reach the model. For any other request it is a JSON-RPC error.
 
 A client's line is re-encoded from the fields that were parsed here. So a duplicate field cannot make the server read a
 different method than the guard did.
@@ -104,7 +104,8 @@ class Call:
     is_task: bool  # Whether the answer describes a task instead of the tool's result.
     given: msgspec.Raw = field(repr=False)
     is_sent: bool = False
-    is_held: bool = False  # Whether to withhold the answer until it is recorded for policy rules.
+    # Whether to delay the answer until it is stored for policy rules that read earlier results.
+    is_held: bool = False
     answer: bytes = field(default=b"", repr=False)  # The server's raw answer line.
 
     def result(self) -> Any:
@@ -323,7 +324,7 @@ class Conversation:
         yield ToClient(_refusal(call, error, "stopped" if call.is_sent else "not called"))
 
     def release(self, call: Call, error: AIPError | None) -> Iterator[Action]:
-        """Forward a held answer to the client, or a refusal if `error` prevented the answer from being recorded."""
+        """Forward an answer that was delayed until policy rules had stored it. Send a refusal if `error` prevented storing it."""
         if call.is_held and call.answer:
             yield ToClient(
                 call.answer
@@ -332,7 +333,7 @@ class Conversation:
             )
 
     def is_at_work(self, call: Call) -> bool:
-        """Return whether the server has yet to answer a call that was stopped."""
+        """Return whether the call was stopped after it was sent, and the server may still be working on it."""
         return call.id in self._stopped
 
     # Server -> client -----------------------------------------------------------------------------------------------
@@ -402,7 +403,10 @@ class Conversation:
 
 
 def _read_fields(data: bytes | msgspec.Raw, code: int, problem: str, id: RequestId | None = None) -> Fields:
-    """Parse a JSON object into its raw fields. A duplicate field is kept only once."""
+    """Parse a JSON object into its raw fields. A duplicate field is kept only once.
+
+    If `data` is not a JSON object, raise `_InvalidMessage` with the error `code`, the text `problem` and the request `id`.
+    """
     try:
         try:
             return _fields.decode(data)
@@ -480,11 +484,11 @@ class _Message(NamedTuple):
 
 def _read_message(line: bytes) -> _Message:
     try:
-        fields = _read_fields(line, PARSE_ERROR, "no message")
+        fields = _read_fields(line, PARSE_ERROR, "not a JSON-RPC message")
     except _InvalidMessage as problem:
         raise ValueError(str(problem)) from None
     if not ("result" in fields or "method" in fields or "error" in fields):
-        raise ValueError("no message")
+        raise ValueError("not a JSON-RPC message")
     return _Message(line, _read_id(fields), "method" in fields, "id" in fields)
 
 

@@ -89,9 +89,9 @@ def answered_id(head: bytes, tail: bytes) -> int | str | None:
 def find_messages(line: bytes, read: Callable[[bytes], T], is_request: Callable[[T], bool]) -> list[T]:
     """Return the JSON-RPC messages in a line, if any. `read` must raise `ValueError` for anything that is not a message.
 
-    Text that a program prints without a newline ends up before its next message: a byte order mark, escape sequences,
-    "searching... ". Two threads that print at once put two messages on one line. A request found among other text is ignored,
-    since it is usually one of our own requests echoed in a log.
+    A line may hold more than one message, if two threads of the server print at once. It may also begin with other text that
+    the server printed without a newline, such as a byte order mark, escape sequences or "searching... ". A request found among
+    other text is ignored, since it is usually one of our own requests echoed in a log.
     """
     try:
         return [read(line)]

@@ -28,7 +28,7 @@ class ToolServerDown(AgentFailed):
     """The MCP server died more than five times in a minute, and is not started until that minute has passed."""
 
     code = "tool.server_down"
-    # Several starts have just failed, and a retry would come before the next start is allowed.
+    # An automatic retry would be useless: it would come before the server may be started again.
     retryable = False
 
 
@@ -112,7 +112,10 @@ class Link:
         return connection if connection.alive else await self.connected()
 
     async def connected_again(self) -> Connection:
-        """Like `connected`, for retrying a call that did not reach the tool. A lost server raises `ToolServerUnasked`."""
+        """Return the open connection, to retry a call that did not reach the tool.
+
+        If the server is lost again, raise `ToolServerUnasked`, since the tool has still not run.
+        """
         try:
             return await self.connected()
         except ToolServerLost as lost:
@@ -121,7 +124,7 @@ class Link:
     async def _wait_to_restart(self) -> None:
         """Count a failure and wait until the server may be restarted. Raise `ToolServerDown` if it has failed too often."""
         clock = asyncio.get_running_loop().time
-        # Do not count refused calls, or the server would stay down forever.
+        # While restarts are suspended, count no further failures. Otherwise steady calls would keep the server down forever.
         if not self._backoff.given_up(clock()):
             self._backoff.failed(clock())
         if self._backoff.given_up(clock()):

@@ -75,7 +75,8 @@ def named(found: Sequence[tuple[str, str]]) -> dict[str, tuple[str, str]]:
     names: dict[str, tuple[str, str]] = {}
     # Assign short names first, so that a shortened name cannot take their place.
     for name, (agent, capability) in sorted(whole_names(found).items(), key=lambda item: len(item[0])):
-        # Shorten the full name. The name used for models is truncated without a digest, so kill orders could not identify it.
+        # `name` may already be cut off at `NAME_CHARS_MAX`. Shorten the uncut name instead, so that the result ends in the hash
+        # of the full name, by which kill orders identify the capability.
         uncut = (capability.replace(".", "_"), f"{agent}_{capability}".replace(".", "_"))
         short = shortened(next((full for full in uncut if full[:NAME_CHARS_MAX] == name), name))
         names[name if short in names else short] = (agent, capability)
@@ -83,7 +84,7 @@ def named(found: Sequence[tuple[str, str]]) -> dict[str, tuple[str, str]]:
 
 
 def whole_names(found: Sequence[tuple[str, str]]) -> dict[str, tuple[str, str]]:
-    """Map each unshortened name to its (agent, capability). Calls may use these names too."""
+    """Map unshortened tool or prompt names to the (agent, capability) pairs in `found`. Clients may call these names too."""
     plain = {pair: free_name(None, pair[1], ()) for pair in found}
     shared = {name for name, count in Counter(plain.values()).items() if count > 1}
     taken = set(shared)  # Reserve shared names from the start, so that no agent gets one.

@@ -61,7 +61,7 @@ from .untrusted import ERROR_CHARS_MAX, Redaction, clean
 
 CLIENT_NAME = "AIP"
 TIMEOUT_S = 30.0  # The timeout of each request. The person may take as long as they like.
-# An arbitrary request that needs a login, sent to trigger the OAuth flow. The server's final answer does not matter.
+# The protocol version of `_LISTING`, a request that is sent only to trigger the OAuth flow.
 _VERSION = "2026-07-28"
 _LISTING = {
     "jsonrpc": "2.0",
@@ -318,7 +318,7 @@ async def log_in(
         redirect_to not in map(str, client.redirect_uris or ())
         or not {*scope.split()} <= {*(client.scope or scope).split()}
     ):
-        storage.change(client=None)  # The client was registered for another port or fewer scopes.
+        storage.change(client=None)  # Register the OAuth client again: the port or the scopes have changed.
     provider = _provider(url, storage, redirect_to, client_id, client_secret)
     provider.context.redirect_handler, provider.context.callback_handler = open_page, redirected
     async with _http(url, _Beginning(provider, scope)) as http:
@@ -352,7 +352,7 @@ async def consent_page(
         base, named = urlsplit(url), urlsplit(str(address))
         is_beside = named.hostname == base.hostname or {named.hostname, base.hostname} <= {*_LOOPBACK}
         if named.scheme != "https" and not (named.scheme == base.scheme and is_beside):
-            raise LoginFailed(f"{url} names {clean(address, 200)} for its login, which is not https")
+            raise LoginFailed(f"{url} has an insecure login address: {clean(address, 200)} is not https")
 
     async def check_request(request: httpx2.Request) -> None:
         check(request.url)
@@ -373,7 +373,7 @@ async def consent_page(
                 context.client_info.token_endpoint_auth_method = "client_secret_post"  # noqa: S105 - a name
         draft.change(server=server, resource=context.protected_resource_metadata)
         return reached.args[0], draft.read()
-    raise LoginFailed(f"{url} does not ask for a login")
+    raise LoginFailed(f"cannot log in: {url} does not ask for a login")
 
 
 def _provider(
@@ -433,9 +433,9 @@ async def awaiting_redirect(port: int) -> AsyncIterator[tuple[str, Redirected]]:
 
 
 class _Beginning(httpx2.Auth):
-    """Starts the OAuth flow with the first request.
+    """An httpx authentication that starts the OAuth flow when the server refuses the first request.
 
-    With `scope` or `always`, it does so even if the server accepts that request.
+    If `scope` or `always` is given, the flow starts even if the server accepts that request.
     """
 
     def __init__(self, provider: OAuthClientProvider, scope: str, *, always: bool = False) -> None:

@@ -1,10 +1,11 @@
-"""Lets a published plan's run outlast the time that an MCP client waits for a call. Does no I/O.
+"""Lets a plan that is offered as an MCP tool run for longer than the client waits for a call. Does no I/O.
 
 Clients built on the TypeScript SDK cancel a call after 60 s, which would cancel the run. So the call returns before that with
 the run's id, and the run continues. The next call passes the id as its argument `wait_for_run`, and waits for the same run.
 
-The key `WAIT` in its arguments tells the plan's agent (`aip.actors.published_plan`) how long to wait, and for which run. When
-that time is up, the agent answers `{WAIT: RUN}` instead of raising, since an error would count as its failure.
+The plan is run by an agent (`aip.actors.published_plan`). An extra argument named `WAIT` tells that agent how long to wait, and
+for which run. When the time is up, the agent answers `{WAIT: RUN}`. It does not raise, since an error would count as a failure
+of the agent.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from typing import Any
 
 import msgspec
 
-WAIT_S = 45.0  # This leaves 15 of the client's 60 seconds for the platform to start.
+# How long a call waits for its run. Clients time out at 60 s, and starting the platform may take 15 s.
+WAIT_S = 45.0
 WAIT = "aip.wait"  # This cannot clash with a plan's inputs or outputs, whose names have no dot.
 ARGUMENT = "wait_for_run"
 _ARGUMENT_SCHEMA = {

@@ -3,10 +3,10 @@
 A call runs in its own task, since it may outlive the turn that made it: when a person is asked, the turn ends, and its message
 is redelivered with the answer (`aip/runtime/guard/question.py`). The server sees one call, and one answer to each question.
 
-    the turn that follows the call      the call
-    answers a question                  goes on
-    ends with `InputNeeded`             waits for another turn to follow it, up to `FOLLOWED_WITHIN_S`
-    is cancelled, is late, or fails     is cancelled
+    if the turn that awaits the call    then the call
+    answers the server's question       continues
+    ends with `InputNeeded`             waits up to `FOLLOWED_WITHIN_S` for the next turn to await it
+    is cancelled, times out, or fails   is cancelled
 """
 
 from __future__ import annotations
@@ -137,10 +137,10 @@ class OpenCall:
         self._wake()
 
     def _later(self, after_s: float, action: Callable[[], None]) -> asyncio.TimerHandle:
-        """Start a timer in a fresh context, like the call's task.
+        """Call `action` after `after_s` seconds, without inheriting the current context variables.
 
-        The event loop keeps a cancelled timer's context until the timer is due. The turn's context references the agent, which
-        must be released at once when its activation is fenced.
+        The event loop keeps a timer's context until the timer is due, even if it is cancelled. The turn's context references
+        the agent, which must be freed at once when a newer instance of the agent replaces it.
         """
         return self._loop.call_later(after_s, action, context=contextvars.Context())
 

@@ -1,11 +1,12 @@
 """Each person's own login at an MCP server: `tools: {notes: {url: URL, login: personal}}`.
 
-    `ask`      the server's agent stores the scope that it needs, and asks a question for which the work waits durably
-    `begin`    the person, signed in to the console, gets the consent page; the OAuth state and PKCE verifier are stored here
-    `finish`   the same person returns with the authorization code, and the gateway answers the question
+    step       what happens
+    `ask`      the server's agent stores the OAuth scope that it needs, and asks the person to log in; the work waits durably
+    `begin`    the person, signed in to AIP's console, gets the consent page; AIP stores the OAuth state and PKCE verifier
+    `finish`   the same person returns with the authorization code, and the gateway resumes the work
 
-The question's link contains no secret and no name. A code is accepted only with the key of the person who began the login, so a
-forwarded link cannot put one person's token into another's account.
+The login link in the question contains no secret and no name. An authorization code is accepted only with the API key of the
+person who began the login, so a forwarded link cannot put one person's token into another's account.
 
 A login is stored in the file `state/logins/PERSON/ID`, where PERSON is a hash of the person, and ID a hash of project, URL and
 client. The file is always encrypted with a per-person key in `keys/persons`. That key is itself encrypted only if the data
@@ -165,10 +166,15 @@ class PersonalStorage(LoginStorage):
             try:
                 validate_authorization_response_iss(issuer, login.server)
             except OAuthFlowError:
-                raise Denied(f"the answer is not from the authorization server of {login.url}") from None
+                raise Denied(
+                    f"the login response is not from the authorization server of {login.url}"
+                ) from None
             form["redirect_uri"] = pending.query["redirect_uri"]
             if (tokens := await new_tokens(login, "authorization_code", form)) is None:
-                raise LoginFailed(f"the code or the client for {login.url} was refused", hint="log in again")
+                raise LoginFailed(
+                    f"the authorization code or the OAuth client for {login.url} was refused",
+                    hint="log in again",
+                )
             login.tokens, tokens.scope = tokens, tokens.scope or pending.query.get("scope")
             await self._note(record, "login.granted")
             self.change(**dict(login), wanted=None, since_s=time.time(), declined_s=0.0)
@@ -218,7 +224,7 @@ def _folder(home: Home, person: str) -> Path:
 
 def _key_name(person: str) -> str:
     return (
-        # This key is separate from the person's audit log key, which has a single writer and is erased separately.
+        # Logins get their own encryption key. The person's key for the audit log has a single writer, and is erased separately.
         f"logins\0{person}"
     )
 

@@ -46,7 +46,11 @@ class Answers:
 
     @classmethod
     def of(cls, params: types.InputResponseRequestParams) -> Answers:
-        """Read the answers from a repeated request. An answer to a question that was not asked is stored under its name."""
+        """Read the answers from a request that the client has repeated to answer questions.
+
+        Answers are stored by question id. An answer that matches no asked question is stored under the name that the client
+        sent.
+        """
         state = json.loads(params.request_state) if params.request_state else {}
         asked = state.get("asked", {})
         answers = cls(state.get("key", ""), state.get("given", {}), set(state.get("lacking", ())))
@@ -65,7 +69,10 @@ class Answers:
 async def answered(
     request: Request, answers: Answers, call: Callable[[Answers], Awaitable[Result]]
 ) -> Result | types.InputRequiredResult:
-    """Make a call, and repeat it with the client's answers to the questions of its agents."""
+    """Run `call`. Whenever an agent asks questions, get the answers from the MCP client and run `call` again.
+
+    From protocol version 2026-07-28, return the questions instead, and the client repeats its request with the answers.
+    """
     is_modern = request.protocol_version in MODERN_PROTOCOL_VERSIONS
     while True:
         try:
@@ -98,8 +105,10 @@ async def answered(
 
 
 def security(key: bytes | None, person: Callable[[Request], str] | None = None) -> RequestStateSecurity:
-    """Return how `request_state` is encrypted: with a key shared by all replicas and bound to one person, or else with a
-    per-process key.
+    """Return the encryption settings for the `request_state` that clients send back with their answers.
+
+    `key` is shared by all gateway replicas, and `person` binds the state to the request's sender. Without `key`, a random key
+    of this process is used.
     """
     if key is None:
         return RequestStateSecurity.ephemeral(ttl=ANSWERED_WITHIN_S)

@@ -5,12 +5,13 @@ calls. The server starts first, so that the client has its answer to `initialize
 
 The server inherits our working directory, environment and stderr, as it would from the client. It lives as long as the client:
 
-    the client closes our stdin, or ends us    the server's stdin is closed, then its group is ended
-    we are killed                              the kernel ends the server (`exit_with_parent.py`)
-    the server exits                           open requests get an error with that reason, and we exit with its exit code
-    a kill order stops a call                  the server has `CONFIRM_S` to confirm that it stopped; otherwise it is killed
+    event                                     consequence
+    the client closes our stdin or stops us   we close the server's stdin, then end its process group
+    we are killed                             the kernel kills the server (`exit_with_parent.py`)
+    the server exits                          open requests get an error that says so, and we exit with the server's exit code
+    a kill order stops a call                 the server is killed unless it confirms the cancellation within `CONFIRM_S`
 
-Only messages reach stdout: file descriptor 1 is moved away first, and what else is printed goes to stderr.
+Only MCP messages reach the client. They use a copy of the original stdout, and everything else that is printed goes to stderr.
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ from .guard import Action, Ask, Call, Conversation, Over, Report, ToClient, ToSe
 from .lines import LineSplitter, LongLine
 
 CHUNK_BYTES = 64 * 2**10  # The capacity of a Linux pipe.
-STOP_WAIT_S = 1.0  # The wait between the steps that stop the server. Clients allow us 2 s per step.
+# The wait after closing the server's stdin, and after each signal. Our client waits 2 s per step.
+STOP_WAIT_S = 1.0
 CONFIRM_S = 2.0  # The time to answer a cancellation. A server that stays silent may still be working.
 # How long to wait for the last output of an exited server. A process that it left behind may hold the pipe open.
 LAST_WORDS_S = 0.5
@@ -107,7 +109,7 @@ class Relay:
         return code if code >= 0 else 128 - code  # The shell's convention for a signal.
 
     async def exchange(self, call: Call) -> None:
-        """Send an admitted call to the server and wait until it ends. The client then has the answer, unless it is held."""
+        """Send an admitted call to the server and wait until it ends. The answer is forwarded unless `call.is_held` delays it."""
         line = self.conversation.admit(call)
         if line is None:
             return
@@ -281,7 +283,7 @@ def _copy(source: int, target: int) -> None:
 
 
 class _PipeOutput:
-    """Output to the client through a pipe. If the client stops reading, it is exiting, which shows as the end of stdin."""
+    """Output to the client through a pipe. A closed pipe is ignored: the client is exiting, and our stdin will end too."""
 
     def __init__(self, writer: asyncio.StreamWriter) -> None:
         self._writer = writer

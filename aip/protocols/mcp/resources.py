@@ -6,11 +6,11 @@ templates match the same URIs, only the winner is listed.
 
 **Contents.** Nothing is truncated, since a resource is data for a program.
 
-    the agent's answer                             contents
-    a text                                         text/plain
-    bytes                                          a picture by its first bytes, else application/octet-stream
-    parts, as an outside server's (`untrusted`)    one for each
-    anything else                                  application/json
+    the agent's answer                     resource contents
+    a text                                 text/plain
+    bytes                                  an image type if the first bytes show one, else application/octet-stream
+    a list of parts (see `untrusted.py`)   one content item for each part
+    anything else                          application/json
 """
 
 from __future__ import annotations

@@ -77,7 +77,7 @@ class Output:
                 for at, item in enumerate(value)
             ]
         aliased, plain = max(fitting, key=lambda pair: len(value.keys() & properties_of(pair[1]).keys()))
-        # pydantic lists the fields of both schemas in the same order.
+        # Pair each field name with its alias by position: pydantic lists them in the same order in both schemas.
         aliases: dict[str, str] = dict(zip(properties_of(plain), properties_of(aliased), strict=False))
         fields = {alias: field for field, alias in aliases.items()}
         if value.keys() <= fields.keys():  # The keys are already aliases: the model has `serialize_by_alias`.

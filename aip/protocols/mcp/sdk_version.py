@@ -6,6 +6,6 @@ from ...errors import UsageError
 
 if (found := version("mcp")).startswith("1."):
     raise UsageError(
-        f"the gateway, `tools:`, `aip mcp` and remote A2A agents need mcp 2, and {found} is installed",
-        hint="pip install 'mcp>=2.3,<3'; docs/guides/adapters.md says what replaces langchain-mcp-adapters, which needs 1.x",
+        f"the gateway, `tools:`, `aip mcp` and remote A2A agents need mcp 2, but version {found} is installed",
+        hint="upgrade: pip install 'mcp>=2.3,<3'. If langchain-mcp-adapters needs 1.x, see docs/guides/adapters.md",
     )

@@ -4,14 +4,14 @@ It supports 2026-07-28 and the older, handshake-based versions, and makes no pol
 prompt request becomes a message to an agent, and passes the guard like any other. The transport supplies an `Agents` object
 with the agents that one caller may use.
 
-    an agent's error, a refusal by policy   is a tool's result marked as an error, with the hint; for resources and prompts, which
-                                            have no such result, an error of the protocol
-    an unknown name or URI, a wrong cursor  is an error of the protocol
-    an agent's progress                     goes to a client that asked for it
-    an agent's log lines                    go to a client that has set a level
-    an agent's question                     goes to the client's person or model (`questions`)
-    work that waits or sleeps               is an error that says how to get the outcome (`waiting_calls`)
-    a request that the client cancels       cancels the call at the agent
+    event                               outcome
+    an agent fails, or policy refuses   a tool result marked as an error, with the hint; for a resource or prompt, an MCP error
+    a name, URI or cursor is unknown    an MCP error
+    an agent reports progress           the client gets the progress if it asked for it
+    an agent logs a line                the client gets the line if it has set a log level
+    an agent asks a question            the client's user or model is asked (`questions.py`)
+    the work waits or sleeps            an error that says how to get the outcome later (`waiting_calls.py`)
+    the client cancels a request        the call to the agent is cancelled
 
 While a client listens for changes, the server checks once a second whether the agents or any subscribed resources have changed
 (`Changes`).
@@ -81,7 +81,7 @@ class Agents(Protocol):
 
     @property
     def project(self) -> str:
-        """The tenant of the caller's project."""
+        """The id of the caller's project."""
 
     async def revision(self) -> int:
         """Return a number that grows whenever the agents may have changed. Every request calls this, so it must be cheap."""
@@ -98,7 +98,7 @@ class Agents(Protocol):
         answers: Answers,
         log: LogReader | None,
     ) -> Any:
-        """Call the agent at NAME/KEY for the caller. Raises `AIPError`. Cancelling this cancels the call."""
+        """Call the agent at `address` on the caller's behalf. Cancelling this coroutine cancels the call. Raises `AIPError`."""
 
 
 class StdioAgents(Agents, Protocol):
@@ -170,7 +170,7 @@ class AgentServer:
         self.server.add_request_handler("logging/setLevel", types.SetLevelRequestParams, self._set_log_level)
         # Replace the SDK's default middleware, which creates spans that are never exported.
         self.server.middleware = [RequestStateBoundary(state, default_audience="aip")]
-        # Older versions have no listen request: a client listens from `initialized` until it disconnects.
+        # Clients older than protocol 2026-07-28 cannot subscribe to changes, so notify them from `initialized` onwards.
         self.server.add_notification_handler(
             "notifications/initialized", types.NotificationParams, self._tell_changes
         )

@@ -10,7 +10,8 @@ import re
 from collections.abc import Sequence
 from pathlib import PurePosixPath
 
-# `tools.NAME` is an agent type, so the name must not be eight hex digits, which would read as a configuration's digest.
+# The pattern of a server's name. Eight hex digits are excluded: in the agent type `tools.NAME` they would look like a hash of a
+# configuration.
 NAME = re.compile(r"(?![0-9a-f]{8}\Z)[a-z0-9][a-z0-9_-]{0,39}\Z")
 # Programs that launch another program, and the subcommands that may precede its name.
 _RUNNERS = frozenset({"bun", "bunx", "deno", "npm", "npx", "pipx", "pnpm", "pnpx", "uv", "uvx", "yarn"})

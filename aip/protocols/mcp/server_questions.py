@@ -1,10 +1,10 @@
-"""Answers the questions that an external MCP server asks during a call, of a person (elicitation) or a model (sampling).
+"""Answers the questions that an external MCP server asks a person (elicitation) or a model (sampling) during a call.
 
 The turn that called the server answers them:
 
-    a person    is asked through the caller, like `Context.question`: by a gate in a run, by a form in a chat. The turn ends with
-                `InputNeeded` while the server waits (`open_call.py`), and the message is redelivered with the answer
-    a model     is the one that the plan names (`sampling: writer`). Its usage is charged to the turn's budget
+- A question for a person is passed to the caller, as with `Context.question`: a run waits for the answer, and a chat shows a
+  form. The turn ends with `InputNeeded` while the server waits (`open_call.py`), and the message is redelivered with the answer.
+- A question for a model goes to the model that the plan names (`sampling: writer`), and is charged to the turn's budget.
 
 If nobody answers, or the question is not a form, the answer is "decline". If the plan names no model, sampling is not
 advertised, and a request for it fails the call. Any error while answering a question ends the call with that error.
@@ -56,7 +56,7 @@ class Respondent:
             case types.CreateMessageRequest(params=params) if self._model:
                 return await self._ask_model(params)
             case types.CreateMessageRequest():
-                raise self._failed("asks for a model, and the plan names none for it (`sampling`)")
+                raise self._failed("asks for a model, but its entry in the plan has no `sampling` setting")
         raise self._failed(f"asks for {request.method} during its work, which is not supported")
 
     async def _ask_person(self, form: types.ElicitRequestFormParams) -> types.ElicitResult:

@@ -6,10 +6,10 @@ the same names, so one policy rule or kill order covers both.
     capability                  arguments           the caller gets
     resources.list              -                   [{"uri", "name", "title", "description", "mime", "size"}]
     resources.templates.list    -                   [{"uri_template", "name", "title", "description", "mime"}]
-    resources.read              uri                 the text; for anything but one text, parts as of a tool (`untrusted`)
+    resources.read              uri                 a string for a single text, else a list of parts (see `untrusted.py`)
     prompts.list                -                   [{"name", "title", "description", "arguments": [{"name", "description",
                                                     "required"}]}]
-    prompts.get                 name, arguments     messages: [{"role", "content"}]. A content is a text or a part
+    prompts.get                 name, arguments     [{"role", "content"}], where `content` is a string or one part
 
 Fields that the server omitted are absent. A listing either includes all pages or fails.
 
@@ -30,7 +30,7 @@ from pydantic import TypeAdapter
 from .untrusted import DOC_CHARS_MAX, NAME_CHARS_MAX, Tool, ToolSchema, clean, part, refuse_large
 
 URI_CHARS_MAX = 8_192  # This allows data URIs and long queries; ordinary URIs are far shorter.
-# The maximum number of items in a listing. A longer one is endless, or should be searched instead.
+# The maximum number of items in a listing. This stops endless pagination; larger collections should be searched.
 LISTED_MAX = 10_000
 
 Arguments = Mapping[str, Any]
@@ -84,7 +84,8 @@ class Reading(Tool):
     request: Request = CALL_TOOL
 
     def described(self) -> dict[str, Any]:
-        # In MCP, the application chooses resources and the user chooses prompts, not the model ("Server Features").
+        # `named_only` keeps this out of a model's default tools: in MCP, models do not choose resources or prompts ("Server
+        # Features").
         return {**Tool.described(self), "named_only": True}
 
 
@@ -180,7 +181,7 @@ def _plain(result: types.Result) -> Any:
                 }
                 for prompt in prompts
             ]
-    raise TypeError(f"no answer about resources or prompts: {type(result).__name__}")
+    raise TypeError(f"not a resource or prompt result: {type(result).__name__}")
 
 
 def _content(block: types.ContentBlock) -> Any:
@@ -188,12 +189,12 @@ def _content(block: types.ContentBlock) -> Any:
 
 
 def _described(
-    one: types.Resource | types.ResourceTemplate | types.Prompt | types.PromptArgument, **more: Any
+    item: types.Resource | types.ResourceTemplate | types.Prompt | types.PromptArgument, **more: Any
 ) -> dict[str, Any]:
     fields = {
-        "name": clean(one.name, NAME_CHARS_MAX),
-        "title": one.title and clean(one.title, NAME_CHARS_MAX),
-        "description": one.description and clean(one.description, DOC_CHARS_MAX),
+        "name": clean(item.name, NAME_CHARS_MAX),
+        "title": item.title and clean(item.title, NAME_CHARS_MAX),
+        "description": item.description and clean(item.description, DOC_CHARS_MAX),
         **more,
     }
     return {name: value for name, value in fields.items() if value is not None}

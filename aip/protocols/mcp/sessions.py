@@ -1,10 +1,10 @@
-"""Manages the sessions with one MCP server, one per owner. For a server started by a command, each session is a process.
+"""Manages the sessions with one MCP server. Each has an owner: a person or a conversation.
 
-A session ends after it has been idle for a while. At the limit, the session that has been idle longest makes room for a new
-one; if all are in use, the new one waits.
+For a server started by a command, each session is a process. A session ends after it has been idle for a while. At
+`sessions_max`, the session that has been idle longest is closed to make room. If all are in use, a new session has to wait.
 
-If the plan configures a shared session, everybody uses the session without an owner (`NOBODY`). Otherwise no tool is called in
-that session: it lists the tools for callers that have no session yet, and the first of them to call a tool becomes its owner.
+One session has no owner (`NOBODY`). If the plan configures a shared session, all callers use that one. Otherwise it only lists
+the tools for callers that have no session yet, until the first such caller calls a tool and becomes its owner.
 """
 
 from __future__ import annotations

@@ -91,10 +91,11 @@ class ToolServer(Agent):
             connection = await link.connected()
         keep_at_control = cell_turn(ctx).cell.services.keep_at_control
         if keep_at_control is not None and connection.has_session and not self.config.calls_from:
-            # The server may keep state per session, and an owner may have agents on several nodes, so move to the control node.
+            # Move this agent to the control node. The server may keep state per session, so callers on all nodes must share
+            # one.
             await connection.close()
             await keep_at_control(type_of(ctx.agent))
-            raise Fenced(f"{ctx.agent} has a session on the control node")
+            raise Fenced(f"{ctx.agent} must move to the control node, since its server uses sessions")
 
     async def on_stop(self, ctx: Context) -> None:
         await self._sessions.close()
@@ -105,7 +106,8 @@ class ToolServer(Agent):
             return NOBODY
         envelope = cell_turn(ctx).envelope
         person = ctx.principal.id and owner_name(ctx.principal.id)
-        # `on_start` acts for the platform's owner even in another person's conversation, so that person is part of the key.
+        # An agent's `on_start` acts for the platform's owner, whoever owns the conversation. So the owners of the calling
+        # conversations also identify the session.
         others = {conversation_owner(agent) for agent in (envelope.sender, *envelope.chain)} - {"", person}
         # A trigger's events come from many people, so they must not share a session.
         is_apart = self.config.session == "conversation" or ctx.principal.kind == "trigger" or not person
@@ -137,7 +139,7 @@ class ToolServer(Agent):
         return {"protocol": connection.protocol, **described, **personal}
 
     async def _before_terms(self, ctx: Context) -> None:
-        """Connect before the rules evaluate a call, since they need the schema of this person's tool."""
+        """Connect before policy rules evaluate a call. The rules need the tool's schema, which may differ per person."""
         if not self.config.is_shared:
             await self._linked(ctx, Link.connected)
 
@@ -178,7 +180,10 @@ class ToolServer(Agent):
     async def _linked(
         self, ctx: Context, work: Callable[[Link], Awaitable[T]], only_lists: bool = False
     ) -> T:
-        """Run `work` in the turn's session. With `only_lists`, do not ask the person to log in again after they have declined."""
+        """Run `work` on the server session of the current turn.
+
+        `only_lists` means that `work` only lists tools. A person who recently declined to log in is then not asked again.
+        """
         owner = self._owner(ctx)
         if not self._is_personal:
             async with self._sessions.use(
@@ -190,13 +195,13 @@ class ToolServer(Agent):
 
         envelope = cell_turn(ctx).envelope
         person, project = ctx.principal.id, envelope.tenant or DEFAULT
-        # `on_start` has no credential, so it acts for the platform's owner even in another person's conversation.
+        # Refuse calls from another person's conversation, where an agent's `on_start` would use the platform owner's login.
         if not person or any(is_of_another(agent, person) for agent in (envelope.sender, *envelope.chain)):
             raise Denied(f"{self.config.name} takes personal logins, and this call is not made for a person")
         if ctx.principal.kind == "trigger":
             raise Denied(
                 f"{self.config.name} takes personal logins, and the trigger {person} cannot log in",
-                hint="name the server once more under `tools`, with a login or a token of the platform",
+                hint="for triggers, add a second entry for this server under `tools`, with a shared login or token",
             )
         storage = PersonalStorage.of(person, project, self.config)
         while True:
@@ -223,7 +228,8 @@ class ToolServer(Agent):
     def _check(self, tool: Tool, arguments: dict[str, Any]) -> None:
         if problems := tool.takes.problems(arguments):
             raise InvalidPayload(
-                f"{self.config.name}.{tool.name} takes {'; '.join(problems)}", problems=problems
+                f"invalid arguments: {self.config.name}.{tool.name} takes {'; '.join(problems)}",
+                problems=problems,
             )
 
     async def _call_tool(
@@ -240,7 +246,8 @@ class ToolServer(Agent):
             except ToolServerUnasked:
                 connection = await link.connected_again()
                 tool = connection.catalogue.find(tool.name)
-                self._check(tool, arguments)  # A redeployed server may ignore an old parameter.
+                # Check again: the server may have restarted with another schema.
+                self._check(tool, arguments)
                 result = await self._follow(link, connection, tool, arguments, ctx, None)
         name, bytes_max = self.config.name, self.config.result_bytes_max
         if isinstance(result, CallToolResult):
@@ -252,7 +259,7 @@ class ToolServer(Agent):
                 )
             except AIPError as error:
                 connection.doubt_list()
-                if not result.is_error:  # The tool has done its work.
+                if not result.is_error:  # The tool ran but its result is unusable, so the outcome is unknown.
                     error.details[UNKNOWN] = True
                 raise
         return plain_reading(tool, name, result, bytes_max)
@@ -285,7 +292,8 @@ class ToolServer(Agent):
             try:
                 return await self._call_tool(link, connection, tool, arguments, ctx)
             except ToolServerUnasked as unasked:
-                unasked.details[UNKNOWN] = False  # Any other lost server leaves the effect in doubt (E4).
+                # The call never reached the tool, so the effect is not in doubt (E4).
+                unasked.details[UNKNOWN] = False
                 raise
 
         # Two people may choose the same idempotency key, and must not get each other's results.

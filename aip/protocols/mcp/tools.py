@@ -5,13 +5,13 @@ choose badly among more than `TOOLS_MAX` tools, so above that the client gets ju
 agents.
 
 **Answers.** A tool declares an output schema if the capability's schema says more than "a text" or "an object". The answer is
-then also returned as structured content. MCP requires an object there, so any other value is wrapped as `result`. `schemas`
-makes the answer conform. The ordinary content is:
+then also returned as structured content. MCP requires an object there, so any other value is wrapped as `{"result": value}`.
+`schemas.py` adapts the answer to the schema. The unstructured content is:
 
-    the agent's answer                             content
-    parts, as an outside server's (`untrusted`)    a block for each
-    anything else                                  its text, as models read it, and a block for each picture
-    an error                                       its text and hint, marked as an error
+    the agent's answer                     content blocks
+    a list of parts (see `untrusted.py`)   one block for each part
+    any other value                        the value as text, and one block for each picture in it
+    an error                               the error's message and hint, marked as an error
 """
 
 from __future__ import annotations
@@ -284,7 +284,10 @@ SEARCH_TOOLS = (
 
 
 def answer(result: Any, wraps: bool | None = None, output: Output | None = None) -> CallToolResult:
-    """Convert an agent's answer to a tool result."""
+    """Convert an agent's answer to a tool result. `output` adapts the answer to the tool's output schema, and checks it.
+
+    `wraps` says whether the structured content is nested under `result`. If it is None, there is no structured content.
+    """
     if text := long_runs.still_running(result):
         # Mark it as an error, since a successful result would have to fit the output schema.
         return CallToolResult(content=[TextContent(text=text)], is_error=True)

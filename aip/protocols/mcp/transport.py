@@ -97,7 +97,7 @@ class Transport:
         return ""
 
     def stray(self, since: int = 0) -> str:
-        """Quote the server's non-message output on stdout, if it has written more than `since` such lines."""
+        """Quote the last stdout text that was not an MCP message, or "" if the count of such lines has not passed `since`."""
         return ""
 
     def lose(self, fault: str) -> None:

@@ -11,20 +11,20 @@ instructions to a model. `Redaction` removes the secrets that the server was giv
 
     in a tool                                          treatment
     no input schema, or one without `type`             treated as an object schema, since arguments are always an object
-    null for a keyword, [] for an object               treated as absent, since Go, Rust and PHP write that
+    null for a keyword, [] for an object               treated as absent: Go, Rust and PHP serialize empty values this way
     a bad annotation, icon, title or output schema     the field is dropped, and the tool works without it
     anything else that breaks the protocol             the tool is left out, with its reason in `unusable`
 
 **Names.** A tool has the name that its server gave it, and a *capability* name in AIP's format (lower case, digits, `_`):
-`createIssue` is `create_issue`, `get-sum` is `get_sum`. Any spelling works in calls, `allow` and `effects`. If two of the
-server's tools normalize to the same name, only their exact names work, whichever of them is allowed. Calling a tool that was
-left out raises an error with the reason.
+`createIssue` becomes `create_issue`, and `get-sum` becomes `get_sum`. Either spelling works in calls and in the settings
+`allow` and `effects`. If two of the server's tools have the same capability name, only their exact names work, even if just one
+of them is allowed. Calling a tool that was left out raises an error with the reason.
 
 **Results.**
 
     the server gave                      the caller gets
-    structuredContent                    that, checked against the output schema; a model also gets the blocks that do not
-                                         repeat it, as parts under `_content`
+    structuredContent                    that value, checked against the output schema; a model also gets the content blocks
+                                         that do not repeat the value, as parts under `_content`
     text only                            the text (several blocks joined by newlines)
     anything else among the content      a list of parts: {"type": "text", "text"}, {"type": "image" | "audio" | "blob", "mime",
                                          "data"} (base64 as sent), {"type": "resource", "uri", "mime", "text"},
@@ -79,7 +79,7 @@ DOC_CHARS_MAX = 32_000
 PROBLEM_CHARS_MAX = 400  # The maximum length of the description of one problem with a schema or value.
 REASON_CHARS_MAX = 300  # The maximum length of the explanation of why a tool was left out.
 ERROR_CHARS_MAX = 2_000  # The maximum number of characters quoted from a server's error text.
-# How much of a tool's own error is read. `AIPError` keeps its beginning and end.
+# The maximum number of characters read from a tool's error text. `AIPError` shortens the text further.
 ERROR_READ_CHARS_MAX = 2**18
 RESULT_BYTES_MAX = 8 * 2**20  # The platform's `payload_bytes_max`; anything larger belongs in an artifact.
 RESULT_PARTS_MAX = 1_000
@@ -103,8 +103,9 @@ class ToolServerUnusable(UserError):
 
 
 class ToolFailed(AgentFailed):
-    """An MCP tool reported an error, or broke the protocol or its own schema. Details: `type` ("tool", "protocol", "return"),
-    `tool`, `server`.
+    """An MCP tool reported an error, violated the protocol, or returned a result that violates its output schema.
+
+    The detail `type` says which: "tool", "protocol" or "return". The details `tool` and `server` hold their names.
     """
 
     code = "tool.failed"
@@ -222,7 +223,9 @@ def _fitted(tool: Any, listing: dict[str, Any], version: str) -> dict[str, Any]:
         if needed in wrong:
             raise ValueError(wrong[needed])
     if version in MODERN_PROTOCOL_VERSIONS and (why := find_invalid_x_mcp_header(fitted["inputSchema"])):
-        raise ValueError(f"its x-mcp-header is refused: {why}")  # The SDK would drop the tool silently.
+        raise ValueError(
+            f"its schema has an invalid `x-mcp-header`: {why}"
+        )  # The SDK would drop the tool silently.
     return {key: value for key, value in fitted.items() if key not in wrong}
 
 
@@ -236,7 +239,7 @@ def _input_schema(given: Any) -> Any:
 
 
 def _protocol_problems(tool: dict[str, Any], listing: dict[str, Any], version: str) -> dict[str, str]:
-    """Return a tool's protocol violations, by field. This checks both pydantic models with which the SDK validates a listing."""
+    """Map each invalid field of `tool` to its problem. Apply both checks that the SDK makes on a `tools/list` response."""
     problems: dict[str, str] = {}
     for check in (
         lambda: validate_server_result(LIST_TOOLS, version, {**listing, "tools": [tool]}),
@@ -316,16 +319,16 @@ class Catalogue:
         if name in self.refused:
             raise UnknownCapability(
                 f"tool {name!r} of {self.server} is not allowed",
-                hint="add it to `allow` where it may be called",
+                hint="to permit the tool, add it to the server's `allow` list",
             )
         raise UnknownCapability(
             f"{self.server} has no tool {clean(name, NAME_CHARS_MAX)!r}", hint=f"it has: {_shown(self.tools)}"
         )
 
     def require(self, field: str, names: Sequence[str]) -> None:
-        """Raise `ToolServerUnusable` if `names`, from the configuration's `field`, includes a tool that does not exist.
+        """Raise `ToolServerUnusable` if the server lacks one of the tools in `names`. `field` is the setting that lists them.
 
-        A tool that exists but is unusable does not affect the others; `find` reports the reason to its callers.
+        A tool that exists but is unusable passes this check, so that the other tools still work. Calling it raises the reason.
         """
         existing = self.tools.keys() | self.unusable.keys() | {ALL}
         if absent := [name for name in names if self.own_name(name) not in existing]:
@@ -436,7 +439,7 @@ def plain_result(
         refuse_large(tool, server, len(json.dumps(value)), bytes_max)
         if tool.gives is not None and (problems := tool.gives.problems(value)):
             raise ToolFailed(
-                f"{server}.{tool.name} broke its own contract: {'; '.join(problems)}",
+                f"{server}.{tool.name} broke its own contract (its output schema): {'; '.join(problems)}",
                 type="return",
                 tool=tool.name,
                 server=server,

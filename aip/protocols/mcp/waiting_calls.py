@@ -1,8 +1,9 @@
 """Lets an MCP client get the outcome of a tool call whose work waits for an approval, or sleeps. Does no I/O.
 
-The work continues as a durable message, and the call ends with an error that the client's model reads. MCP has no idempotency
-key, so the model gets the outcome by repeating the call with the key as the argument `wait_for_call`. Every tool accepts that
-argument, since a policy can hold any call, but the schema lists it only for capabilities that are durable or need approval.
+The work continues as a durable message. The call ends with an error that gives the client's model the message's idempotency
+key. MCP has no field for such a key, so the model gets the outcome by repeating the call with the key in the argument
+`wait_for_call`. Every tool accepts that argument, since a policy can require approval for any call. A tool's schema lists the
+argument only if the capability is durable or declares that it needs approval.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ _ARGUMENT_SCHEMA = {
 
 
 def with_argument(takes: dict[str, Any], said: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a tool's input schema, with `wait_for_call` added if the capability is durable or needs approval."""
+    """Return the input schema `takes`, with `wait_for_call` added if the capability is durable or needs approval.
+
+    `said` is the capability's entry in its agent's manifest.
+    """
     properties = takes.get("properties", {})
     if ARGUMENT in properties or not (said.get("durable") or said.get("approval")):
         return takes
@@ -34,12 +38,12 @@ def split(arguments: Mapping[str, Any], takes: Mapping[str, Any]) -> tuple[Mappi
         return arguments, ""
     key = arguments[ARGUMENT] or ""
     if not isinstance(key, str) or len(key) > KEY_CHARS_MAX:
-        raise InvalidPayload(f"{ARGUMENT} is not the key of a call", hint="leave it out for a new call")
+        raise InvalidPayload(f"{ARGUMENT} is not a valid idempotency key", hint="leave it out for a new call")
     return {name: value for name, value in arguments.items() if name != ARGUMENT}, key
 
 
 def still_waiting(error: AIPError) -> str:
-    """Return the text for the client if the error says that the work continues, otherwise ""."""
+    """If `error` means that the call's work is only waiting, return a text on how to get its outcome. Otherwise return ""."""
     id, key = error.details.get("message_id"), error.details.get("idempotency_key")
     if not isinstance(error, ApprovalNeeded | Sleeping | EffectInDoubt) or not id or not key:
         return ""

@@ -42,8 +42,8 @@ REQUEST_DEPTH_MAX = 64
 PATH_PARTS_MAX = 64
 # The time allowed for receiving a request body, so that a very slow client cannot tie up a connection.
 REQUEST_S_MAX = 10.0
-# The rate limit per client address, with or without the token: about ten times an engine's throughput, and too low to guess a
-# token.
+# The rate limit per client address, for authenticated and other requests alike. It is about ten times what the policy engine
+# can serve, but too low for guessing the token by brute force.
 REQUESTS_PER_S_MAX = 5_000
 CLIENTS_MAX = 10_000  # The maximum number of addresses that the rate limiter tracks (about 2 MB).
 TOKEN_CHARS_MIN = 16
@@ -86,8 +86,8 @@ def app(
     """
     if not open_to_all and len(token or "") < TOKEN_CHARS_MIN:
         raise UsageError(
-            f"OPA's API is served with a token of at least {TOKEN_CHARS_MIN} characters only",
-            hint="whoever reaches it may read every policy and write their own",
+            f"the token for OPA's API is missing or too short: it needs at least {TOKEN_CHARS_MIN} characters",
+            hint="use a long random token: API clients can read every policy and write their own",
         )
     rates = TokenBuckets(REQUESTS_PER_S_MAX, REQUESTS_PER_S_MAX, CLIENTS_MAX)
     api = Api(EngineThread(make, clock_ns), token, decided, new_id, clock_ns, rates)

@@ -42,7 +42,7 @@ def put(document: Mapping[str, Any], path: DataPath, value: Any) -> dict[str, An
     """Return the document with `value` at the path, creating any missing parent objects."""
     if not path:
         if not isinstance(value, dict):
-            raise invalid("the whole document must be an object")
+            raise invalid("invalid value: the root of `data` must be an object")
         return value
     head, rest = path[0], path[1:]
     inner = document.get(head, {})
@@ -65,27 +65,27 @@ def remove(document: Mapping[str, Any], path: DataPath) -> dict[str, Any]:
 def patch(document: Mapping[str, Any], base: DataPath, patches: Any) -> dict[str, Any]:
     """Return the document with all patches applied, relative to `base`."""
     if not isinstance(patches, list) or len(patches) > PATCHES_MAX:
-        raise invalid(f"a patch must be a list of at most {PATCHES_MAX} operations")
+        raise invalid(f"invalid patch: it must be a list of at most {PATCHES_MAX} operations")
     changed: Any = document
     for entry in patches:
         operation, path, value = _operation(entry)
         changed = _patched(changed, (*base, *path), operation, value)
     if not isinstance(changed, dict):
-        raise invalid("the whole document must be an object")
+        raise invalid("invalid patch: the root of `data` must stay an object")
     return changed
 
 
-def _operation(one: Any) -> tuple[str, DataPath, Any]:
-    if not isinstance(one, dict) or not isinstance(one.get("path"), str):
+def _operation(entry: Any) -> tuple[str, DataPath, Any]:
+    if not isinstance(entry, dict) or not isinstance(entry.get("path"), str):
         raise invalid("a patch operation must be an object with op, path and, except for remove, value")
-    operation = one.get("op")
+    operation = entry.get("op")
     if operation not in ("add", "remove", "replace"):
         raise invalid(f"patch operation {operation!r} is none of add, remove, replace")
-    if operation != "remove" and "value" not in one:
+    if operation != "remove" and "value" not in entry:
         raise invalid(f"patch operation {operation} has no value")
-    text = one["path"].strip("/")
+    text = entry["path"].strip("/")
     parts = text.split("/") if text else []
-    return operation, tuple(part.replace("~1", "/").replace("~0", "~") for part in parts), one.get("value")
+    return operation, tuple(part.replace("~1", "/").replace("~0", "~") for part in parts), entry.get("value")
 
 
 def _patched(document: Any, path: DataPath, operation: str, value: Any) -> Any:

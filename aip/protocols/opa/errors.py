@@ -1,14 +1,15 @@
-"""OPA's errors: their status, their code, and the shape of their body.
+"""OPA's errors: their HTTP status, their code, and the shape of their body.
 
-400 invalid_parameter     the request is invalid; for modules and queries it lists each problem with its place
-401 unauthorized          the token is missing or wrong
-404 resource_not_found    no such policy or document
-404 resource_conflict     the path to be written goes through a non-object value
-408 invalid_parameter     the body did not arrive in time
-413 invalid_parameter     larger than a limit (OPA answers 400; a proxy understands this one)
-429 invalid_parameter     one client exceeded the rate limit (OPA has no such limit)
-500 internal_error        the evaluation failed: a function's error, a conflict of rules
-503 internal_error        too many requests are queued, or the evaluation took too long
+status   code                 cause
+400      invalid_parameter    the request is invalid; for modules and queries, each problem is listed with its location
+401      unauthorized         the token is missing or wrong
+404      resource_not_found   the policy or document does not exist
+404      resource_conflict    the path to be written goes through a non-object value
+408      invalid_parameter    the body did not arrive in time
+413      invalid_parameter    the request is too large (OPA answers 400, but proxies understand 413)
+429      invalid_parameter    one client exceeded the rate limit (OPA has no such limit)
+500      internal_error       the evaluation failed, for example because a function failed or rules conflict
+503      internal_error       too many requests are queued, or the evaluation took too long
 """
 
 from __future__ import annotations

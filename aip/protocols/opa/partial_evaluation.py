@@ -81,7 +81,7 @@ class PartialEvaluator:
             options = self._literal(statement["literal"], module, depth)
             result = tuple(_merged(first, other) for first in result for other in options)
             if len(result) > ALTERNATIVES_MAX:
-                raise invalid(f"more than {ALTERNATIVES_MAX} alternatives are left")
+                raise invalid(f"the query is too complex: more than {ALTERNATIVES_MAX} alternatives are left")
             if not result:
                 return NO
         return result
@@ -104,7 +104,7 @@ class PartialEvaluator:
             return NO
         if len(found) == 1 and len(found[0]) == 1:
             return (({**found[0][0], "negated": not found[0][0].get("negated", False)},),)
-        raise _refused("`not` before more than one unknown condition", node, module)
+        raise _refused("`not` applied to several conditions on unknowns", node, module)
 
     def _expression(self, tree: Mapping[str, Any], module: Syntax, depth: int) -> tuple[Alternative, ...]:
         ((kind, node),) = tree.items()
@@ -117,8 +117,9 @@ class PartialEvaluator:
         return self._truth(tree, module, depth)
 
     def _rule_that_is_true(self, node: Mapping[str, Any], module: Syntax) -> Mapping[str, Any] | None:
-        """If the node is `rule == true` and the rule depends on an unknown, return the rule, which is equivalent if it is
-        boolean.
+        """If `node` is `RULE == true` and that rule depends on an unknown, return the term `RULE`. Otherwise return None.
+
+        For a boolean rule, the term alone is equivalent to the comparison.
         """
         for side, other in (("lhs", "rhs"), ("rhs", "lhs")):
             term: Mapping[str, Any] = node[other]
@@ -151,10 +152,13 @@ class PartialEvaluator:
         call = _ref(tuple(operator.split(".")))
         return (({"terms": [call, _written(lhs), _written(rhs)]},),)
 
-    def _holds(self, operator: str, one: Any, other: Any) -> bool:
-        """Compare two values with the engine, since Rego orders values differently from Python."""
+    def _holds(self, operator: str, left: Any, other: Any) -> bool:
+        """Return whether the comparison holds.
+
+        The policy engine evaluates it, since Rego orders values differently from Python.
+        """
         sign = "in" if operator == MEMBER else SIGNS[operator]
-        return bool(self._rules.solutions(f"{json.dumps(one)} {sign} {json.dumps(other)}", UNDEFINED))
+        return bool(self._rules.solutions(f"{json.dumps(left)} {sign} {json.dumps(other)}", UNDEFINED))
 
     def _term(self, tree: Mapping[str, Any], module: Syntax, depth: int) -> _Known | _Unknown:
         ((kind, node),) = tree.items()
@@ -176,15 +180,15 @@ class PartialEvaluator:
     def _referred(self, path: Path, tree: Mapping[str, Any], module: Syntax) -> _Known | _Unknown:
         if self._is_unknown(path):
             if any(len(unknown) > len(path) for unknown in self._unknowns if unknown[: len(path)] == path):
-                raise _refused("a value of which only a part is unknown", next(iter(tree.values())), module)
+                raise _refused("a reference to a partly unknown value", next(iter(tree.values())), module)
             return _Unknown(path)
         if path[0] == "input":
             return _Known(_walk(self._input, path[1:]))
         if path[0] != "data":
-            raise _refused(f"the variable {path[0]}", next(iter(tree.values())), module)
+            raise _refused(f"the local variable {path[0]}", next(iter(tree.values())), module)
         if self._depends_on_unknown(path):
             raise _refused(
-                "the value of a rule that depends on what is unknown", next(iter(tree.values())), module
+                "the value of a rule that depends on an unknown", next(iter(tree.values())), module
             )
         return _Known(self._rules.value(path[1:], self._input))
 
@@ -219,7 +223,7 @@ class PartialEvaluator:
         """Return the alternatives under which a complete rule is true."""
         node = next(iter(tree.values()))
         if depth >= DEPTH_MAX:
-            raise _refused(f"rules more than {DEPTH_MAX} deep", node, module)
+            raise _refused(f"rules nested more than {DEPTH_MAX} deep", node, module)
         result: list[Alternative] = []
         defined = [
             (owner, rule) for owner, rule in self._rules_at(path) if (*owner.package, rule_name(rule)) == path
@@ -229,12 +233,12 @@ class PartialEvaluator:
         for owner, rule in defined:
             if "Default" in rule:
                 if rule["Default"]["value"].get("Bool", {}).get("value") is not False:
-                    raise _refused("a default other than false", node, module)
+                    raise _refused("a rule with a default other than `false`", node, module)
                 continue
             for statements in _bodies(rule, owner):
                 result += [alt for alt in self.body(statements, owner, depth + 1) if alt not in result]
         if len(result) > ALTERNATIVES_MAX:
-            raise invalid(f"more than {ALTERNATIVES_MAX} alternatives are left")
+            raise invalid(f"the query is too complex: more than {ALTERNATIVES_MAX} alternatives are left")
         return YES if () in result else tuple(result)
 
 
@@ -250,7 +254,7 @@ def _bodies(rule: Mapping[str, Any], module: Syntax) -> list[list[Mapping[str, A
         gives_true = gives_true and assigned["value"].get("Bool", {}).get("value") is True
     bodies = rule["Spec"]["bodies"]
     if not gives_true or any(body["is_else"] or body["assign"] for body in bodies):
-        raise _refused("a rule that is not simply true", head, module)
+        raise _refused("anything but a complete rule that yields `true`, without `else`,", head, module)
     return [body["query"]["stmts"] for body in bodies] or [[]]
 
 
@@ -287,9 +291,9 @@ def _prefix(tree: Mapping[str, Any]) -> Path:
     return _prefix(node["refr"])
 
 
-def _overlap(one: Path, other: Path) -> bool:
-    shorter = min(len(one), len(other))
-    return one[:shorter] == other[:shorter]
+def _overlap(path: Path, other: Path) -> bool:
+    shorter = min(len(path), len(other))
+    return path[:shorter] == other[:shorter]
 
 
 def _walk(value: Any, path: Path) -> Any:
@@ -300,8 +304,8 @@ def _walk(value: Any, path: Path) -> Any:
     return value
 
 
-def _merged(one: Alternative, other: Alternative) -> Alternative:
-    return (*one, *(condition for condition in other if condition not in one))
+def _merged(first: Alternative, other: Alternative) -> Alternative:
+    return (*first, *(condition for condition in other if condition not in first))
 
 
 # OPA's tree ----------------------------------------------------------------------------------------------------------------

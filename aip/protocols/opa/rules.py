@@ -97,7 +97,8 @@ class Regorus:
         if problems := list(overlaps(self.syntax, data)):
             raise invalid(COMPILING, problems)
         self._template.add_data_json(json.dumps(data))
-        # Two engines are needed, since an input can be replaced but not removed. The template is only ever copied.
+        # Use one engine for queries with an input and one for queries without, since regorus cannot remove an input once it is
+        # set. `_template` is only cloned, and never evaluates a query.
         self._without_input, self._with_input = self._template.clone(), self._template.clone()
         # Regorus detects unsafe variables and recursion only at the first query, so run one now.
         self._attempt(COMPILING, lambda: self._without_input.eval_query_as_json("1"))
@@ -199,9 +200,9 @@ def _syntax(parsed: Mapping[str, Any]) -> Syntax:
     return Syntax(parsed["source"]["file"], package or (), imports, tuple(tree["rules"]))
 
 
-def _alias(one: Mapping[str, Any], text: str) -> str:
-    """Return an import's name after `as`, or "". The tree only has the name's byte offsets."""
-    span = one.get("as")
+def _alias(statement: Mapping[str, Any], text: str) -> str:
+    """Return an import's alias, or "". It is cut from the module's source `text`, since the syntax tree has only offsets."""
+    span = statement.get("as")
     return text.encode()[span["start"] : span["end"]].decode() if span else ""
 
 

@@ -53,8 +53,8 @@ API_USAGE = "api_usage_warning"
 # The time limit of a request, including queueing. A decision takes a millisecond, a compilation a second.
 DEADLINE_S = 10.0
 PENDING_MAX = 256  # The maximum number of requests queued for the engine's thread. More would only time out.
-# The interval between polls for a new policy. Cells poll ten times as often, since every message depends on their policy. Here
-# a response can name the revision that it used.
+# The interval between polls for a new policy. It is ten times a cell's interval: a cell applies its policy to every message,
+# whereas a client of this API can ask which revision answered it.
 LOOK_EVERY_S = 1.0
 
 OnDecision = Callable[[dict[str, Any]], Awaitable[None]]
@@ -83,7 +83,7 @@ class Server:
         return self._state.bundle.revision if self._state.bundle else ""
 
     def activate(self, bundle: Bundle) -> None:
-        """Switch to another policy bundle. Raise `Rejected` if clients have modules or data at its paths."""
+        """Switch to another policy bundle. Raise `Rejected` if it conflicts with modules or data that clients have written."""
         state = self._state
         data: Mapping[str, Any] = state.data
         for root in state.bundle.roots if state.bundle else ():
@@ -127,13 +127,13 @@ class Server:
         if not name or len(name) > ID_CHARS_MAX:
             raise invalid(f"a policy id must have 1 to {ID_CHARS_MAX} characters")
         if len(text.encode()) > MODULE_BYTES_MAX:
-            raise invalid(f"a policy may have at most {MODULE_BYTES_MAX} bytes")
+            raise invalid(f"the policy is too large: it may have at most {MODULE_BYTES_MAX} bytes")
         if not text.strip():
             raise invalid("empty module")
         self._refuse_bundled(name)
         modules = {**self._state.modules, name: text}
         if len(modules) > POLICIES_MAX:
-            raise invalid(f"more than {POLICIES_MAX} policies")
+            raise invalid(f"cannot store more than {POLICIES_MAX} policies")
         state = self._made(self._state.bundle, modules, self._state.data)
         for module in state.rules.syntax:
             if module.name == name:
@@ -169,7 +169,7 @@ class Server:
         if too_deep(data):
             raise invalid(f"data is nested more than {DEPTH_MAX} deep")
         if len(json.dumps(data)) > BUNDLE_BYTES_MAX:
-            raise invalid(f"all data together may have at most {BUNDLE_BYTES_MAX} bytes")
+            raise invalid(f"the data is too large: in total it may have at most {BUNDLE_BYTES_MAX} bytes")
         self._state = self._made(self._state.bundle, self._state.modules, data)
 
     # Server information
@@ -224,7 +224,7 @@ def _query(query: Any) -> str:
     if not isinstance(query, str) or not query.strip():
         raise invalid("missing required 'query' value")
     if len(query) > QUERY_CHARS_MAX:
-        raise invalid(f"a query may have at most {QUERY_CHARS_MAX} characters")
+        raise invalid(f"the query is too long: it may have at most {QUERY_CHARS_MAX} characters")
     return query
 
 
@@ -232,11 +232,11 @@ def _is_path(text: Any) -> bool:
     return isinstance(text, str) and text.split(".")[0] in ("input", "data") and all(text.split("."))
 
 
-def _described(one: Syntax, text: str) -> dict[str, Any]:
-    """Describe a policy in OPA's format. The syntax tree has only what clients read: the package and the rule names."""
-    path = [{"type": "var", "value": "data"}, *({"type": "string", "value": part} for part in one.package)]
-    rules = [{"head": {"name": name}} for name in one.rule_names()]
-    return {"id": one.name, "raw": text, "ast": {"package": {"path": path}, "rules": rules}}
+def _described(module: Syntax, text: str) -> dict[str, Any]:
+    """Describe a policy module in OPA's format, given its source `text`. The `ast` has only the package and rule names."""
+    path = [{"type": "var", "value": "data"}, *({"type": "string", "value": part} for part in module.package)]
+    rules = [{"head": {"name": name}} for name in module.rule_names()]
+    return {"id": module.name, "raw": text, "ast": {"package": {"path": path}, "rules": rules}}
 
 
 # The engine's thread -------------------------------------------------------------------------------------------------------
@@ -288,7 +288,8 @@ class EngineThread:
     async def close(self) -> None:
         """Free the engine in the thread that made it."""
         freed = asyncio.get_running_loop().run_in_executor(self._thread, self._free)
-        with suppress(TimeoutError):  # Do not wait for an evaluation that never ends; it keeps its engine.
+        # If an evaluation still blocks the thread, give up and leave the engine unfreed.
+        with suppress(TimeoutError):
             await asyncio.wait_for(freed, DEADLINE_S)
         self._thread.shutdown(wait=False, cancel_futures=True)
 
@@ -314,7 +315,7 @@ def to_rejected(error: BaseException) -> Rejected:
 
 
 class PolicyFollower:
-    """Keeps a server on the active policy in AIP_HOME. `server` creates the server; run `follow` as a task beside it."""
+    """Keeps the API server on the data directory's active policy. Create the server with `server`, and run `follow` as a task."""
 
     def __init__(self, home: Home, labels: Mapping[str, str]) -> None:
         self._home = home
@@ -344,8 +345,8 @@ class PolicyFollower:
             bundle, certificate = rollout.load_bundle(place, version, rollout.trusted_keys(self._home))
         if certificate is None or not certificate.covers(bundle, RegorusEngine().name, reference_name()):
             raise BundleRejected(
-                f"{bundle.revision} is not certified for the fast engine, which OPA's API uses",
-                hint="`aip policy check` says why; `aip policy reload` compares the engines again",
+                f"{bundle.revision} is not certified for the fast engine (regorus), so OPA's API cannot serve it",
+                hint="`aip policy check` says why; `aip policy reload` tries to certify the policy again",
             )
         return bundle
 
