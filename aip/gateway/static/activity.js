@@ -1,16 +1,16 @@
-// How a service fares: its health, and its turns, failures, latency and cost over time.
+// Shows the health of a service, and its turns, failures, latency and cost over time.
 import {html, nothing, svg} from './lit-html-3.3.3.js'
 import {get, keep} from './api.js'
 import {address, count, duration, figure, icon, joined, moment, money, number, text, tone} from './parts.js'
 
 const EVERY_MS = 15_000
 const PERIODS = {'1h': 'Last hour', '24h': 'Last 24 hours', '7d': 'Last 7 days', '30d': 'Last 30 days'}
-const FAILING_SHARE = 0.05 // From here on failures are red. Below it they are still named.
+const FAILING_SHARE = 0.05 // A service is shown as failed once this share of its turns has failed. Fewer failures appear only as text.
 
 /** @typedef {{turns: number, failed: number, last_at_s: number | null, damaged: number, failed_calls: number}} Health */
 /** @typedef {{at_s: number, turns: number, failed: number, p50_s: number | null, p95_s: number | null, usd_micro: number, tokens: number}} Interval */
 
-/** The state whose icon a run gets. A service has a tick only if its latest turns are known, and none of them has failed.
+/** Return the state whose icon a run gets. A service gets a tick only if it has recent turns, no failures and no damaged transcripts.
  * @param {string} state
  * @param {Health} [health] */
 export function fares(state, health) {
@@ -31,11 +31,11 @@ export const failures = health => joined([
 export const badge = (state, health) => html`<span class="state ${tone(fares(state, health))}">${icon(fares(state, health))}${
   joined([state, state === 'serving' && failures(health)])}</span>`
 
-/** Keep the health of the project's services; `of` gives that of a run. */
+/** Poll the health of the project's services. The result's `of(run)` returns the health of one service. */
 export function watchHealth(app) {
   let byRun = new Map()
   const kept = keep(async signal => {
-    byRun = new Map((await get('/services?health=true', {signal})).map(one => [one.run, one.health]))
+    byRun = new Map((await get('/services?health=true', {signal})).map(service => [service.run, service.health]))
     app.later()
   }, EVERY_MS)
   return {...kept, of: run => byRun.get(run)}
@@ -46,7 +46,10 @@ function period() {
   return Object.hasOwn(PERIODS, asked) ? asked : '24h'
 }
 
-/** Keep the activity of a run while `isService()`. `moved` reads it at once if it is missing, or is that of another period. */
+/**
+ * Poll the activity of a run while `isService()` is true.
+ * The result's `moved()` reloads the activity at once if it is missing or belongs to another period than the selected one.
+ */
 export function watchActivity(app, path, isService) {
   let found = null
   let refusal = ''
@@ -56,7 +59,7 @@ export function watchActivity(app, path, isService) {
       found = await get(`${path}/activity?period=${period()}`, {signal})
     } catch (error) {
       if (signal.aborted) throw error
-      found = null // Old figures would pass for current ones.
+      found = null // Drop the old figures, which the reader would mistake for current ones.
       refusal = error.message
     }
     app.later(0)
@@ -69,17 +72,17 @@ export function watchActivity(app, path, isService) {
   }
 }
 
-/** Columns over time. `layers` are drawn in their order, each from the ground.
+/** Render a column chart over time. The `layers` are not stacked: each starts at the baseline and covers the earlier layers.
  * @param {string} title
  * @param {Interval[]} intervals
- * @param {{name: string, tone: string, of: (one: Interval) => number | null}[]} layers
- * @param {(value: number) => string} worded */
+ * @param {{name: string, tone: string, of: (interval: Interval) => number | null}[]} layers
+ * @param {(value: number) => string} worded Formats a value for display. */
 function chart(title, intervals, layers, worded) {
-  const most = Math.max(0, ...intervals.flatMap(one => layers.map(layer => layer.of(one) ?? 0)))
+  const most = Math.max(0, ...intervals.flatMap(interval => layers.map(layer => layer.of(interval) ?? 0)))
   const width = 100 / intervals.length
-  const told = one => joined([moment(one.at_s), ...layers.map(layer => `${layer.name} ${worded(layer.of(one) ?? 0)}`)])
-  const column = (one, place) => svg`<g><title>${told(one)}</title>${layers.filter(layer => layer.of(one)).map(layer => {
-    const height = Math.max(2, (layer.of(one) / most) * 100)
+  const told = interval => joined([moment(interval.at_s), ...layers.map(layer => `${layer.name} ${worded(layer.of(interval) ?? 0)}`)])
+  const column = (interval, place) => svg`<g><title>${told(interval)}</title>${layers.filter(layer => layer.of(interval)).map(layer => {
+    const height = Math.max(2, (layer.of(interval) / most) * 100)
     return svg`<rect class="part ${layer.tone}" rx="1.5" x="${(place + 0.12) * width}%" width="${width * 0.76}%"
       y="${100 - height}%" height="${height}%"/>`
   })}</g>`
@@ -89,14 +92,14 @@ function chart(title, intervals, layers, worded) {
     <p class="dim"><span>${moment(intervals[0].at_s)}</span><span>now</span></p></div>`
 }
 
-/** The charts as a table, for screen readers and for exact figures.
+/** Render the charts' data as a table, for screen readers and for exact figures.
  * @param {Interval[]} intervals */
 const table = intervals => html`<details class="figures"><summary class="dim">As a table</summary><table aria-label="Activity by time">
   <thead><tr><th>From</th><th class="num">Turns</th><th class="num">Failed</th><th class="num wide">Median</th><th class="num">95 %</th>
     <th class="num">Cost</th></tr></thead>
-  <tbody>${intervals.filter(one => one.turns || one.tokens).reverse().map(one => html`<tr><td>${moment(one.at_s)}</td>
-    <td class="num">${number(one.turns)}</td><td class="num">${number(one.failed)}</td><td class="num wide">${duration(one.p50_s)}</td>
-    <td class="num">${duration(one.p95_s)}</td><td class="num">${money(one.usd_micro)}</td></tr>`)}</tbody></table></details>`
+  <tbody>${intervals.filter(interval => interval.turns || interval.tokens).reverse().map(interval => html`<tr><td>${moment(interval.at_s)}</td>
+    <td class="num">${number(interval.turns)}</td><td class="num">${number(interval.failed)}</td><td class="num wide">${duration(interval.p50_s)}</td>
+    <td class="num">${duration(interval.p95_s)}</td><td class="num">${money(interval.usd_micro)}</td></tr>`)}</tbody></table></details>`
 
 function figures({total, intervals, errors, is_estimate, read, records, damaged}) {
   const about = is_estimate ? '≈ ' : ''
@@ -109,12 +112,12 @@ function figures({total, intervals, errors, is_estimate, read, records, damaged}
       ${figure('Median latency', duration(total.p50_s) || '–')}${figure('95 % within', duration(total.p95_s) || '–')}
       ${figure('Cost of models', about + money(total.usd_micro), count(total.tokens, 'token'))}</dl>
     <div class="charts">
-      ${chart('Turns', intervals, [{name: 'all', tone: 'busy', of: one => one.turns}, {name: 'failed', tone: 'bad', of: one => one.failed}], number)}
-      ${chart('Latency', intervals, [{name: '95 %', tone: 'idle', of: one => one.p95_s}, {name: 'median', tone: 'busy', of: one => one.p50_s}], duration)}
-      ${isPriced ? chart('Cost', intervals, [{name: 'cost', tone: 'busy', of: one => one.usd_micro}], money)
-      : chart('Tokens', intervals, [{name: 'tokens', tone: 'busy', of: one => one.tokens}], number)}</div>
-    ${errors.length ? html`<p class="names"><span class="dim">Errors</span>${errors.map(one =>
-      html`<code>${text(one.code)} × ${about}${number(one.turns)}</code>`)}</p>` : nothing}
+      ${chart('Turns', intervals, [{name: 'all', tone: 'busy', of: interval => interval.turns}, {name: 'failed', tone: 'bad', of: interval => interval.failed}], number)}
+      ${chart('Latency', intervals, [{name: '95 %', tone: 'idle', of: interval => interval.p95_s}, {name: 'median', tone: 'busy', of: interval => interval.p50_s}], duration)}
+      ${isPriced ? chart('Cost', intervals, [{name: 'cost', tone: 'busy', of: interval => interval.usd_micro}], money)
+      : chart('Tokens', intervals, [{name: 'tokens', tone: 'busy', of: interval => interval.tokens}], number)}</div>
+    ${errors.length ? html`<p class="names"><span class="dim">Errors</span>${errors.map(error =>
+      html`<code>${text(error.code)} × ${about}${number(error.turns)}</code>`)}</p>` : nothing}
     ${is_estimate ? html`<p class="dim">Estimated from ${number(read)} of ${number(records)} records, so rare failures may be missing.</p>` : nothing}
     ${damaged ? html`<p class="dim">${count(damaged, 'transcript')} cannot be read.</p>` : nothing}
     ${table(intervals)}`

@@ -1,8 +1,8 @@
-// The way to the gateway: the console is a client of /v1 like any other, with a key that it sends by hand.
+// The console's HTTP client. It calls the gateway's /v1 API like any other client, and adds the API key to its requests explicitly.
 
 const KEY = 'aip.key'
-const SILENCE_MS = 40_000 // A stream says something every 15 s. A longer silence is a lost connection.
-const STREAMS_MAX = 4 // Browsers allow six connections to a host, for all tabs together. The rest is for requests.
+const SILENCE_MS = 40_000 // The gateway writes to an event stream at least every 15 s. A silence this long means a lost connection.
+const STREAMS_MAX = 4 // Browsers allow six connections per host across all tabs. Two stay free for ordinary requests.
 const AGAIN_MS_MAX = 8_000
 
 export class Problem extends Error {
@@ -12,7 +12,7 @@ export class Problem extends Error {
   }
 }
 
-/** What the last answer said of the platform: `live`, `away`, or `out` (signed out). */
+/** The connection state after the latest request: `live`, `away` (no response, or a server error), or `out` (signed out). */
 export const connection = {state: '', changed: () => {}}
 
 function connected(state) {
@@ -21,7 +21,7 @@ function connected(state) {
   connection.changed()
 }
 
-/** Exchange the one-time code in the address for a key. Browsers send nothing behind `#`, so no log has the code. */
+/** Exchange the one-time code in the URL for an API key. The code is in the fragment, which browsers never send, so no log has it. */
 export async function signIn() {
   const code = new URLSearchParams(location.hash.slice(1)).get('code')
   if (!code) return
@@ -53,12 +53,12 @@ export async function request(path, {method = 'GET', body, signal, key} = {}) {
 }
 
 export const get = async (path, options) => (await request(path, options)).json()
-/** JSON whose numbers keep their digits when they are written again, where the browser can do that. */
+/** Parse JSON so that numbers beyond the safe integer range keep their digits when serialized again. This needs `JSON.rawJSON`. */
 export const exactly = source => JSON.parse(source, (_, value, read) =>
   (typeof value === 'number' && Math.abs(value) > Number.MAX_SAFE_INTEGER && JSON.rawJSON ? JSON.rawJSON(read.source) : value))
 export const post = async (path, body = {}, options = {}) => (await request(path, {method: 'POST', body, ...options})).json()
 
-/** Save a value that is too long to show. A link alone would send no key. */
+/** Fetch an API path and save the response as the file `name`. A plain link would not send the API key. */
 export async function download(path, name) {
   save(await (await request(path)).blob(), name)
 }
@@ -69,8 +69,11 @@ export function save(blob, name) {
   setTimeout(() => URL.revokeObjectURL(link.href), 60_000)
 }
 
-/** Do `work` again and again while the tab is looked at, with `pauseMs` in between, or as long as `work` says. A hidden tab holds
- * no connection. `now` does it at once. `refused` is told why it ended by itself. */
+/**
+ * Call `work` repeatedly while the tab is visible. Hiding the tab aborts the current call, so a hidden tab holds no connection.
+ * The pause between calls is the milliseconds that `work` returns, or else `pauseMs`. The result's `now()` skips the pause.
+ * An error with status 401 or 404 ends the loop and is passed to `refused`. Other errors are retried with backoff.
+ */
 export function keep(work, pauseMs, refused = () => {}) {
   let over = false
   let current
@@ -113,7 +116,7 @@ export function keep(work, pauseMs, refused = () => {}) {
   }
 }
 
-/** Call `each` with every event of a stream. Where other tabs have all streams, ask every two seconds instead. */
+/** Call `each` with every event of a stream, and reconnect when it ends. If no stream slot is free, poll every two seconds instead. */
 export function follow(path, each, refused) {
   return keep(async signal => {
     const release = await stream()
@@ -126,7 +129,7 @@ export function follow(path, each, refused) {
   }, 500, refused)
 }
 
-/** Call `each` with every event of a stream that ends. Returns false, without a request, where other tabs have all streams. */
+/** Call `each` with every event of a finite stream. If no stream slot is free, send no request and return false. */
 export async function readOnce(path, each, signal) {
   const release = navigator.locks ? await stream() : () => {}
   try {
@@ -137,7 +140,7 @@ export async function readOnce(path, each, signal) {
   return release !== null
 }
 
-/** Take one of the streams that all tabs of this browser share; null where none is free. Call the result to give it back. */
+/** Acquire one of the `STREAMS_MAX` stream slots that all tabs share. Return a function that releases it, or null if none is free. */
 async function stream() {
   for (let number = 0; number < STREAMS_MAX && navigator.locks; number++) {
     const release = await new Promise(taken =>
@@ -148,7 +151,7 @@ async function stream() {
   return null
 }
 
-/** Read Server-Sent Events with `fetch`, since an `EventSource` sends no key. */
+/** Read Server-Sent Events with `fetch`, because an `EventSource` cannot send the API key in a header. */
 async function read(path, each, signal, once) {
   const stop = new AbortController()
   const end = () => stop.abort()

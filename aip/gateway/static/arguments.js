@@ -1,4 +1,4 @@
-// The arguments of a call as a form, by the JSON Schema of its tool. A value that is not edited is sent back exactly as it came.
+// Renders a tool call's arguments as a form, based on the tool's JSON Schema. Unedited values are sent back exactly as received.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {exactly} from './api.js'
 import {exact, text} from './parts.js'
@@ -8,15 +8,15 @@ import {exact, text} from './parts.js'
  * @typedef {'text' | 'number' | 'choice' | 'json' | 'file'} Control
  * @typedef {{path: string[], key: string, value: any, isGiven: boolean, isRequired: boolean, isNullable: boolean,
  *   control: Control, options: any[], typed: string, note: string, isAmount: boolean}} Field
- * @typedef {Map<string, string>} Edits What was typed, by the `key` of a field.
+ * @typedef {Map<string, string>} Edits The text that the user typed into each field, by the field's `key`.
  */
 
-const DEPTH_MAX = 3 // Deeper objects are edited as JSON.
-const FIELDS_MAX = 60 // Of one object, likewise.
-const LINE_CHARS = 32 // Of a field on a phone.
-const HIDDEN = /(?!\n)[\p{C}\p{Zl}\p{Zp}]|^\s|\s$/u // Such a text is shown as JSON, which has quotes and escapes.
+const DEPTH_MAX = 3 // Objects that are nested deeper are edited as JSON.
+const FIELDS_MAX = 60 // A nested object with more properties is edited as JSON.
+const LINE_CHARS = 32 // The number of characters that fit on one line of a field on a phone.
+const HIDDEN = /(?!\n)[\p{C}\p{Zl}\p{Zp}]|^\s|\s$/u // Text with invisible characters or outer whitespace is shown as JSON, which reveals them.
 const NUMBER = /^-?(0|[1-9]\d*)(\.\d+)?([eE][+-]?\d+)?$/
-// A link with another label than its file's name is shown as the text that it is.
+// Matches a value that is exactly one file link. A link whose label differs from its file name does not match, and is shown as raw text.
 const ONE_LINK = /^aip-file:[0-9a-f]{64}(?:\/([\w.~%-]+))?$|^\[([\w.~-]+)\]\(aip-file:[0-9a-f]{64}\/\2\)$/
 
 /** @type {(value: any) => boolean} */
@@ -27,7 +27,7 @@ const isObject = value => typeof value === 'object' && value !== null && !Array.
 const own = (object, name) => (isObject(object) && Object.hasOwn(object, name) ? object[name] : undefined)
 
 /**
- * The alternatives of a schema, with its references followed.
+ * Return the alternatives (`anyOf`, `oneOf`) of a schema as a flat list, with each `$ref` resolved against `root`.
  * @param {any} schema
  * @param {any} root
  * @returns {Schema[]}
@@ -36,11 +36,11 @@ function alternatives(schema, root, depth = 0) {
   if (!isObject(schema) || depth > DEPTH_MAX) return []
   const target = typeof schema.$ref === 'string' ? [schema.$ref.split('/').slice(1).reduce(own, root)] : null
   const inner = target ?? schema.anyOf ?? schema.oneOf
-  return Array.isArray(inner) ? inner.flatMap(one => alternatives(one, root, depth + 1)) : [schema]
+  return Array.isArray(inner) ? inner.flatMap(alternative => alternatives(alternative, root, depth + 1)) : [schema]
 }
 
 /**
- * A field for each argument that the call has or its tool takes.
+ * Return a form field for each argument that is in `values` or in the tool's schema.
  * @param {Record<string, any>} values
  * @param {any} root The tool's schema, or null.
  * @param {any} schema
@@ -48,7 +48,7 @@ function alternatives(schema, root, depth = 0) {
  * @returns {Field[]}
  */
 export function fieldsIn(values, root, schema = root, path = []) {
-  const objects = alternatives(schema, root).filter(one => isObject(one.properties))
+  const objects = alternatives(schema, root).filter(alternative => isObject(alternative.properties))
   const {properties = {}, required = []} = objects.length === 1 ? objects[0] : {}
   return [...new Set([...Object.keys(values), ...Object.keys(properties)])].flatMap(name => {
     const value = own(values, name)
@@ -61,12 +61,12 @@ export function fieldsIn(values, root, schema = root, path = []) {
 /** @type {(path: string[], value: any, schema: any, root: any, isRequired: boolean) => Field} */
 function fieldOf(path, value, schema, root, isRequired) {
   const all = alternatives(schema, root)
-  const types = all.flatMap(one => one.type ?? [])
-  const kinds = all.filter(one => one.type !== 'null')
+  const types = all.flatMap(alternative => alternative.type ?? [])
+  const kinds = all.filter(alternative => alternative.type !== 'null')
   const isGiven = value !== undefined
   const isEmpty = !isGiven || value === null
-  const type = isEmpty ? types.find(one => one !== 'null') : isRaw(value) ? 'number' : typeof value
-  const listed = kinds.length && kinds.every(one => Array.isArray(one.enum)) ? kinds.flatMap(one => one.enum) : null
+  const type = isEmpty ? types.find(typeName => typeName !== 'null') : isRaw(value) ? 'number' : typeof value
+  const listed = kinds.length && kinds.every(kind => Array.isArray(kind.enum)) ? kinds.flatMap(kind => kind.enum) : null
   const options = listed ?? (type === 'boolean' ? [true, false] : [])
   const link = typeof value === 'string' && ONE_LINK.exec(value)
   /** @type {Control} */
@@ -78,15 +78,16 @@ function fieldOf(path, value, schema, root, isRequired) {
     path, key: JSON.stringify(path), value, isGiven, isRequired, isNullable: types.includes('null'), control, options,
     typed: isEmpty ? '' : link ? link[1] ?? link[2] ?? '' : control === 'text' ? value : exact(value),
     note: control === 'file' ? '' : String(schema?.description ?? kinds[0]?.description ?? ''),
-    isAmount: control === 'number' || (control === 'text' && types.includes('number') && NUMBER.test(value ?? '0')), // A decimal.
+    // A string is an amount too if it holds a decimal number and the schema also allows numbers.
+    isAmount: control === 'number' || (control === 'text' && types.includes('number') && NUMBER.test(value ?? '0')),
   }
 }
 
 /** @type {(fields: Field[], edits: Edits) => Field[]} */
-export const changed = (fields, edits) => fields.filter(one => (edits.get(one.key) ?? one.typed) !== one.typed)
+export const changed = (fields, edits) => fields.filter(field => (edits.get(field.key) ?? field.typed) !== field.typed)
 
 /**
- * The value of an edited field; undefined leaves the argument out.
+ * Parse the text typed into a field. A result of undefined means that the argument is omitted.
  * @param {Field} field
  * @param {string} typed
  */
@@ -108,7 +109,7 @@ function read(field, typed) {
 }
 
 /**
- * The arguments with the edits. Throws for a value that cannot be read, or that this browser would round.
+ * Return `values` with the `edits` applied. Throw if an edit is invalid, or if this browser would round a number.
  * @param {Record<string, any>} values
  * @param {Field[]} fields
  * @param {Edits} edits
@@ -116,10 +117,10 @@ function read(field, typed) {
 export function corrected(values, fields, edits) {
   /** @type {(object: any, path: string[], value: any) => any} */
   const put = (object, [name, ...rest], value) => ({...object, [name]: rest.length ? put(object[name], rest, value) : value})
-  const found = changed(fields, edits).reduce((all, one) => put(all, one.path, read(one, edits.get(one.key) ?? '')), values)
-  JSON.stringify(found, (name, one) => {
-    if (typeof one === 'number' && Math.abs(one) > Number.MAX_SAFE_INTEGER) throw Error(`This page rounds ${name}: use aip approve --set`)
-    return one
+  const found = changed(fields, edits).reduce((all, field) => put(all, field.path, read(field, edits.get(field.key) ?? '')), values)
+  JSON.stringify(found, (name, value) => {
+    if (typeof value === 'number' && Math.abs(value) > Number.MAX_SAFE_INTEGER) throw Error(`This page rounds ${name}: use aip approve --set`)
+    return value
   })
   return found
 }
@@ -128,7 +129,7 @@ export function corrected(values, fields, edits) {
 const emptyWords = field => (!field.isGiven ? 'not given' : field.value === null ? 'none' : 'empty')
 
 /**
- * The value of a field in words.
+ * Return the text that displays a field's value.
  * @type {(field: Field) => string}
  */
 const shown = field => (field.control === 'file' ? `the file ${field.typed}` : field.typed || `(${emptyWords(field)})`)
@@ -137,23 +138,23 @@ const shown = field => (field.control === 'file' ? `the file ${field.typed}` : f
 const labelOf = field => field.path.map(name => (HIDDEN.test(name) ? exact(name) : name)).join(' › ')
 
 /**
- * The arguments on one line, for a list.
+ * Summarize the arguments on one line, for a row of a list.
  * @param {any} values
  */
 export const inBrief = values => (isObject(values)
-  ? fieldsIn(values, null).map(one => `${one.path.at(-1)}: ${shown(one).slice(0, 80)}`).join(' · ')
+  ? fieldsIn(values, null).map(field => `${field.path.at(-1)}: ${shown(field).slice(0, 80)}`).join(' · ')
   : values === null ? '' : exact(values).slice(0, 200))
 
 /**
- * The arguments in full, to be read.
+ * Render the arguments in full, read-only.
  * @param {any} values
  */
 export const argumentsView = values => (isObject(values)
-  ? html`<dl class="pairs">${fieldsIn(values, null).map(one => html`<div><dt>${labelOf(one)}</dt><dd>${shown(one)}</dd></div>`)}</dl>`
+  ? html`<dl class="pairs">${fieldsIn(values, null).map(field => html`<div><dt>${labelOf(field)}</dt><dd>${shown(field)}</dd></div>`)}</dl>`
   : html`<p class="value">${exact(values)}</p>`)
 
 /**
- * The arguments as fields. Each grows with its value, so that none is cut.
+ * Render the arguments as editable fields. Each field grows with its value, so that no value is cut off.
  * @param {Field[]} fields
  * @param {Edits} edits
  * @param {() => void} draw
@@ -173,8 +174,8 @@ export function argumentsForm(fields, edits, draw) {
     const isChanged = typed !== field.typed
     return html`<div class="field ${isChanged ? 'changed' : ''}"><label for=${id}>${labelOf(field)}</label>
       ${field.control === 'choice'
-    ? html`<select id=${id} aria-describedby="${id}-note" @input=${edit}>${choices.map(one =>
-      html`<option .value=${one} .selected=${one === typed}>${one.replace(/^"(.*)"$/, '$1') || `(${emptyWords(field)})`}</option>`)}</select>`
+    ? html`<select id=${id} aria-describedby="${id}-note" @input=${edit}>${choices.map(choice =>
+      html`<option .value=${choice} .selected=${choice === typed}>${choice.replace(/^"(.*)"$/, '$1') || `(${emptyWords(field)})`}</option>`)}</select>`
     : html`<textarea id=${id} aria-describedby="${id}-note" class=${field.control} rows=${rows} spellcheck="false" autocapitalize="off"
         inputmode=${field.isAmount ? 'decimal' : 'text'} placeholder=${field.typed ? '' : emptyWords(field)} .value=${typed} @input=${edit}></textarea>`}
       <p id="${id}-note" class="note">${isChanged ? html`<b>Was ${shown(field)}</b> ` : nothing}${

@@ -1,67 +1,67 @@
-// The page to chat on: one's conversations, and one of them with a box for the next message.
+// The chat page: the user's list of conversations, and the open conversation with a box for the next message.
 //
-// The gateway keeps all that is said. The page reads a conversation, and then the events of its open turn from the cursor that came
-// with it. A reload, a lost connection and a tab that was hidden all begin there again.
+// The gateway stores all messages. The page fetches a conversation, and then streams the events of its unfinished turn, starting
+// at that turn's cursor. After a reload, a lost connection or a hidden tab, the page starts again by fetching the conversation.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {exactly, get, keep, post, readOnce, request} from './api.js'
 import {upload} from './files.js'
 import {address, cost, icon, joined, moment, text} from './parts.js'
 import {apply, isAtWork, isInForeground, isOpen, turnView} from './turn.js'
 
-const LISTED = 50 // Conversations, and
-const TURNS = 50 // turns of one, until more are asked for.
+const LISTED = 50 // The number of conversations listed until the user asks for more.
+const TURNS = 50 // The number of a conversation's turns shown until the user asks for more.
 const MORE_MAX = 1_000
 const LIST_EVERY_MS = 5_000
-const WAITING_EVERY_MS = 2_000 // Of a turn that waits: another person may decide it.
-const TEXT_MS = 40 // Between two drawings of an answer.
+const WAITING_EVERY_MS = 2_000 // The poll interval for a waiting turn, which another person may approve or deny.
+const TEXT_MS = 40 // The pause between two renders of a streaming answer.
 const TRANSCRIPT_PAGES_MAX = 5
 const DRAFT = 'aip.draft.'
 const ICONS = {accepted: 'running', working: 'running', held: 'waiting', asking: 'waiting', scheduled: 'waiting'}
 
-const newKey = () => [...crypto.getRandomValues(new Uint32Array(4))].map(one => one.toString(16)).join('-')
+const newKey = () => [...crypto.getRandomValues(new Uint32Array(4))].map(word => word.toString(16)).join('-')
 
 export function chatPage(app) {
   const query = () => new URLSearchParams(location.search)
   const chosen = () => query().get('conversation') ?? ''
   const pathOf = id => `/chat/conversations/${encodeURIComponent(id)}`
   const list = {agents: null, rows: [], limit: LISTED, isShown: false}
-  let open = null // The conversation of the address.
-  let unsent = null // The text whose sending has failed, with its idempotency key.
+  let open = null // The state of the conversation that the URL selects.
+  let unsent = null // The last message that could not be sent, with its idempotency key.
 
   // Data
 
   const listing = keep(async signal => {
     const [agents, rows] = await Promise.all([get('/chat/agents', {signal}), get(`/chat/conversations?limit=${list.limit}`, {signal})])
     Object.assign(list, {agents, rows})
-    const row = rows.find(one => one.conversation === open.id)
+    const row = rows.find(summary => summary.conversation === open.id)
     const {found} = open
-    if (found && (!row || row.changed_at_s !== found.changed_at_s || row.title !== found.title)) open.reading?.now() // In another tab.
+    if (found && (!row || row.changed_at_s !== found.changed_at_s || row.title !== found.title)) open.reading?.now() // Another tab changed it.
     app.later(0)
   }, LIST_EVERY_MS)
 
-  /** Show the conversation of the address. `sent`: turns of this page that no reading has had yet. */
+  /** Open the conversation that the URL selects. `sent` holds turns sent from this page that no fetch has returned yet. */
   function show(sent = []) {
     open?.reading?.stop()
     const id = chosen()
     open = {id, found: null, sent, last: TURNS, isMissing: false, shown: null, attached: [], draft: sessionStorage.getItem(DRAFT + id) ?? ''}
     if (!id) return
-    const one = open
-    one.reading = keep(signal => read(one, signal), WAITING_EVERY_MS, error => {
-      Object.assign(one, {isMissing: error.status === 404, found: null, sent: []})
+    const conversation = open
+    conversation.reading = keep(signal => read(conversation, signal), WAITING_EVERY_MS, error => {
+      Object.assign(conversation, {isMissing: error.status === 404, found: null, sent: []})
       app.later(0)
     })
   }
 
-  async function read(one, signal) {
-    const found = exactly(await (await request(`${pathOf(one.id)}?last=${one.last}`, {signal})).text())
-    if (found.state !== one.found?.state || found.turn_count !== one.found?.turn_count) listing.now()
-    one.found = found
-    one.sent = one.sent.filter(sent => !found.turns.some(turn => turn.turn === sent.turn))
+  async function read(conversation, signal) {
+    const found = exactly(await (await request(`${pathOf(conversation.id)}?last=${conversation.last}`, {signal})).text())
+    if (found.state !== conversation.found?.state || found.turn_count !== conversation.found?.turn_count) listing.now()
+    conversation.found = found
+    conversation.sent = conversation.sent.filter(sent => !found.turns.some(turn => turn.turn === sent.turn))
     app.later(0)
     const turn = found.turns.find(turn => turn.state === 'working') ?? found.turns.find(isAtWork) ?? found.turns.find(isOpen)
     if (!turn) return Infinity
     if (!isAtWork(turn)) return WAITING_EVERY_MS
-    const events = `${pathOf(one.id)}/turns/${turn.turn}/events?after=${encodeURIComponent(turn.cursor)}`
+    const events = `${pathOf(conversation.id)}/turns/${turn.turn}/events?after=${encodeURIComponent(turn.cursor)}`
     const wasRead = await readOnce(events, event => {
       apply(turn, event)
       app.later(TEXT_MS)
@@ -69,42 +69,42 @@ export function chatPage(app) {
     return wasRead ? TEXT_MS : WAITING_EVERY_MS
   }
 
-  /** The agent of the conversation, or for a new one that of the address, else the first. */
+  /** Return the name of the conversation's agent. A new conversation uses the agent in the URL, or else the first agent. */
   const agentName = () => open.found?.agent ?? (query().get('chat') || list.agents?.[0]?.agent || '')
-  const agent = () => list.agents?.find(one => one.agent === agentName())
+  const agent = () => list.agents?.find(offer => offer.agent === agentName())
 
-  /** The turns in the order of their answers. A turn that was overtaken moves down when it goes on. */
+  /** Return the turns in the order of their answers. A turn that waited while later turns were answered moves down when it resumes. */
   function turns() {
     const byId = new Map(open.found?.turns.map(turn => [turn.turn, turn]))
     const answers = open.found?.messages.filter(message => message.role === 'assistant') ?? []
     return [...answers.map(message => byId.get(message.turn)), ...open.sent]
   }
 
-  // What a person does
+  // User actions
 
   const focusBox = () => document.getElementById('message')?.focus()
 
-  function type(one, draft) {
-    one.draft = draft
+  function type(conversation, draft) {
+    conversation.draft = draft
     try {
-      draft ? sessionStorage.setItem(DRAFT + one.id, draft) : sessionStorage.removeItem(DRAFT + one.id)
+      draft ? sessionStorage.setItem(DRAFT + conversation.id, draft) : sessionStorage.removeItem(DRAFT + conversation.id)
     } catch {
-      sessionStorage.removeItem(DRAFT + one.id) // It is too long to be kept for a reload.
+      sessionStorage.removeItem(DRAFT + conversation.id) // The draft is too long for `sessionStorage`, so a reload loses it.
     }
     app.draw()
   }
 
   function attach(event, chosen) {
-    const one = open
+    const conversation = open
     if (chosen.length) event.preventDefault()
     for (const file of chosen) {
       const added = {name: file.name, link: ''}
-      one.attached.push(added)
+      conversation.attached.push(added)
       app.perform(async () => {
         try {
           added.link = await upload(file)
         } catch (error) {
-          detach(one, added)
+          detach(conversation, added)
           throw error
         }
       })
@@ -112,54 +112,54 @@ export function chatPage(app) {
     app.draw()
   }
 
-  function detach(one, file) {
-    one.attached = one.attached.filter(other => other !== file)
+  function detach(conversation, file) {
+    conversation.attached = conversation.attached.filter(other => other !== file)
     app.draw()
   }
 
   async function send(event) {
     event.preventDefault()
-    const one = open
-    const {draft, attached} = one
+    const conversation = open
+    const {draft, attached} = conversation
     const said = [draft.trim(), ...attached.map(file => file.link)].filter(Boolean).join('\n\n')
-    if (!said || !maySend() || one.sent.some(turn => turn.state === 'sending')) return
-    // A message whose answer was lost may have arrived: it is sent again under the same key.
-    const {key} = unsent?.said === said && unsent.id === one.id ? unsent : {key: newKey()}
+    if (!said || !maySend() || conversation.sent.some(turn => turn.state === 'sending')) return
+    // A message may have arrived although the response was lost, so sending it again reuses its idempotency key.
+    const {key} = unsent?.said === said && unsent.id === conversation.id ? unsent : {key: newKey()}
     const name = agentName()
     const pending = {turn: '', prompt: said, state: 'sending', events: [], interrupts: []}
-    one.sent.push(pending)
-    one.attached = []
-    type(one, '')
-    document.getElementById('log').scrollTop = 0 // Its end.
+    conversation.sent.push(pending)
+    conversation.attached = []
+    type(conversation, '')
+    document.getElementById('log').scrollTop = 0 // The log's layout is `column-reverse`, so 0 scrolls to the newest message.
     await app.perform(async () => {
       try {
-        const turn = await post('/chat/turns', {text: said, ...(one.id ? {conversation: one.id} : {agent: name})}, {key})
+        const turn = await post('/chat/turns', {text: said, ...(conversation.id ? {conversation: conversation.id} : {agent: name})}, {key})
         unsent = null
         Object.assign(pending, {turn: turn.turn, state: 'accepted'})
-        if (one.found?.turns.some(known => known.turn === turn.turn)) one.sent = one.sent.filter(other => other !== pending)
-        if (!one.id && one === open) {
+        if (conversation.found?.turns.some(known => known.turn === turn.turn)) conversation.sent = conversation.sent.filter(other => other !== pending)
+        if (!conversation.id && conversation === open) {
           history.replaceState(null, '', address({chat: name, conversation: turn.conversation}, ''))
-          show(one.sent)
-          type(open, one.draft)
-          type(one, '')
+          show(conversation.sent)
+          type(open, conversation.draft)
+          type(conversation, '')
         }
-        one.reading?.now()
+        conversation.reading?.now()
         listing.now()
       } catch (error) {
-        unsent = {id: one.id, said, key}
-        one.sent = one.sent.filter(other => other !== pending)
-        one.attached.unshift(...attached)
-        type(one, [draft.trim(), one.draft].filter(Boolean).join('\n'))
+        unsent = {id: conversation.id, said, key}
+        conversation.sent = conversation.sent.filter(other => other !== pending)
+        conversation.attached.unshift(...attached)
+        type(conversation, [draft.trim(), conversation.draft].filter(Boolean).join('\n'))
         throw error.status ? error : Error('The platform has not answered. Send the message again: it will not arrive twice.')
       }
     })
   }
 
-  /** Change the conversation, and read it again. */
+  /** Send a request that changes the open conversation, and then reload the conversation and the list. */
   async function change(action, body, method = 'POST') {
-    const one = open
-    await request(`${pathOf(one.id)}${action}`, {method, body})
-    one.reading.now()
+    const conversation = open
+    await request(`${pathOf(conversation.id)}${action}`, {method, body})
+    conversation.reading.now()
     listing.now()
   }
 
@@ -176,7 +176,7 @@ export function chatPage(app) {
 
   function stop() {
     focusBox()
-    // A request in the background has a button of its own, so that stopping an answer does not withdraw it.
+    // Stop only the foreground turns. A turn that awaits approval in the background has its own Withdraw button.
     const bodies = turns().some(turn => turn.in_background || (turn.overtaken && isOpen(turn)))
       ? turns().filter(turn => turn.turn && isInForeground(turn)).reverse().map(({turn}) => ({turn})) : [{}]
     app.perform(async () => {
@@ -200,13 +200,13 @@ export function chatPage(app) {
       sessionStorage.removeItem(DRAFT + id)
       list.rows = list.rows.filter(row => row.conversation !== id)
       app.go(address({chat: agentName()}, ''), {replace: true})
-      setTimeout(focusBox) // Once the dialog has closed.
+      setTimeout(focusBox) // Move the focus only after the dialog has closed.
     },
   })
 
   const toggle = turn => app.perform(async () => {
-    const one = open
-    one.shown = one.shown?.turn === turn.turn ? null : {turn: turn.turn, transcript: await transcriptOf(turn)}
+    const conversation = open
+    conversation.shown = conversation.shown?.turn === turn.turn ? null : {turn: turn.turn, transcript: await transcriptOf(turn)}
   })
 
   async function transcriptOf(turn) {
@@ -229,11 +229,11 @@ export function chatPage(app) {
       list.limit = Math.min(list.limit * 2, MORE_MAX)
       listing.now()
     }
-    const row = one => html`<li><a id="conversation-${one.conversation}" aria-current=${one.conversation === open.id}
-        href=${address({chat: one.agent, conversation: one.conversation}, '')}>
-      <b class="line" dir="auto">${text(one.title)}</b>
-      <span class="dim line">${ICONS[one.state] ? html`${icon(ICONS[one.state])}<span class="sr">${ICONS[one.state]}, </span>` : nothing}${
-        joined([list.agents.length > 1 && one.agent, moment(one.changed_at_s)])}</span></a></li>`
+    const row = summary => html`<li><a id="conversation-${summary.conversation}" aria-current=${summary.conversation === open.id}
+        href=${address({chat: summary.agent, conversation: summary.conversation}, '')}>
+      <b class="line" dir="auto">${text(summary.title)}</b>
+      <span class="dim line">${ICONS[summary.state] ? html`${icon(ICONS[summary.state])}<span class="sr">${ICONS[summary.state]}, </span>` : nothing}${
+        joined([list.agents.length > 1 && summary.agent, moment(summary.changed_at_s)])}</span></a></li>`
     return html`<nav class="conversations" id="conversations" aria-label="Conversations">
       <a class="button" href=${agent() ? address({chat: agentName()}, '') : '/console?chat'}>New conversation</a>
       <ul>${list.rows.map(row)}</ul>
@@ -247,8 +247,8 @@ export function chatPage(app) {
       return html`<p class="empty">${app.may('operator')
         ? html`No agent to chat with yet. Make one: <code>aip init desk --template assistant</code>` : 'No agent is offered to you yet.'}</p>`
     }
-    const choice = one => html`<li><a id="agent-${one.agent}" href=${address({chat: one.agent}, '')} aria-current=${one === agent()}>
-      <b>${text(one.agent)}</b><span class="dim">${text(one.doc.split('\n\n')[0])}</span></a></li>`
+    const choice = offer => html`<li><a id="agent-${offer.agent}" href=${address({chat: offer.agent}, '')} aria-current=${offer === agent()}>
+      <b>${text(offer.agent)}</b><span class="dim">${text(offer.doc.split('\n\n')[0])}</span></a></li>`
     return html`<div class="welcome"><h2>${agent() ? `Chat with ${text(agentName())}` : `There is no agent ${text(agentName())} to chat with`}</h2>
       ${list.agents.length > 1 || !agent() ? html`<ul aria-label="Agents">${list.agents.map(choice)}</ul>`
       : html`<p class="dim">${text(agent().doc.split('\n\n')[0])}</p>`}</div>`
@@ -274,7 +274,7 @@ export function chatPage(app) {
     }
     const chip = file => html`<button type="button" aria-label="Remove ${text(file.name)}" @click=${() => detach(open, file)}>${
       file.link ? nothing : icon('running')}${text(file.name)} ×</button>`
-    // Cells that are copied from a sheet come as a picture too.
+    // Attach pasted files only if the clipboard has no text, because copied spreadsheet cells also arrive as an image.
     const pasted = event => event.clipboardData.getData('text') || attach(event, [...event.clipboardData.files])
     return html`<form class="compose" @submit=${send} @paste=${pasted} @dragover=${event => event.preventDefault()}
         @drop=${event => attach(event, [...event.dataTransfer.files])}>
@@ -292,7 +292,7 @@ export function chatPage(app) {
     list.isShown = !list.isShown
     app.draw()
   }
-  // A phone would cover the page with its keyboard.
+  // Do not focus the message box on a touch screen, where the keyboard would cover the page.
   const focusSoon = () => matchMedia('(pointer: coarse)').matches || setTimeout(focusBox)
 
   show()

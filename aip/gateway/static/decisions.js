@@ -1,4 +1,4 @@
-// What was decided: the confirmation with its receipt, and the rows of the history.
+// Shows decisions that have been made: an approval's receipt, the details of a past decision, and the rows of the inbox's history.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {download, exactly, get, keep, request} from './api.js'
 import {argumentsView} from './arguments.js'
@@ -14,7 +14,7 @@ import {address, icon, joined, moment, person, text} from './parts.js'
  */
 
 const EVERY_MS = 1_500
-const TRIES_MAX = 20 // The log signs a decision within seconds. The action may take any time.
+const TRIES_MAX = 20 // Polling is limited: the audit log signs a decision within seconds, but the approved action may take any time.
 const NO_OUTCOME = 'none recorded'
 /** @type {Record<string, string>} */
 const WORDS = {approve: 'Approved', deny: 'Denied', expired: 'Expired'}
@@ -27,20 +27,20 @@ const MISSING = {
   private: 'What was asked belongs to a conversation. Only the person who decided reads it.',
   sealed: 'What was asked is encrypted, and this gateway lacks the key.',
 }
-export const USUAL_QUESTION = 'May this be done?' // It says nothing that the buttons do not.
+export const USUAL_QUESTION = 'May this be done?' // This default question is not shown, because it adds nothing to the buttons.
 
 /** @type {(words: string) => string} */
 export const capital = words => words.charAt(0).toUpperCase() + words.slice(1)
 
 /**
- * The pairs that have a value, as a list.
+ * Render name-value pairs as a description list, omitting pairs without a value.
  * @param {[string, unknown][]} pairs
  */
 export const facts = pairs =>
   html`<dl class="pairs">${pairs.map(([name, value]) => (value ? html`<div><dt>${name}</dt><dd>${value}</dd></div>` : nothing))}</dl>`
 
 /**
- * Reads the receipt of an approval: once, or after a new decision until it has the outcome.
+ * Fetch the receipt of an approval once. If the decision `isNew`, poll until the receipt includes the action's outcome.
  * @param {any} app
  * @param {string} id
  * @param {boolean} isNew
@@ -52,7 +52,7 @@ export function receiptOf(app, id, isNew) {
   let tries = isNew ? TRIES_MAX : 1
   let problem = ''
   /** @type {(receipt: Receipt) => boolean} */
-  const isOfGate = receipt => id.endsWith(`/${receipt.action}`) // A gate of a plan does nothing itself, so it has no outcome.
+  const isOfGate = receipt => id.endsWith(`/${receipt.action}`) // A plan's gate performs no action, so its receipt has no outcome.
   const reading = keep(async (/** @type {AbortSignal} */ signal) => {
     if (!tries) return Infinity
     try {
@@ -67,9 +67,9 @@ export function receiptOf(app, id, isNew) {
     return EVERY_MS
   }, EVERY_MS)
 
-  /** @param {Approval} one */
-  const decided = one => joined([
-    `${WORDS[one.decision] ?? one.decision}${one.by ? ` by ${person(one.by)}` : ''}`, one.is_corrected && 'with corrections', moment(one.at_s),
+  /** @param {Approval} approval */
+  const decided = approval => joined([
+    `${WORDS[approval.decision] ?? approval.decision}${approval.by ? ` by ${person(approval.by)}` : ''}`, approval.is_corrected && 'with corrections', moment(approval.at_s),
   ])
   const save = () => app.perform(() => download(`${path}&file=true`, `${found?.action || 'approval'}.receipt`))
 
@@ -84,8 +84,8 @@ export function receiptOf(app, id, isNew) {
       const outcome = found.outcome !== NO_OUTCOME ? capital(found.outcome) : isDenied ? 'Not done' : 'None recorded so far'
       return html`<section class="receipt" aria-label="Receipt"><h3>Receipt</h3>${facts([
         ['Action', text(found.action)], ['Asked by', person(found.requester)],
-        ['Rule', joined(found.approvals.map(one => one.rule))],
-        ['Decision', found.approvals.map(one => html`<p>${decided(one)}</p>`)], ['Outcome', !isOfGate(found) && text(outcome)],
+        ['Rule', joined(found.approvals.map(approval => approval.rule))],
+        ['Decision', found.approvals.map(approval => html`<p>${decided(approval)}</p>`)], ['Outcome', !isOfGate(found) && text(outcome)],
         ['Verified', `${found.entries.length > 1 ? 'Entries' : 'Entry'} ${found.entries.join(', ')} of the signed audit log`],
       ])}<button @click=${save}>↓ Save the receipt</button></section>`
     },
@@ -93,7 +93,7 @@ export function receiptOf(app, id, isNew) {
 }
 
 /**
- * Reads a past decision, with the request that it was about.
+ * Fetch a past decision, together with the request that was decided.
  * @param {any} app
  * @param {string} id
  */
@@ -129,15 +129,15 @@ export function pastDecision(app, id) {
 }
 
 /**
- * A row of the history, which opens its decision. That of an effect in doubt has no more to show.
- * @param {Decision} one
- * @param {string} opened The id of the open item.
+ * Render a history row that links to its decision. A decision on an effect in doubt has no further details, so it gets no link.
+ * @param {Decision} row
+ * @param {string} opened The id of the inbox item that is open.
  */
-export function decisionRow(one, opened) {
-  const body = html`<b>${icon(STATES[one.decision] ?? '')}${text(one.kind === 'question' ? 'A question' : one.capability)} <span class="dim">${text(one.decision)}${
-    one.is_corrected ? ', corrected' : ''}</span></b>
-    ${one.correction || one.comment ? html`<span class="brief">${text(one.correction || one.comment)}</span>` : nothing}
-    <small>${joined([one.agent || (one.kind === 'question' && one.capability), one.requested_by && `from ${person(one.requested_by)}`, one.by && `by ${person(one.by)}`, moment(one.at_s)])}</small>`
-  return html`<li>${one.kind === 'doubt' ? html`<div>${body}</div>`
-    : html`<a href=${address({approval: one.id})} aria-current=${one.id === opened}>${body}</a>`}</li>`
+export function decisionRow(row, opened) {
+  const body = html`<b>${icon(STATES[row.decision] ?? '')}${text(row.kind === 'question' ? 'A question' : row.capability)} <span class="dim">${text(row.decision)}${
+    row.is_corrected ? ', corrected' : ''}</span></b>
+    ${row.correction || row.comment ? html`<span class="brief">${text(row.correction || row.comment)}</span>` : nothing}
+    <small>${joined([row.agent || (row.kind === 'question' && row.capability), row.requested_by && `from ${person(row.requested_by)}`, row.by && `by ${person(row.by)}`, moment(row.at_s)])}</small>`
+  return html`<li>${row.kind === 'doubt' ? html`<div>${body}</div>`
+    : html`<a href=${address({approval: row.id})} aria-current=${row.id === opened}>${body}</a>`}</li>`
 }

@@ -1,4 +1,4 @@
-// What an approver reads beside a call: the files in its arguments, and the steps that led to it.
+// Shows an approver the background of a call: the files that its arguments link to, and the steps that led to the call.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {download, get, request} from './api.js'
 import {count, text} from './parts.js'
@@ -10,7 +10,7 @@ import {count, text} from './parts.js'
  */
 
 const LINK = /aip-file:([0-9a-f]{64})(?:\/([\w.~%-]*))?/
-const PICTURE_PIXELS_MAX = 1_600 // Of its width.
+const PICTURE_PIXELS_MAX = 1_600 // Wider pictures are scaled down to this width.
 
 /** @param {string} name */
 function decoded(name) {
@@ -22,7 +22,7 @@ function decoded(name) {
 }
 
 /**
- * A picture as pixels. A file never becomes a page or an address, where its scripts would have the console's key.
+ * Draw an image file on a canvas. The file never gets a URL or opens as a page, where its scripts could read the console's API key.
  * @param {Blob} blob
  * @param {string} name
  */
@@ -37,7 +37,7 @@ async function pictureOf(blob, name) {
 }
 
 /**
- * The files that the arguments of a wait link to. The first is open from the start.
+ * Return a view function for the files that an inbox item's arguments link to. If the user may decide the item, the first file starts open.
  * @param {any} app
  * @param {import('./wait.js').Wait} wait
  */
@@ -77,7 +77,7 @@ export function filesOf(app, wait) {
 }
 
 /**
- * The request and the steps before a wait, if its plan shows them.
+ * Fetch the request and the steps that led to the inbox item `id`, and return a view function. It is empty unless the plan shows them.
  * @param {any} app
  * @param {string} id
  */
@@ -86,15 +86,15 @@ export function contextOf(app, id) {
   let found = null
   let problem = ''
   get(`/inbox/context?${new URLSearchParams({id})}`)
-    .then(one => { found = one }, error => { problem = error.message })
+    .then(context => { found = context }, error => { problem = error.message })
     .then(app.draw)
 
-  /** @param {Step} one */
-  const step = one => (one.kind === 'model'
-    ? html`<li><small>${text(one.agent)} said</small><p class="value">${text(one.result)}</p></li>`
-    : html`<li><details><summary><b>${text(one.name)}</b> <span class="dim">${text(one.state)}</span></summary>
-      ${one.arguments ? html`<small>With</small><p class="value json">${text(one.arguments)}</p>` : nothing}
-      ${one.result ? html`<small>Result</small><p class="value json">${text(one.result)}</p>` : nothing}</details></li>`)
+  /** @param {Step} step */
+  const stepView = step => (step.kind === 'model'
+    ? html`<li><small>${text(step.agent)} said</small><p class="value">${text(step.result)}</p></li>`
+    : html`<li><details><summary><b>${text(step.name)}</b> <span class="dim">${text(step.state)}</span></summary>
+      ${step.arguments ? html`<small>With</small><p class="value json">${text(step.arguments)}</p>` : nothing}
+      ${step.result ? html`<small>Result</small><p class="value json">${text(step.result)}</p>` : nothing}</details></li>`)
 
   return () => {
     if (problem) return html`<p class="problem">The steps before it cannot be read: ${text(problem)}</p>`
@@ -103,7 +103,7 @@ export function contextOf(app, id) {
     const asked = found.request.replace(/\[([^[\]\n]*)\]\(aip-file:[^)]*\)/g, '(file $1)')
     return html`${asked ? html`<h3>The request</h3><p class="value request">${text(asked)}</p>` : nothing}
       <details class="before"><summary>Steps that led here <span class="dim">${found.steps_total}</span></summary>${left ? html`<p class="note">Without ${count(left, 'earlier step')}.</p>` : nothing}
-      ${found.steps.length ? html`<ol class="trail">${found.steps.map(step)}</ol>` : nothing}
+      ${found.steps.length ? html`<ol class="trail">${found.steps.map(stepView)}</ol>` : nothing}
       ${found.has_transcript ? nothing : html`<p class="note">No record of an agent's own steps was found.</p>`}</details>`
   }
 }

@@ -1,4 +1,4 @@
-// Messages of one cause and agent that have failed or stalled, with the buttons that retry or dismiss them.
+// Shows a group of failed or stalled messages that have the same cause and agent, with buttons to retry or dismiss them.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {post} from './api.js'
 import {count, moment, number, text} from './parts.js'
@@ -7,7 +7,7 @@ const PERIODS = {'All': 0, 'The last hour': 3_600, 'The last day': 86_400}
 
 export function failure(app, {kind, cause, agent, count: total, first_at, last_at, error}, then) {
   const isStalled = kind === 'stalled'
-  // Those that fail while the dialog is open were not seen.
+  // `until_s` excludes messages that fail while the dialog is open, because the user has not seen them.
   const chosen = period => ({cause, agent, since_s: PERIODS[period] ? Date.now() / 1000 - PERIODS[period] : 0, until_s: isStalled ? 0 : last_at})
   const fields = [{name: 'period', label: 'Which', plain: true, options: Object.keys(PERIODS)}]
   const send = async period => {

@@ -1,4 +1,5 @@
-// Files of a chat, which texts name by links. They are saved, and only pictures are shown: as a page a file would have the console's key.
+// Uploads and lists the files of a chat, which messages refer to by `aip-file:` links. Every file can be downloaded, but only pictures
+// are displayed: a file opened as a page could read the console's API key.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {download, post} from './api.js'
 import {text} from './parts.js'
@@ -10,13 +11,13 @@ const FILE_MIB_MAX = 25
 export const withoutFiles = said => said.replace(LINK, '')
 export const withNames = said => said.replace(LINK, '$1')
 
-/** Store a file, and return its link. */
+/** Upload a file, and return its Markdown link. */
 export async function upload(file) {
   if (file.size > FILE_MIB_MAX * 2 ** 20) throw Error(`${file.name} is too large: the limit is ${FILE_MIB_MAX} MiB`)
   return (await post(`/chat/files?name=${encodeURIComponent(file.name)}`, file)).link
 }
 
-/** The name in a link's address. The label of a picture describes it, and a model may change any label. */
+/** Return the file name from a link's URL. The label is only a fallback: it may describe a picture, and a model may change it. */
 function nameOf([, label, , spelled]) {
   try {
     return decodeURIComponent(spelled) || label || 'file'
@@ -25,10 +26,13 @@ function nameOf([, label, , spelled]) {
   }
 }
 
-/** A button for each file that a text links to, under the first of its names. A picture stands above it, unless `above` has shown it. */
+/**
+ * Render a download button for each file that the text `said` links to, named after the first link to that file.
+ * A picture is also displayed above its button, unless the earlier text `above` links to the same file.
+ */
 export function files(app, said, {kind = '', above = ''} = {}) {
-  const found = [...said.matchAll(LINK)].filter((one, at, all) => all.findIndex(other => other[2] === one[2]) === at)
-  const shown = [...above.matchAll(LINK)].map(one => one[2])
+  const found = [...said.matchAll(LINK)].filter((match, at, all) => all.findIndex(other => other[2] === match[2]) === at)
+  const shown = [...above.matchAll(LINK)].map(match => match[2])
   const file = link => {
     const name = nameOf(link)
     const path = `/chat/files/${link[2]}?name=${encodeURIComponent(name)}`

@@ -1,10 +1,10 @@
-// Fields of forms, and those for the answer to an agent's question, by its JSON Schema.
+// Renders form fields, and derives the fields for answering an agent's question from the question's JSON Schema.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {exactly} from './api.js'
 import {exact, text} from './parts.js'
 
 export const fieldsOf = schema => schema.type === 'object' && schema.properties
-  ? Object.entries(schema.properties).map(([name, one]) => fieldOf(name, one, schema.required?.includes(name)))
+  ? Object.entries(schema.properties).map(([name, property]) => fieldOf(name, property, schema.required?.includes(name)))
   : [fieldOf('answer', schema, true)]
 
 const fieldOf = (name, schema, required) => ({
@@ -15,13 +15,13 @@ const fieldOf = (name, schema, required) => ({
 })
 
 export function valueOf(schema, values) {
-  const read = (one, typed) => (one.enum || !['string', undefined].includes(one.type) ? JSON.parse(typed) : typed)
+  const read = (fieldSchema, typed) => (fieldSchema.enum || !['string', undefined].includes(fieldSchema.type) ? JSON.parse(typed) : typed)
   if (schema.type !== 'object' || !schema.properties) return read(schema, values.answer)
   const given = Object.entries(values).filter(([, typed]) => typed !== '')
   return Object.fromEntries(given.map(([name, typed]) => [name, read(schema.properties[name], typed)]))
 }
 
-const option = plain => one => html`<option value=${plain ? one : JSON.stringify(one)}>${text(one)}</option>`
+const option = plain => value => html`<option value=${plain ? value : JSON.stringify(value)}>${text(value)}</option>`
 
 export const field = ({name, label, options, plain, required, type = 'text', step = nothing, min = nothing, value = '', rows}) =>
   html`<label>${text(label)}
@@ -29,15 +29,15 @@ export const field = ({name, label, options, plain, required, type = 'text', ste
     : rows ? html`<textarea name=${name} rows=${rows} spellcheck="false" .defaultValue=${value}></textarea>`
     : html`<input name=${name} type=${type} step=${step} min=${min} value=${value} ?required=${required}>`}</label>`
 
-/** The dialog that approves a call with other arguments. */
+/** Return the options for `app.ask` of a dialog in which the user edits a call's arguments and approves it. */
 export const correcting = (call, decide) => ({
   title: `Correct ${call.capability}`, button: 'Approve with these',
   fields: [{name: 'edited', label: 'Arguments, as JSON', rows: 10, value: exact(call.arguments)}, {name: 'comment', label: 'Comment, which the agent reads'}],
   act: ({edited, comment}) => {
     const found = exactly(edited)
-    JSON.stringify([call.arguments, found], (name, one) => {
-      if (typeof one === 'number' && Math.abs(one) > Number.MAX_SAFE_INTEGER) throw Error(`This page rounds ${name}: use aip approve --set`)
-      return one
+    JSON.stringify([call.arguments, found], (name, value) => {
+      if (typeof value === 'number' && Math.abs(value) > Number.MAX_SAFE_INTEGER) throw Error(`This page rounds ${name}: use aip approve --set`)
+      return value
     })
     if (found === null) throw Error('The arguments are no JSON object')
     return decide({approve: true, arguments: found, comment})

@@ -1,16 +1,16 @@
-// The graph of a run. The gateway gives each box its place (`GET /runs/RUN/graph`); here it gets its state.
+// Draws the task graph of a run. The gateway computes the layout (`GET /runs/RUN/graph`), and this module adds the tasks' states.
 import {html, nothing, svg} from './lit-html-3.3.3.js'
 import {address, count, duration, now, number, ORDER, picture, shares, SHARES, text, tone} from './parts.js'
 
-const SHRUNK_MIN = 760 // A wider graph shrinks to this width (`.graph .large`), and then scrolls.
-const WIDTH = 124, HEIGHT = 34 // Of a box.
-const ACROSS = 152, DOWN = 42 // From one place to the next.
-const CHARS = 14 // Of a label that fits.
+const SHRUNK_MIN = 760 // A wider graph shrinks to fit, but not below this width (see `.graph .large` in the styles). After that it scrolls.
+const WIDTH = 124, HEIGHT = 34 // The size of a box, in pixels.
+const ACROSS = 152, DOWN = 42 // The distances between columns and between rows, in pixels.
+const CHARS = 14 // The number of label characters that fit in a box.
 
 const left = x => x * ACROSS
 const middle = y => y * DOWN + HEIGHT / 2
 
-/** A line through a point in each column: level behind a box's width, curved in between. */
+/** Return the SVG path of an edge through one point per column. It is horizontal within a column, and curved between columns. */
 function path(points) {
   const [[x0, y0], ...others] = points
   let d = `M${left(x0) + WIDTH} ${middle(y0)}`
@@ -28,13 +28,13 @@ export function took(task) {
   return task.started_at_s ? (task.finished_at_s ?? now()) - task.started_at_s : null
 }
 
-function box({label, tasks: names, x, y}, index, tasks, chosen) {
+function boxView({label, tasks: names, x, y}, index, tasks, chosen) {
   const states = names.map(name => tasks[name]?.state ?? 'pending')
-  const state = ORDER.find(one => states.includes(one))
+  const state = ORDER.find(candidate => states.includes(candidate))
   const many = names.length > 1
-  const failed = states.filter(one => one === 'failed').length
+  const failed = states.filter(taskState => taskState === 'failed').length
   const counts = shares(states)
-  const shown = many && failed && failed < names.length ? ORDER.find(one => one !== 'failed' && states.includes(one)) : state
+  const shown = many && failed && failed < names.length ? ORDER.find(candidate => candidate !== 'failed' && states.includes(candidate)) : state
   const told = many ? `${count(names.length, 'task')}${failed ? `, ${failed} failed` : ''}` : state
   const title = label.length > CHARS - (many ? 4 : 0) ? `${text(label).slice(0, CHARS - (many ? 5 : 1))}…` : text(label)
   let at = 24
@@ -70,6 +70,6 @@ export function graph(drawing, run, chosen) {
     <svg class=${width > SHRUNK_MIN ? 'large' : ''} viewBox="-4 -8 ${width + 12} ${height + 14}" width=${width + 12} height=${height + 14}>
       ${[false, true].map(critical => lines.filter(line => isCritical(line) === critical)
         .map(({points}) => svg`<path class=${critical ? 'line critical' : 'line'} d=${path(points)}/>`))}
-      ${boxes.map((one, index) => box(one, index, run.tasks, chosen))}
+      ${boxes.map((box, index) => boxView(box, index, run.tasks, chosen))}
     </svg></div>`
 }

@@ -1,4 +1,4 @@
-// The inbox: a page of what waits for a person, or of their past decisions, and one item beside it.
+// The inbox page: a list of the items that wait for a person, or of past decisions, with the selected item beside it.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {exactly, keep, request} from './api.js'
 import {argumentsView, inBrief} from './arguments.js'
@@ -22,14 +22,14 @@ const KINDS = {
 
 const query = () => new URLSearchParams(location.search)
 
-/** The request for the list that the address shows. */
+/** Return the API path of the list that the page's URL selects. */
 function listPath() {
   const [asked, wanted] = [query(), new URLSearchParams({limit: String(PAGE)})]
   const isHistory = asked.has('history')
   for (const name of isHistory ? ['all', 'after'] : ['all', 'after', 'kind', 'agent']) {
     if (asked.get(name)) wanted.set(name, asked.get(name) ?? '')
   }
-  if (asked.get('kind') === 'event') wanted.set('all', 'true') // Events are nobody's to decide.
+  if (asked.get('kind') === 'event') wanted.set('all', 'true') // No person decides an outside event, so only `all` lists events.
   return isHistory ? `/inbox/history?${wanted}` : `/approvals?${wanted}&failed=${!asked.get('kind')}`
 }
 
@@ -69,10 +69,10 @@ export function inboxPage(app) {
   /** @returns {any[]} */
   const rows = () => (list.path === listPath() ? list.rows : [])
   /** @returns {Wait[]} */
-  const chosen = () => rows().filter(one => picked.has(one.id) && isPickable(one))
+  const chosen = () => rows().filter(row => picked.has(row.id) && isPickable(row))
 
   function onward() {
-    const next = rows().find(one => one.mine && one.id !== pane?.id)
+    const next = rows().find(row => row.mine && row.id !== pane?.id)
     return next ? html`<p><a class="button" href=${inboxAddress({approval: next.id})}>Open the next</a></p>` : nothing
   }
 
@@ -85,14 +85,14 @@ export function inboxPage(app) {
   }
 
   /**
-   * Ask once more, with every call in full, and then decide each by itself.
+   * Ask for confirmation in a dialog that shows every selected call in full, and then send one decision per call.
    * @param {boolean} approve
    */
   function decideChosen(approve) {
     const [waits, verb] = [chosen(), approve ? 'Approve' : 'Deny']
-    /** @param {Wait} one */
-    const call = one => html`<li><b>${text(titleOf(one))}</b> <small>${joined([askerOf(one) && `from ${askerOf(one)}`, one.rule])}</small>
-      ${one.capability ? html`<p class="note">${text(one.question)}</p>` : nothing}${one.arguments === null ? nothing : argumentsView(one.arguments)}</li>`
+    /** @param {Wait} wait */
+    const call = wait => html`<li><b>${text(titleOf(wait))}</b> <small>${joined([askerOf(wait) && `from ${askerOf(wait)}`, wait.rule])}</small>
+      ${wait.capability ? html`<p class="note">${text(wait.question)}</p>` : nothing}${wait.arguments === null ? nothing : argumentsView(wait.arguments)}</li>`
     let isBegun = false
     app.ask({
       title: `${verb} ${count(waits.length, 'request')}`, button: `${verb} ${number(waits.length)}`, bad: !approve,
@@ -113,8 +113,8 @@ export function inboxPage(app) {
 
   function severalView() {
     if (!several) return nothing
-    const failed = several.outcomes.filter(one => one.problem)
-    const done = several.outcomes.filter(one => !one.problem)
+    const failed = several.outcomes.filter(outcome => outcome.problem)
+    const done = several.outcomes.filter(outcome => !outcome.problem)
     /** @param {Outcome} outcome */
     const line = ({wait, problem: why}) => html`<li>${icon(why ? 'failed' : 'succeeded')}<a href=${inboxAddress({approval: wait.id})}>${text(titleOf(wait))}</a>
       <span class=${why ? 'problem' : 'dim'}>${text(why || inBrief(wait.arguments))}</span></li>`
@@ -133,15 +133,15 @@ export function inboxPage(app) {
     app.draw()
   }
 
-  /** @param {Wait} one */
-  function waitRow(one) {
-    const brief = text(one.failure ? one.failure.cause : inBrief(one.arguments))
-    const about = [kindOf(one), agentOf(one) || one.plan, askerOf(one) && `from ${askerOf(one)}`, moment(one.since_s)]
-    return html`<li>${isPickable(one) ? html`<label class="pick"><input type="checkbox" id="pick-${one.id}" .checked=${picked.has(one.id)}
-        aria-label="Select ${text(titleOf(one))} ${brief}" @change=${pick([one.id])}></label>` : html`<span class="pick"></span>`}
-      <a id="wait-${one.id}" href=${inboxAddress({approval: one.id})} aria-current=${one.id === pane?.id}><b>${text(titleOf(one))}</b>
+  /** @param {Wait} wait */
+  function waitRow(wait) {
+    const brief = text(wait.failure ? wait.failure.cause : inBrief(wait.arguments))
+    const about = [kindOf(wait), agentOf(wait) || wait.plan, askerOf(wait) && `from ${askerOf(wait)}`, moment(wait.since_s)]
+    return html`<li>${isPickable(wait) ? html`<label class="pick"><input type="checkbox" id="pick-${wait.id}" .checked=${picked.has(wait.id)}
+        aria-label="Select ${text(titleOf(wait))} ${brief}" @change=${pick([wait.id])}></label>` : html`<span class="pick"></span>`}
+      <a id="wait-${wait.id}" href=${inboxAddress({approval: wait.id})} aria-current=${wait.id === pane?.id}><b>${text(titleOf(wait))}</b>
         ${brief ? html`<span class="brief">${brief}</span>` : nothing}
-        <small>${joined([...about, !one.mine && one.kind !== 'event' && 'for others'])}</small></a></li>`
+        <small>${joined([...about, !wait.mine && wait.kind !== 'event' && 'for others'])}</small></a></li>`
   }
 
   /** @type {(name: string, value: string) => void} */
@@ -162,8 +162,8 @@ export function inboxPage(app) {
   }
 
   function picking() {
-    if (query().get('kind') === 'restored' && rows().some(one => one.mine)) return holdButtons(app, [], reading.now)
-    const [ids, some] = [rows().filter(isPickable).map(one => one.id), chosen().length]
+    if (query().get('kind') === 'restored' && rows().some(row => row.mine)) return holdButtons(app, [], reading.now)
+    const [ids, some] = [rows().filter(isPickable).map(row => row.id), chosen().length]
     if (ids.length < 2 && !some) return nothing
     return html`<div class="tools picking"><label class="check"><input type="checkbox" .checked=${some === ids.length}
         .indeterminate=${some > 0 && some < ids.length} @change=${pick(ids)}>${some ? `${some} selected` : 'Select all on this page'}</label>
@@ -179,7 +179,7 @@ export function inboxPage(app) {
     const isNarrowed = list.next || ['kind', 'agent', 'after'].some(name => asked.get(name))
     const none = isNarrowed ? 'Nothing here matches.' : isHistory ? 'No decisions yet.' : 'Nothing waits for you.'
     return html`${isHistory ? nothing : picking()}${list.rows.length
-      ? html`<ul class="items">${list.rows.map(one => (isHistory ? decisionRow(one, pane?.id ?? '') : waitRow(one)))}</ul>` : html`<p class="empty">${none}</p>`}
+      ? html`<ul class="items">${list.rows.map(row => (isHistory ? decisionRow(row, pane?.id ?? '') : waitRow(row)))}</ul>` : html`<p class="empty">${none}</p>`}
       ${list.next || asked.get('after') ? html`<nav class="pages" aria-label="Pages">
         ${asked.get('after') ? html`<a href=${inboxAddress({after: ''})}>First page</a>` : nothing}
         ${list.next ? html`<a href=${inboxAddress({after: list.next})}>Next page</a>` : nothing}</nav>` : nothing}`

@@ -1,14 +1,14 @@
-// Visits to other sites: single sign-on, and a person's own logins at tool servers, with their page.
+// The OAuth redirect flows for single sign-on and for a user's own logins at tool servers, and the page that lists those logins.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {Problem, get, keep, post, request} from './api.js'
 import {joined, moment, text} from './parts.js'
 
 const KEY = 'aip.key'
-const VISIT = 'aip.visit' // Only this tab knows it, so no other browser can finish what it began.
+const VISIT = 'aip.visit' // The pending login is stored under this name in this tab only, so no other browser can complete it.
 const SIGNED_OUT = 'aip.signed-out'
 const EVERY_MS = 5_000
 
-/** A request without a key, whose answer says nothing about being signed in. */
+/** Send a request without an API key. Its response does not change the connection state, so a 401 does not mean "signed out". */
 export async function anonymous(path, body) {
   const answer = await fetch(`/v1/console${path}`, body && {method: 'POST', body: JSON.stringify(body)})
   if (!answer.ok) throw new Problem(answer.status, await answer.json())
@@ -16,7 +16,7 @@ export async function anonymous(path, body) {
 }
 
 function visit({url, ...kept}) {
-  if (!url) return location.reload() // The login was there already.
+  if (!url) return location.reload() // The gateway returns no URL if the user is already logged in.
   sessionStorage.setItem(VISIT, JSON.stringify({...kept, back: location.search + location.hash}))
   location.assign(url)
 }
@@ -27,12 +27,15 @@ export const logIn = async login => visit({login, ...await post(`/logins/${encod
 export async function signOut() {
   await request('/console/session', {method: 'DELETE'})
   localStorage.removeItem(KEY)
-  localStorage.setItem(SIGNED_OUT, '') // Else the issuer's session would sign the next person in as this one.
+  localStorage.setItem(SIGNED_OUT, '') // Force a new login, or the issuer's session would sign the next person in as this user.
   sessionStorage.clear()
   location.reload()
 }
 
-/** Finish a visit, and return to the view where it began. Only a query is kept, so that is never on another site. */
+/**
+ * Complete a login after the redirect back, and return to the view where it began.
+ * Only that view's query and fragment were stored, so the return can never lead to another site.
+ */
 export async function comeBack() {
   if (location.pathname !== '/console/callback') return
   const told = Object.fromEntries(new URLSearchParams(location.search))
@@ -44,7 +47,7 @@ export async function comeBack() {
   const answer = {code: told.code, state, iss: told.iss}
   if (login) return post(`/logins/${encodeURIComponent(login)}/code`, answer)
   const project = new URLSearchParams(location.search).get('project') ?? ''
-  localStorage.setItem(SIGNED_OUT, '') // After a refusal, the person can choose another account.
+  localStorage.setItem(SIGNED_OUT, '') // If the next request is refused, this flag lets the user choose another account.
   localStorage.setItem(KEY, (await anonymous('/sign-on/keys', {...answer, ...kept, project})).key)
   localStorage.removeItem(SIGNED_OUT)
 }
@@ -61,10 +64,10 @@ export function loginsPage(app) {
     reading.now()
     if (!confirmed) throw Error(`The login is deleted here, but ${url} did not confirm its end. Revoke it there too.`)
   }
-  const row = one => html`<section class="card service" aria-label=${text(one.name)}><header class="tools"><h2>${text(one.name)}</h2>
-    <span class="dim">${joined([one.url, one.scope, one.since_s ? `logged in since ${moment(one.since_s)}` : 'not logged in'])}</span>
-    ${one.needed ? html`<button class="main" @click=${() => app.perform(() => logIn(one.id))}>Log in</button>` : nothing}
-    <button @click=${() => app.perform(() => revoke(one))}>${one.since_s ? 'Revoke' : 'Remove'}</button></header></section>`
+  const row = login => html`<section class="card service" aria-label=${text(login.name)}><header class="tools"><h2>${text(login.name)}</h2>
+    <span class="dim">${joined([login.url, login.scope, login.since_s ? `logged in since ${moment(login.since_s)}` : 'not logged in'])}</span>
+    ${login.needed ? html`<button class="main" @click=${() => app.perform(() => logIn(login.id))}>Log in</button>` : nothing}
+    <button @click=${() => app.perform(() => revoke(login))}>${login.since_s ? 'Revoke' : 'Remove'}</button></header></section>`
 
   return {
     title: () => 'Logins',

@@ -1,4 +1,4 @@
-// The shell around the pages: addresses, drawing, dialogs, and the button that stops things.
+// The application shell around the pages: routing, rendering, dialogs, and the Stop button that issues kill orders.
 import {html, nothing, render} from './lit-html-3.3.3.js'
 import {connection, get, post, signIn} from './api.js'
 import {chatPage} from './chat.js'
@@ -11,9 +11,9 @@ import {runsPage} from './runs.js'
 import {servicesPage} from './services.js'
 import {spendingPage} from './spending.js'
 
-const DRAW_MS = 250 // Live changes are drawn four times a second at most. What a person does is drawn at once.
+const DRAW_MS = 250 // Live updates are rendered at most four times a second. User actions are rendered at once.
 const ROLES = ['approver', 'user', 'viewer', 'operator', 'admin']
-// The pages of the bar at the top, by the parameter of their address. A key needs a `scope`, and one of the `roles`.
+// The pages in the top bar, by the URL parameter that selects them. The user's API key needs a listed `scope` and one of the `roles`.
 const PAGES = {
   runs: {label: 'Runs', open: runsPage, scope: 'runs', roles: ['viewer', 'operator', 'admin']},
   services: {label: 'Services', open: servicesPage, scope: 'runs', roles: ['viewer', 'operator', 'admin']},
@@ -24,17 +24,17 @@ const PAGES = {
 }
 
 let me = null
-let hasLogins = false // Most people have none, and no link to their page.
-let issuers = null // Of single sign-on, read when they are first shown.
+let hasLogins = false // Most users have no logins at tool servers, and get no link to the Logins page.
+let issuers = null // The issuers for single sign-on, fetched when the signed-out page is first shown.
 let page = null
-let shown = {} // The `name` of the page in `PAGES`, or its `run`.
+let shown = {} // Identifies the current page: `{name}` for an entry of `PAGES`, or `{run}` for the page of a run.
 let dialog = null
 let notice = null
 let timer = 0
 
 const hasScope = scope => !me.scopes?.length || me.scopes.includes(scope)
 
-// Drawing
+// Rendering
 
 function draw() {
   clearTimeout(timer)
@@ -42,7 +42,7 @@ function draw() {
   const focused = document.activeElement?.id
   document.title = `${page?.title() ?? 'Signed out'} · AIP`
   render(view(), document.body)
-  // Rows change places, and the focus stays with what the row was about.
+  // A render can reuse a row's element for another item, so move the focus back to the element with the same id.
   if (focused && document.activeElement?.id !== focused) document.getElementById(focused)?.focus({preventScroll: true})
   const open = document.querySelector('dialog')
   if (open && !open.open) open.showModal()
@@ -59,7 +59,7 @@ const app = {
   },
   may: role => ROLES.indexOf(me?.role) >= ROLES.indexOf(role),
   has: name => PAGES[name].roles.includes(me.role) && [PAGES[name].scope].flat().some(hasScope),
-  /** Do something that may be refused, and say why it was. */
+  /** Run `work`, and show its error as a notice if it throws. Return whether it succeeded. */
   async perform(work) {
     notice = null
     try {
@@ -73,12 +73,12 @@ const app = {
     }
   },
   logIn: id => app.perform(() => logIn(id)),
-  /** Ask in a dialog. `act` gets the values of the fields; a field may depend on others (`when`). */
+  /** Open a dialog with a form. On submit, `wanted.act` receives the fields' values. A field's `when(values)` decides if it is shown. */
   ask(wanted) {
-    dialog = {values: Object.fromEntries(wanted.fields.map(one => [one.name, one.options?.[0] ?? ''])), ...wanted}
+    dialog = {values: Object.fromEntries(wanted.fields.map(fieldSpec => [fieldSpec.name, fieldSpec.options?.[0] ?? ''])), ...wanted}
     draw()
   },
-  /** What this person can do about a gate of a run, or a row of /approvals. */
+  /** Return the handlers that answer `gate`, a run's gate or a row of /approvals. The result's `mine` is true if the user may answer. */
   answering(run, gate, then = () => {}) {
     const answer = async body => {
       const [work, name] = (gate.id ?? `${run}/${gate.task}`).split(/\/(.*)/s)
@@ -96,7 +96,7 @@ const app = {
         then()
       },
     })
-    const isNamed = gate.excluded !== me?.person && gate.approvers.some(one => one === me?.person || one.startsWith('role:'))
+    const isNamed = gate.excluded !== me?.person && gate.approvers.some(approver => approver === me?.person || approver.startsWith('role:'))
     return {
       mine: gate.mine ?? (app.may('operator') && (isNamed || !gate.approvers.length)),
       resolve: doubt && resolve,
@@ -108,7 +108,10 @@ const app = {
         act: values => answer({answer: valueOf(gate.schema, values)})}),
     }
   },
-  /** `status` names a limit, such as per_day.usd_micro, with its amounts and its state. */
+  /**
+   * Render the warning that a budget is used up, or nearly so, with a button to raise it.
+   * The second argument names the limit in `budget`, such as per_day.usd_micro, and has its amounts and its state.
+   */
   outOfBudget(run, {budget = 'usd_micro', spent, limit, state, people}, about, then = () => {}) {
     const scale = budget.endsWith('usd_micro') ? 1e6 : 1
     const raise = () => app.ask({
@@ -127,7 +130,7 @@ const app = {
   },
 }
 
-// Stop
+// The Stop dialog
 
 function stop() {
   const options = [...(shown.run ? ['This run'] : []), 'An agent', 'Everything']
@@ -158,7 +161,7 @@ function dialogView() {
   if (!dialog) return nothing
   const {title, told, body = nothing, fields, button, bad, act, values} = dialog
   const close = () => {
-    document.querySelector('dialog')?.close() // This gives the focus back.
+    document.querySelector('dialog')?.close() // `close()` returns the focus to the element that had it before.
     dialog = null
     draw()
   }
@@ -172,7 +175,7 @@ function dialogView() {
   }
   return html`<dialog aria-labelledby="asked" @close=${close}><form @submit=${submit} @change=${change}>
     <h2 id="asked">${text(title)}</h2>${told ? html`<p class="dim">${text(told)}</p>` : nothing}${body}
-    ${fields.filter(one => !one.when || one.when(values)).map(field)}${noticeView()}
+    ${fields.filter(fieldSpec => !fieldSpec.when || fieldSpec.when(values)).map(field)}${noticeView()}
     <div class="acts"><button class=${bad ? 'stop' : 'main'}>${button}</button>
       <button type="button" ?autofocus=${!fields.length} @click=${close}>Close</button></div></form></dialog>`
 }
@@ -192,7 +195,7 @@ function noticeView() {
 function signedOut() {
   if (!issuers) anonymous('/sign-on').then(found => { issuers = found; draw() }, () => { issuers = null })
   issuers ??= []
-  const button = one => html`<button class="main" @click=${() => app.perform(() => signOn(one))}>Sign in with ${new URL(one).host}</button>`
+  const button = issuer => html`<button class="main" @click=${() => app.perform(() => signOn(issuer))}>Sign in with ${new URL(issuer).host}</button>`
   return html`<main id="main" class="out"><h1>Signed out</h1>${noticeView()}${issuers.map(button)}
     <p>${issuers.length ? 'Or' : 'To sign in,'} type this on the platform's machine:</p>${command('aip console', '')}
     <p class="dim">From elsewhere, log in once with <code>aip login</code>, and type <code>aip --context NAME console</code>.</p></main>`
@@ -219,13 +222,14 @@ function view() {
     ${dialog ? nothing : noticeView()}${page?.view() ?? nothing}${dialogView()}`
 }
 
-// Addresses
+// Routing
 
 function route() {
   const query = new URLSearchParams(location.search)
   const names = Object.keys(PAGES).filter(app.has)
   const run = app.has('runs') && query.get('run')
-  const isWanted = one => (query.get('approval') ? one === 'inbox' : query.has(one)) // A notification's link names only its item.
+  // A notification's link has an `approval` parameter but names no page, so that parameter selects the inbox.
+  const isWanted = pageName => (query.get('approval') ? pageName === 'inbox' : query.has(pageName))
   const name = run ? '' : names.find(isWanted) ?? names[0] ?? 'runs'
   const isNew = run ? run !== shown.run : name !== shown.name
   if (isNew) {
@@ -240,9 +244,9 @@ function route() {
 }
 
 addEventListener('popstate', () => me && route())
-addEventListener('storage', () => location.reload()) // Signed in, or out, in another tab.
+addEventListener('storage', () => location.reload()) // The user has signed in or out in another tab.
 addEventListener('click', event => {
-  const link = event.composedPath().find(one => one.localName === 'a')
+  const link = event.composedPath().find(element => element.localName === 'a')
   const to = link?.getAttribute('href')
   if (!to?.startsWith('/console') || event.button || event.metaKey || event.ctrlKey || event.shiftKey) return
   event.preventDefault()
@@ -255,7 +259,7 @@ addEventListener('keydown', event => {
 })
 
 connection.changed = () => app.later()
-setInterval(() => document.hidden || app.later(), 1_000) // Times of what is at work.
+setInterval(() => document.hidden || app.later(), 1_000) // Keep the elapsed times of running work up to date.
 await signIn()
 await app.perform(comeBack)
 for (let wait = 500; !me && connection.state !== 'out'; wait = Math.min(wait * 2, 8_000)) {

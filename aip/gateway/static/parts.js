@@ -1,10 +1,10 @@
-// Words, numbers and small pieces that all views share.
+// Text and number formatting, and small components, that all views share.
 import {html, nothing, svg} from './lit-html-3.3.3.js'
 
-// Text of agents may not move, hide or reverse what is around it. `aip` prints it in the same way.
+// These control characters are replaced, so that an agent's text cannot move, hide or reverse the text around it. The CLI does the same.
 const UNSAFE = /[\0-\x08\x0b-\x1f\x7f-\x9f\u200e\u200f\u202a-\u202e\u2028\u2029\u2066-\u2069]/g
 export const text = value =>
-  String(value ?? '').replace(UNSAFE, one => (one < ' ' ? String.fromCharCode(0x2400 + one.charCodeAt()) : '\ufffd'))
+  String(value ?? '').replace(UNSAFE, char => (char < ' ' ? String.fromCharCode(0x2400 + char.charCodeAt()) : '\ufffd'))
 
 // States
 
@@ -14,7 +14,7 @@ const TONES = {
 }
 export const tone = state => TONES[state] ?? 'idle'
 export const ORDER = ['failed', 'waiting', 'running', 'ready', 'succeeded', 'cancelled', 'skipped', 'pending']
-export const SHARES = ['good', 'busy', 'bad', 'wait'] // The parts of a progress bar, from the left.
+export const SHARES = ['good', 'busy', 'bad', 'wait'] // The tones of a progress bar's segments, from left to right.
 const PICTURES = {
   good: ['M2.2 6.4 4.8 9l5-5.8', 1.8], bad: ['M3 3l6 6M9 3l-6 6', 1.8], busy: ['M6 6h.01', 6.5], wait: ['M4 3v6M8 3v6', 2],
   idle: ['M6 2.6a3.4 3.4 0 1 1 0 6.8a3.4 3.4 0 1 1 0-6.8', 1.3],
@@ -25,7 +25,7 @@ export const picture = (state, x = 0, y = 0) => {
 }
 export const icon = state => html`<svg class="icon" width="12" height="12" aria-hidden="true">${picture(state)}</svg>`
 
-/** Counts by tone, for a bar. */
+/** Count `states` by their tone (colour class), as input for `bar`. */
 export function shares(states) {
   const counts = {}
   for (const state of states) counts[tone(state)] = (counts[tone(state)] ?? 0) + 1
@@ -60,7 +60,7 @@ export function money(micro) {
 }
 
 export const number = value => value.toLocaleString('en')
-export const count = (value, one, many = `${one}s`) => `${number(value)} ${value === 1 ? one : many}`
+export const count = (value, singular, many = `${singular}s`) => `${number(value)} ${value === 1 ? singular : many}`
 export const size = bytes =>
   bytes < 1_024 ? `${bytes} bytes` : bytes < 2 ** 20 ? `${Math.round(bytes / 1_024)} KiB` : `${(bytes / 2 ** 20).toFixed(1)} MiB`
 
@@ -79,29 +79,29 @@ export const joined = parts => text(parts.filter(Boolean).join(' · '))
 export const cost = usage => [usage?.tokens && count(usage.tokens, 'token'), usage?.usd_micro && money(usage.usd_micro),
   usage?.estimated_requests && 'estimated']
 
-// Pieces
+// Components
 
 export const figure = (name, shown, more = '', isBad = false) =>
   html`<div class=${isBad ? 'bad' : ''}><dt>${name}</dt><dd>${shown} <small>${more}</small></dd></div>`
 
-/** The command that shows or does the same. */
+/** Render a CLI command, usually the equivalent of the current view, with a button to copy it. */
 export const command = (words, label = 'Same in a terminal') => html`<p class="same">${label} <code>${text(words)}</code>
   ${navigator.clipboard ? html`<button class="quiet" @click=${() => navigator.clipboard.writeText(words)}>Copy</button>` : nothing}</p>`
 
-/** The address of a view: this one with other parameters; '' leaves one out. */
+/** Return the console's URL with `changes` applied to the query `from`. An empty value removes its parameter. */
 export function address(changes, from = location.search) {
   const query = new URLSearchParams(from)
   for (const [name, value] of Object.entries(changes)) value ? query.set(name, value) : query.delete(name)
   return `/console${query.size ? `?${query}` : ''}`
 }
 
-/** Arguments as JSON, never cut. Characters that show as nothing, or move others, are escaped. */
+/** Format a value as JSON, without truncation. Characters that are invisible or that reorder text are escaped. */
 export const exact = value => JSON.stringify(value, null, 2).replace(/(?!\n)[\p{C}\p{Zl}\p{Zp}]/gu,
-  one => one.split('').map(half => `\\u${half.charCodeAt().toString(16).padStart(4, '0')}`).join(''))
+  char => char.split('').map(half => `\\u${half.charCodeAt().toString(16).padStart(4, '0')}`).join(''))
 
-/** A question to a person: a gate, a call that needs an approval, or what an agent asks. `mine`: whether this person may answer. */
+/** Render a request to a person: a gate, a call that needs approval, or an agent's question. `mine` is true if the user may answer. */
 export function question(gate, about, {mine, decide, answer, resolve, correct}) {
-  // The second half of a double click would approve the row that has moved up.
+  // Approve ignores the second click of a double click (`event.detail`), which would approve the next row after it has moved up.
   const asks = Boolean(gate.schema)
   const details = gate.id && gate.since_s ? html` · <a href=${address({approval: gate.id}, 'inbox')}>Details</a>` : nothing
   return html`<section class="ask" aria-label="Question of ${text(gate.task || gate.message || gate.id)}">
@@ -116,8 +116,8 @@ export function question(gate, about, {mine, decide, answer, resolve, correct}) 
   </section>`
 }
 
-/** The id of the login at a tool server that a question asks for. */
+/** Return the id of the tool server login that a question asks for, or undefined for any other question. */
 export const loginOf = gate => gate.schema?.['x-aip-login']
 
-/** An amount of a budget, such as per_day.usd_micro. */
+/** Format an amount of the budget named `budget`, such as per_day.usd_micro, as money or as a plain number. */
 export const amountOf = (budget, value) => (budget.endsWith('usd_micro') ? money(value) : number(value))

@@ -1,15 +1,15 @@
 // `<chat-picture path name>` shows the file at a path of the API if its first bytes are those of PNG, JPEG, GIF or WebP.
 //
-// Its name and the type that it claims count for nothing. SVG and HTML are never shown: as a page they would have the console's key.
-// The address of a picture has the type that was found here, so it is only a picture in a tab of its own too.
+// The file's name and declared type are ignored. SVG and HTML are never shown: opened as a page, they could read the console's API key.
+// A picture's blob URL has the media type detected here, so the browser also treats it as a picture when it is opened in its own tab.
 import {keep, request} from './api.js'
 
-const SIGNATURES = { // In hexadecimal. Source: WHATWG's MIME Sniffing Standard, 6.1.
+const SIGNATURES = { // The first bytes of each format, in hexadecimal. Source: WHATWG's MIME Sniffing Standard, 6.1.
   'image/png': /^89504e470d0a1a0a/, 'image/jpeg': /^ffd8ff/, 'image/gif': /^474946383[79]61/, 'image/webp': /^52494646.{8}574542505650/,
 }
 const SIGNATURE_BYTES = 14
 
-/** The picture in a stream as a `Blob`, or null for any other file, which is not read to its end. */
+/** Return the picture in `stream` as a `Blob`. For any other file, cancel the stream after its first bytes and return null. */
 export async function pictureIn(stream) {
   const reader = stream.getReader()
   const chunks = []
@@ -17,10 +17,10 @@ export async function pictureIn(stream) {
     const {value, done} = await reader.read()
     return !done && chunks.push(value)
   }
-  const head = () => chunks.flatMap(one => [...one.subarray(0, SIGNATURE_BYTES)])
+  const head = () => chunks.flatMap(chunk => [...chunk.subarray(0, SIGNATURE_BYTES)])
   while (head().length < SIGNATURE_BYTES && await more());
   const hex = head().map(byte => byte.toString(16).padStart(2, '0')).join('')
-  const type = Object.keys(SIGNATURES).find(one => SIGNATURES[one].test(hex))
+  const type = Object.keys(SIGNATURES).find(mediaType => SIGNATURES[mediaType].test(hex))
   if (!type) {
     await reader.cancel()
     return null
@@ -29,11 +29,11 @@ export async function pictureIn(stream) {
   return new Blob(chunks, {type})
 }
 
-/** Loads its file once it is scrolled into view, so a long conversation does not fetch all of its files. */
+/** An element that loads its file only when it is scrolled into view, so that a long conversation does not fetch all of its files. */
 class Picture extends HTMLElement {
   static observedAttributes = ['path']
   #loading = null
-  #seen = new IntersectionObserver(entries => entries.some(one => one.isIntersecting) && this.#load())
+  #seen = new IntersectionObserver(entries => entries.some(entry => entry.isIntersecting) && this.#load())
 
   connectedCallback() {
     this.#seen.observe(this)
@@ -46,7 +46,7 @@ class Picture extends HTMLElement {
     this.replaceChildren()
   }
 
-  attributeChangedCallback() { // A drawing gives an element to the file that now has its place.
+  attributeChangedCallback() { // A render can reuse this element for another file, which changes `path`.
     this.disconnectedCallback()
     if (this.isConnected) this.connectedCallback()
   }
@@ -59,7 +59,7 @@ class Picture extends HTMLElement {
       this.#loading.stop()
       if (!picture) return
       const image = Object.assign(document.createElement('img'), {src: URL.createObjectURL(picture), alt: this.getAttribute('name')})
-      image.addEventListener('error', () => image.isConnected && this.disconnectedCallback()) // A damaged one stays a download.
+      image.addEventListener('error', () => image.isConnected && this.disconnectedCallback()) // A damaged picture is only offered for download.
       this.replaceChildren(image)
     }, Infinity)
   }

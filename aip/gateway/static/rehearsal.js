@@ -1,12 +1,12 @@
-// The report of a rehearsal, and its turns side by side.
+// Shows the report of a rehearsal, with each recorded turn beside its rehearsed version.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {address, command, cost, count, exact, joined, money, number, text} from './parts.js'
 
 const VERDICTS = {approval: 'needs approval', refused: 'refused'}
-const same = (one, other) => ['capability', 'arguments', 'verdict'].every(key => exact(one[key]) === exact(other[key]))
+const same = (call, other) => ['capability', 'arguments', 'verdict'].every(key => exact(call[key]) === exact(other[key]))
 
 const side = (title, own, other) => own ? html`<div><h3>${title} <span>${joined(cost(own.usage))}</span></h3>
-  ${own.calls.map(call => html`<p class="made ${other && !other.calls.some(one => same(one, call)) ? 'differs' : ''}">
+  ${own.calls.map(call => html`<p class="made ${other && !other.calls.some(otherCall => same(otherCall, call)) ? 'differs' : ''}">
     <b>${text(call.capability)}</b> <code>${exact(call.arguments)}</code>
     <span class="dim">${joined([VERDICTS[call.verdict], call.rule, !call.is_on_record && 'no record, not performed',
       call.is_approximate && 'answered from a similar call'])}</span></p>`)}
@@ -14,20 +14,20 @@ const side = (title, own, other) => own ? html`<div><h3>${title} <span>${joined(
   <pre tabindex="0">${own.error ? joined([own.error.code, own.error.message])
     : text(typeof own.answer === 'string' ? own.answer : own.answer === null ? '(no answer)' : exact(own.answer))}</pre></div>` : nothing
 
-const turn = one => html`<article class="case"><b>${text(one.prompt)}</b>
-  <p class="dim">${joined([one.agent, one.transcript, one.rating && `rated ${one.rating}`, one.skipped && `skipped: ${one.skipped}`,
-    one.differences && 'counted without its content'])}</p>
-  <div class="sides">${side('Recorded', one.recorded, one.rehearsed)}${side('Rehearsed', one.rehearsed, one.recorded)}
-    ${side('Unchanged, once more', one.control, one.recorded)}</div></article>`
+const turn = comparison => html`<article class="case"><b>${text(comparison.prompt)}</b>
+  <p class="dim">${joined([comparison.agent, comparison.transcript, comparison.rating && `rated ${comparison.rating}`, comparison.skipped && `skipped: ${comparison.skipped}`,
+    comparison.differences && 'counted without its content'])}</p>
+  <div class="sides">${side('Recorded', comparison.recorded, comparison.rehearsed)}${side('Rehearsed', comparison.rehearsed, comparison.recorded)}
+    ${side('Unchanged, once more', comparison.control, comparison.recorded)}</div></article>`
 
 export function rehearsalView(run, {report, cases, kind, page, pages}) {
   const row = (name, changed, noise, lines = []) => html`<tr class=${name === kind ? 'on' : ''}>
     <td>${lines.length ? html`<a href=${address({kind: name, page: ''})}><b>${name}</b></a>` : name}</td>
     <td>${changed}${lines.map(line => html`<p><b>${text(line)}</b></p>`)}</td><td class="dim">${report.controls ? noise : 'not measured'}</td></tr>`
   const used = (name, sums, shown) => row(name, `${shown(sums.recorded)} → ${shown(sums.rehearsed)}`, `${shown(sums.sample)} → ${shown(sums.control)}`)
-  const rows = Object.entries(report.changes).map(([name, one]) =>
-    row(name, joined([count(one.transcripts.length, 'turn'),
-      one.beyond_noise < one.transcripts.length && `${number(one.beyond_noise)} beyond the noise`]), `${one.noise} of ${report.controls}`, one.lines))
+  const rows = Object.entries(report.changes).map(([name, change]) =>
+    row(name, joined([count(change.transcripts.length, 'turn'),
+      change.beyond_noise < change.transcripts.length && `${number(change.beyond_noise)} beyond the noise`]), `${change.noise} of ${report.controls}`, change.lines))
   rows.splice(-1, 0, used('cost', report.usage.usd_micro, money), used('tokens', report.usage.tokens, number))
   const notes = [run.state !== 'succeeded' && `The rehearsal has not finished. ${run.error?.message ?? run.reason}`,
     run.rehearsal.rules_only && 'The model’s answers come from the record: prompt and model were not tried.',

@@ -1,4 +1,4 @@
-// The buttons that release, resolve or cancel work which is held after a restore.
+// The buttons that release, resolve or cancel work that is on hold after a restore from a backup.
 import {html} from './lit-html-3.3.3.js'
 import {post} from './api.js'
 
@@ -10,7 +10,7 @@ const ACTIONS = [
 
 /**
  * @param {any} app
- * @param {string[]} ids Without ids, the buttons decide on all restored work.
+ * @param {string[]} ids The ids of the held work. If the list is empty, the buttons apply to all restored work.
  * @param {(done: string) => void} then
  */
 export function holdButtons(app, ids, then) {

@@ -1,4 +1,4 @@
-// The page of one run: its state and graph, its tasks, and one of them in detail.
+// The page of one run: its state, its graph, its list of tasks, and the details of the selected task.
 import {html, nothing, svg} from './lit-html-3.3.3.js'
 import {badge, watchActivity} from './activity.js'
 import {follow, get, keep, post} from './api.js'
@@ -18,7 +18,8 @@ const OUTPUT_CHARS = 65_536
 const ENDED = new Set(['succeeded', 'failed', 'cancelled', 'killed'])
 
 export function runPage(app, id) {
-  // `drawing` is undefined until it was asked for. `first`: the task that is shown until somebody chooses one.
+  // `drawing` is the graph's layout, and is undefined until its first request has ended.
+  // `first` names the first failed task, which is shown until the user selects a task.
   const state = {run: null, drawing: undefined, task: null, missing: null, first: undefined, choice: null, budgets: []}
   const path = `/runs/${encodeURIComponent(id)}`
   const query = () => new URLSearchParams(location.search)
@@ -52,7 +53,7 @@ export function runPage(app, id) {
 
   const budgets = keep(async signal => {
     if (state.run && ENDED.has(state.run.state)) return Infinity
-    state.budgets = (await get('/approvals?all=true&kind=budget', {signal})).filter(one => one.kind === 'budget' && one.run === id && one.status)
+    state.budgets = (await get('/approvals?all=true&kind=budget', {signal})).filter(wait => wait.kind === 'budget' && wait.run === id && wait.status)
     app.later()
   }, BUDGETS_EVERY_MS)
 
@@ -64,7 +65,7 @@ export function runPage(app, id) {
     return ENDED.has(state.run.state) ? Infinity : REPORT_EVERY_MS
   })
 
-  // One task: again when it has changed, and its log while it works.
+  // Fetch the selected task and its log whenever the task changes, and poll both while it runs.
   const detail = keep(async signal => {
     const name = chosen()
     if (!name || !state.run?.tasks[name]) return Infinity
@@ -97,7 +98,7 @@ export function runPage(app, id) {
 
   function header(run, states) {
     const counts = shares(states)
-    const done = states.filter(one => one === 'succeeded' || one === 'skipped').length
+    const done = states.filter(taskState => taskState === 'succeeded' || taskState === 'skipped').length
     const limit = run.spend?.limits.usd_micro
     const took_s = run.accepted_at_s && (run.finished_at_s ?? now()) - run.accepted_at_s
     return html`<header class="top">
@@ -107,7 +108,7 @@ export function runPage(app, id) {
         ${figure('Running', number(counts.busy ?? 0))}
         ${figure('Failed', number(counts.bad ?? 0), '', counts.bad > 0)}` : nothing}
         ${figure('Time', duration(took_s))}
-        ${isService(run) && !Object.keys(run.spend?.limits ?? {}).length ? nothing // Only a budget adds up its calls.
+        ${isService(run) && !Object.keys(run.spend?.limits ?? {}).length ? nothing // A service's run totals its costs only if it has a budget.
         : figure('Cost', money(run.spend?.spent.usd_micro), limit ? `of ${money(limit)}` : '')}</dl>
       ${app.may('operator') && !ENDED.has(run.state) ? html`<div class="acts">
         ${run.state === 'paused' ? html`<button @click=${act('resume')}>Resume</button>`
@@ -121,7 +122,7 @@ export function runPage(app, id) {
     ${run.gates.map(gate => question(
       gate, html`${text(gate.task)}${gate.expires_at_s ? ` · until ${moment(gate.expires_at_s)}` : ''}`, app.answering(id, gate),
     ))}
-    ${ENDED.has(run.state) ? nothing : state.budgets.map(one => app.outOfBudget(id, one.status, text(one.question), budgets.now))}
+    ${ENDED.has(run.state) ? nothing : state.budgets.map(wait => app.outOfBudget(id, wait.status, text(wait.question), budgets.now))}
     ${run.state === 'paused' && run.moved_by === 'budget' && !state.budgets.length
       ? app.outOfBudget(id, {spent: run.spend.spent.usd_micro ?? 0, limit: run.spend.limits.usd_micro}, text(run.reason)) : nothing}`
 
@@ -136,8 +137,8 @@ export function runPage(app, id) {
     const outputs = Object.keys(run.outputs ?? {}).length ? JSON.stringify(run.outputs, null, 2) : ''
     return html`<aside class="card" aria-label="Result"><header><h2>${ENDED.has(run.state) ? 'Result' : 'This run'}</h2></header>
       ${run.reason || run.error ? html`<p>${text(run.error?.message ?? run.reason)}</p>` : nothing}
-      ${(run.waiting ?? []).map(one => html`<p class="reason">${count(one.calls, 'call')} ${one.calls === 1 ? 'waits' : 'wait'}
-        for the ${text(one.reason.replace('_', ' '))} of ${text(one.name)}</p>`)}
+      ${(run.waiting ?? []).map(wait => html`<p class="reason">${count(wait.calls, 'call')} ${wait.calls === 1 ? 'waits' : 'wait'}
+        for the ${text(wait.reason.replace('_', ' '))} of ${text(wait.name)}</p>`)}
       <p class="dim">Accepted ${moment(run.accepted_at_s)} from ${person(run.submitted_by)}.
         ${isService(run) ? 'Choose a call to see its steps.' : 'Choose a task to see its input, output and log.'}</p>
       ${outputs ? html`<h3>Outputs</h3>
@@ -145,7 +146,7 @@ export function runPage(app, id) {
       ${command(`aip run show ${id}`)}</aside>`
   }
 
-  // Its tasks
+  // The run's tasks
 
   function row(name, task, run) {
     const span = (run.finished_at_s ?? now()) - run.accepted_at_s || 1
@@ -165,9 +166,9 @@ export function runPage(app, id) {
         ? svg`<rect class="part ${tone(task.state)}" rx="2" height="10" x="${from}%" width="${width}%"/>` : nothing}</svg></td></tr>`
   }
 
-  /** Failed, waiting and running tasks first, then in the order in which they began. */
-  const urgency = ([, one], [, other]) => ORDER.indexOf(one.state) - ORDER.indexOf(other.state)
-    || (one.started_at_s ?? Infinity) - (other.started_at_s ?? Infinity) || 0
+  /** Compare two tasks for sorting: by state, with failed, waiting and running tasks first, and then by start time. */
+  const urgency = ([, task], [, other]) => ORDER.indexOf(task.state) - ORDER.indexOf(other.state)
+    || (task.started_at_s ?? Infinity) - (other.started_at_s ?? Infinity) || 0
 
   function list(run) {
     const asked = query()
@@ -201,7 +202,7 @@ export function runPage(app, id) {
       if (missing && !run) {
         return html`<main id="main" class="out"><h1>No such run</h1><p>${text(missing.message)}</p>${command('aip run list')}</main>`
       }
-      // With the graph, so that nothing moves when it comes.
+      // Wait for the graph too, so that the layout does not shift when the graph arrives.
       if (!run || state.drawing === undefined) return html`<main id="main"><p class="empty">Reading the run…</p></main>`
       const states = Object.values(run.tasks).map(task => task.state)
       if (run.rehearsal) {
@@ -220,7 +221,7 @@ export function runPage(app, id) {
           ${beside}</div></main>`
     },
     moved() {
-      // The panel is at the top of a long list, and above it on a narrow screen.
+      // The detail panel may be out of view: it is beside the top of a long list, or above the list on a narrow screen.
       const choice = query().get('task') ?? query().get('transcript')
       const panel = document.querySelector('aside')
       if (choice && choice !== state.choice && panel?.getBoundingClientRect().top < 0) panel.scrollIntoView()

@@ -1,4 +1,4 @@
-// The page of all runs: first what waits for a person, then the newest ones.
+// The Runs page: the items that wait for a person, followed by the list of runs, newest first.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {failures, fares, watchHealth} from './activity.js'
 import {exactly, get, keep, request} from './api.js'
@@ -7,7 +7,7 @@ import {address, bar, command, count, duration, figure, icon, moment, money, now
 import {quotaFigures} from './spending.js'
 
 const PAGE = 50
-const WAITING = 5 // Of what waits for a person, until more is asked for.
+const WAITING = 5 // The number of waiting items shown until the user asks for more.
 const EVERY_MS = 2_000
 const MONEY_EVERY_MS = 60_000
 const STATES = {
@@ -58,15 +58,15 @@ export function runsPage(app) {
   const today = () => (state.project?.today
     ? html`<dl>${figure('Spent today', money(state.project.today.spent))}${quotaFigures(state.project)}</dl>` : nothing)
 
-  const waits = one => {
-    const link = one.run ? html`<a href=${address({run: one.run, task: one.task}, '')}>${text(one.plan) || 'its run'}</a> · ` : nothing
-    if (one.kind === 'budget') return app.outOfBudget(one.run, one.status ?? {spent: one.usd_micro, limit: one.usd_micro_max}, html`${link}${text(one.question)}`, reading.now)
-    if (one.failure) return failure(app, one.failure, reading.now)
+  const waits = wait => {
+    const link = wait.run ? html`<a href=${address({run: wait.run, task: wait.task}, '')}>${text(wait.plan) || 'its run'}</a> · ` : nothing
+    if (wait.kind === 'budget') return app.outOfBudget(wait.run, wait.status ?? {spent: wait.usd_micro, limit: wait.usd_micro_max}, html`${link}${text(wait.question)}`, reading.now)
+    if (wait.failure) return failure(app, wait.failure, reading.now)
     const facts = [
-      text(one.task), one.key && `${text(one.agent)}, key ${text(one.key)}`, one.requested_by && `from ${person(one.requested_by)}`, `since ${moment(one.since_s)}`,
-      one.expires_at_s && `until ${moment(one.expires_at_s)}`,
+      text(wait.task), wait.key && `${text(wait.agent)}, key ${text(wait.key)}`, wait.requested_by && `from ${person(wait.requested_by)}`, `since ${moment(wait.since_s)}`,
+      wait.expires_at_s && `until ${moment(wait.expires_at_s)}`,
     ]
-    return question(one, html`${link}${facts.filter(Boolean).join(' · ')}`, app.answering(one.run, one, reading.now))
+    return question(wait, html`${link}${facts.filter(Boolean).join(' · ')}`, app.answering(wait.run, wait, reading.now))
   }
 
   const row = run => {
@@ -102,7 +102,7 @@ export function runsPage(app) {
     title: () => (state.allWaiting ? `(${state.allWaiting}) Runs` : 'Runs'),
     view() {
       const asked = query()
-      const states = (asked.get('state') ?? '').split(',').map(one => ['state', one])
+      const states = (asked.get('state') ?? '').split(',').map(stateName => ['state', stateName])
       const typed = [...states, ...['search', 'by'].map(name => [name, asked.get(name)])].filter(([, value]) => value)
       return html`<main id="main">
         <header class="top"><h1>Runs</h1>${today()}</header>

@@ -1,11 +1,11 @@
-// The page of spending: budgets, and costs by day, person and model.
+// The Spending page: budgets, and costs by day, person and model.
 import {html, nothing, svg} from './lit-html-3.3.3.js'
 import {get, keep} from './api.js'
 import {address, amountOf, bar, count, figure, money, number, person, text} from './parts.js'
 
 const EVERY_MS = 15_000
 const PERIODS = ['7', '30', '92']
-const ROWS = 10 // Of a table, until more are asked for.
+const ROWS = 10 // The number of rows that a table shows until the user asks for more.
 const MORE_ROWS = 100
 const DAY = new Intl.DateTimeFormat('en-GB', {weekday: 'short', day: 'numeric', month: 'short', timeZone: 'UTC'})
 const SHORT = new Intl.NumberFormat('en', {notation: 'compact', maximumSignificantDigits: 3})
@@ -13,7 +13,10 @@ const SHORT = new Intl.NumberFormat('en', {notation: 'compact', maximumSignifica
 const dayOf = row => DAY.format(new Date(row.day))
 const tokens = row => row.input_tokens + row.output_tokens
 
-/** What a project's quota has left, and what it keeps back for the budgets of unfinished runs. Without a quota, nothing is kept back. */
+/**
+ * Render the amount reserved for the budgets of unfinished runs, and the rest of the project's daily quota.
+ * A project without a quota reserves nothing, so neither figure is shown.
+ */
 export function quotaFigures({use, quota: {usd_a_day: limit}, today}) {
   return limit === null ? nothing : html`${figure('Set aside', money(today.reserved), 'for budgets')}
     ${figure('Quota left', money(Math.max(0, limit - use.usd_a_day)), `of ${money(limit)}`, use.usd_a_day >= limit)}`
@@ -36,7 +39,7 @@ export function spendingPage(app) {
     app.later(0)
   }, EVERY_MS)
 
-  /** Bars show money, or tokens where no model has a price. */
+  /** Return the value of a row's bar: its cost, or its tokens if the total cost is zero, as when no model has a price. */
   const amount = row => (state.found.total.usd_micro ? row.usd_micro : tokens(row))
   const worded = value => (state.found.total.usd_micro ? money(value) : count(value, 'token'))
 
@@ -108,7 +111,7 @@ export function spendingPage(app) {
       return html`<main id="main" class="column">
         <header class="top"><div class="name"><h1>${app.may('admin') ? 'Spending' : 'Your spending'}</h1>
           <select aria-label="Period" @change=${event => app.go(address({days: event.target.value}), {replace: true})}>
-            ${PERIODS.map(one => html`<option value=${one} .selected=${one === period()}>Last ${one} days</option>`)}</select>
+            ${PERIODS.map(dayCount => html`<option value=${dayCount} .selected=${dayCount === period()}>Last ${dayCount} days</option>`)}</select>
           ${filter('person', person)}${filter('model', text)}</div>
           ${total ? html`<dl>${figure('Cost', money(total.usd_micro))}${figure('Today', money(days.at(-1).usd_micro))}
             ${figure('Calls', number(total.calls))}${figure('Tokens', SHORT.format(tokens(total)))}</dl>` : nothing}</header>

@@ -1,16 +1,16 @@
-// One task beside the list: why it failed, what it was given, and what came out.
+// The detail panel of one task, beside the task list: its error, attempts, input, output and log.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {download, get, post, save} from './api.js'
 import {address, clock, command, duration, icon, number, person, size, text} from './parts.js'
 import {taskTranscripts} from './transcript.js'
 
-export const LINES = 200 // Of a log.
-const EFFECTS_MAX = 20 // In the question before a retry.
+export const LINES = 200 // The number of log lines that are fetched and shown.
+const EFFECTS_MAX = 20 // The most effects that the confirmation dialog of a retry lists.
 const KEEP = 'Keeps the records and goes on'
 const REPEAT = 'Repeats the effects'
 const AGAIN = new Set(['failed', 'succeeded', 'cancelled', 'skipped'])
 
-/** `detail`: the answer of `GET /runs/RUN/tasks/TASK` with the task's `log`; null until it has come. */
+/** Render a task's panel. `detail` is the response of `GET /runs/RUN/tasks/TASK` plus the task's `log`, or null while it loads. */
 export function taskView(app, run, name, task, detail, transcripts) {
   const path = `/runs/${encodeURIComponent(run)}`
   const hasFailed = task.state === 'failed'
@@ -31,7 +31,7 @@ export function taskView(app, run, name, task, detail, transcripts) {
   </aside>`
 }
 
-/** Retries a task. If that may repeat effects, it lists them first, and asks whether their records are kept. */
+/** Retry a task. If the retry may repeat effects, first list them in a dialog, and ask whether to keep their records or repeat them. */
 async function askToRetry(app, path, task) {
   const {effects, total, why_not_kept: whyNot} = await get(`${path}/tasks/${encodeURIComponent(task)}/effects`)
   if (!total) return post(`${path}/retry`, {task})
@@ -66,14 +66,14 @@ const decision = ({decision, by, note}) =>
 
 function attempts({attempts: made, attempts_total: total, unit, units}) {
   if (!made.length) return nothing
-  const item = one => html`<a href=${address({unit: `${one.unit}`})} aria-current=${one.unit === unit}>item ${one.unit}</a>`
-  const told = one => {
-    const took = one.finished_at_s && duration(one.finished_at_s - one.started_at_s)
-    return text([one.agent, took, one.error?.message].filter(Boolean).join(' · '))
+  const item = attempt => html`<a href=${address({unit: `${attempt.unit}`})} aria-current=${attempt.unit === unit}>item ${attempt.unit}</a>`
+  const told = attempt => {
+    const took = attempt.finished_at_s && duration(attempt.finished_at_s - attempt.started_at_s)
+    return text([attempt.agent, took, attempt.error?.message].filter(Boolean).join(' · '))
   }
   return html`<h3>Attempts ${total > made.length ? html`<span>${made.length} of ${number(total)}</span>` : nothing}</h3>
-    <ol class="attempts" tabindex="0" aria-label="Attempts">${made.map(one => html`<li>${icon(one.state)}
-      ${units > 1 ? item(one) : nothing} ${one.attempt} <span class="dim">${told(one)}</span></li>`)}</ol>`
+    <ol class="attempts" tabindex="0" aria-label="Attempts">${made.map(attempt => html`<li>${icon(attempt.state)}
+      ${units > 1 ? item(attempt) : nothing} ${attempt.attempt} <span class="dim">${told(attempt)}</span></li>`)}</ol>`
 }
 
 function votes(task) {
@@ -83,7 +83,7 @@ function votes(task) {
   return html`<h3>Votes</h3><p>${told.join(', ')}</p>`
 }
 
-/** The beginning of an input or output. The whole may have megabytes, and is saved. */
+/** Render the beginning of a task's input or output. The full value may be megabytes long, so it is offered as a download. */
 function value(app, path, title, {task, unit, ...detail}) {
   const name = title.toLowerCase()
   const shown = detail[name]

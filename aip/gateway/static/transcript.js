@@ -1,14 +1,14 @@
-// Transcripts of durable work: a list of them, and one as a tree of its steps.
+// Shows transcripts of durable work: a list of transcripts, and a single transcript as a tree of its steps.
 import {html, nothing, svg} from './lit-html-3.3.3.js'
 import {download, get, keep} from './api.js'
 import {address, command, cost, count, duration, icon, joined, moment, money, now, number, person, text, tone} from './parts.js'
 
 const LISTED = 50
 const EVERY_MS = 3_000
-const FILTERED_EVERY_MS = 15_000 // A filter may read thousands of files.
+const FILTERED_EVERY_MS = 15_000 // Filtering by text, state or person may read thousands of files, so such lists are polled less often.
 const SEARCH_CHARS_MAX = 200
-const STEPS = 200 // Of a transcript, and
-const CHARS = 4_000 // of one text. `Save` gives all.
+const STEPS = 200 // The number of steps shown from the start of a transcript. Up to as many later steps are added if they failed.
+const CHARS = 4_000 // The most characters shown of one text. The Save button downloads the full transcript.
 const DEPTH_MAX = 8 // Deeper steps are not indented further.
 const ICONS = {open: 'running', interrupted: 'cancelled'}
 const STATES = {
@@ -16,11 +16,14 @@ const STATES = {
   succeeded: 'Succeeded',
 }
 
-/** The filters in the page's address. */
+/** Return the transcript filters that the page's URL sets. */
 export const filters = () => Object.fromEntries([...new URLSearchParams(location.search)]
   .filter(([name, value]) => value && ['search', 'state', 'agent', 'person'].includes(name)))
 
-/** Keep the transcripts that `wanted()` names, as `{filter, isLive, opensFirst}` or null, and the one that is open. */
+/**
+ * Poll a list of transcripts, and the transcript that is open.
+ * `wanted()` selects the list: it returns `{filter, isLive, opensFirst}`, or null if the page needs no transcripts.
+ */
 export function watchTranscripts(app, wanted) {
   const state = {key: '', rows: [], next: null, open: null}
   const keyOf = asked => {
@@ -37,12 +40,12 @@ export function watchTranscripts(app, wanted) {
     })
     const rows = inTree(page.transcripts)
     const chosen = new URLSearchParams(location.search).get('transcript')
-    const row = rows.find(one => one.id === chosen) ?? (asked.opensFirst ? rows.find(one => one.readable) : null)
+    const row = rows.find(candidate => candidate.id === chosen) ?? (asked.opensFirst ? rows.find(candidate => candidate.readable) : null)
     const id = row?.id ?? (asked.opensFirst ? null : chosen)
-    // The agents that a running call waits for go on without a change of its own transcript.
+    // Always reload a running call: the agents that it waits for add steps to its tree without changing its own transcript.
     const isKnown = row && row.state !== 'running' && state.open?.id === id && state.open.updated_at_s === row.updated_at_s
     const open = isKnown ? state.open : id && await get(`/transcripts/${encodeURIComponent(id)}/tree`, {signal}).catch(error => {
-      if (error.status !== 404) throw error // It may have expired, or be another person's.
+      if (error.status !== 404) throw error // A 404 is expected if the transcript has expired or belongs to another person.
     })
     Object.assign(state, {key, rows, next: page.next, open, refusal: page.refusal})
     app.later()
@@ -51,10 +54,13 @@ export function watchTranscripts(app, wanted) {
   return {...kept, found: () => (wanted() && state.key === keyOf(wanted()) ? state : null)}
 }
 
-/** The rows with their `depth`: each child of a team follows the latest work of its parent that began before it. */
+/**
+ * Return the rows in tree order, each with its `depth`.
+ * The transcript of a team's child agent follows the latest transcript of its parent agent that began before it.
+ */
 function inTree(rows) {
-  const parentOf = row => rows.find(one =>
-    one.address !== row.address && one.children.includes(row.address) && one.started_at_s <= row.started_at_s)
+  const parentOf = row => rows.find(candidate =>
+    candidate.address !== row.address && candidate.children.includes(row.address) && candidate.started_at_s <= row.started_at_s)
   const parents = new Map(rows.map(row => [row, parentOf(row)]))
   const below = (parent, depth) =>
     rows.filter(row => parents.get(row) === parent).flatMap(row => [{...row, depth}, ...below(row, depth + 1)])
@@ -92,7 +98,7 @@ function filterBar(app, asked) {
     <input class="short" aria-label="Person" placeholder="Anybody" .value=${asked.person ?? ''} @change=${change('person')}></div>`
 }
 
-/** The calls of a service. `found` is null until they are read. */
+/** Render the list of calls to a service. `found` is null until their transcripts have loaded. */
 export function callsView(app, found) {
   const {rows = [], next, open, refusal} = found ?? {}
   const asked = filters()
@@ -110,19 +116,19 @@ export function callsView(app, found) {
       ${next ? html`<a href=${address({before: next})}>Earlier</a>` : nothing}</nav>` : nothing}</section>`
 }
 
-/** The arguments of a call. The history of a turn stands in its first request to the model. */
+/** Render the arguments of a call. A chat turn's `history` is omitted, because the turn's first model request shows it. */
 function given(all) {
   const {prompt, history, ...others} = all ?? {}
   return typeof prompt === 'string' ? [said('Prompt', prompt), Object.keys(others).length ? said('Given', others) : nothing] : said('Given', all)
 }
 
-/** One call of a service, beside their list. */
+/** Render the detail panel of one call to a service, which appears beside the list of calls. */
 export const callView = (app, open) => html`<aside class="card" aria-label="Transcript">
   <header>${picture(open.state)}<h2>${text(open.agent)}.${text(open.capability)}</h2><span class="dim">${open.state}</span></header>
   ${given(open.arguments)}${steps(app, open)}${outcome(open, 'Result')}
   ${command(`aip transcript show ${open.id}`)}</aside>`
 
-/** The transcripts of a task, in its panel. */
+/** Render the transcripts of a task, for the task's detail panel. */
 export function taskTranscripts(app, found) {
   if (!found?.rows.length) return nothing
   const {rows, next, open} = found
@@ -133,83 +139,86 @@ export function taskTranscripts(app, found) {
     ${open ? steps(app, open) : nothing}`
 }
 
-/** The steps of an answer of `/transcripts/ID/tree`. */
+/** Render the steps of the transcript `open`, which is a response of `/transcripts/ID/tree`. */
 export function steps(app, open) {
   const all = withoutWrappers(open.steps)
-  const shown = [...all.slice(0, STEPS), ...all.slice(STEPS).filter(one => one.state === 'failed').slice(-STEPS)]
+  const shown = [...all.slice(0, STEPS), ...all.slice(STEPS).filter(step => step.state === 'failed').slice(-STEPS)]
   const save = () => app.perform(() => download(`/transcripts/${open.id}?whole=true`, `${open.id}.json`))
-  const until_s = all.reduce((latest, one) => Math.max(latest, one.ended_at_s ?? one.started_at_s), open.state === 'running' ? now() : open.updated_at_s)
-  const axis = {from_s: all.reduce((first, one) => Math.min(first, one.first_at_s), open.started_at_s), until_s}
+  const until_s = all.reduce((latest, step) => Math.max(latest, step.ended_at_s ?? step.started_at_s), open.state === 'running' ? now() : open.updated_at_s)
+  const axis = {from_s: all.reduce((first, step) => Math.min(first, step.first_at_s), open.started_at_s), until_s}
   return html`<div class="tree"><h3>Steps
       <span>${joined([all.length > shown.length && `${shown.length} of ${number(all.length)}`, ...cost(open.total_usage), share(open)])}</span>
       <button class="quiet" aria-label="Save the transcript" @click=${save}>Save</button></h3>
     ${all.length ? html`<div class="row axis dim" aria-hidden="true"><span></span>
       <span class="scale"><span>0</span><span>${duration(until_s - axis.from_s)}</span></span>
       <span class="num">Took</span><span class="num">${open.total_usage.usd_micro ? 'Cost' : 'Tokens'}</span></div>` : nothing}
-    <ol class="steps" aria-label="Steps">${shown.map(one => step(one, axis, open.total_usage.usd_micro > 0))}</ol>
+    <ol class="steps" aria-label="Steps">${shown.map(step => stepView(step, axis, open.total_usage.usd_micro > 0))}</ol>
     ${open.is_partial ? html`<p>Some calls were not followed, because the tree is too large or a transcript is damaged. Their costs are missing.</p>` : nothing}
-    ${(open.ungoverned ?? []).map(one => html`<p>Ungoverned${one.is_refused ? ', refused' : ''}: ${text(one.what)}, because ${text(one.why)}</p>`)}
-    ${open.attempts.filter(one => one.parted).map(one => html`<p>Attempt ${one.number}: ${text(one.parted)}</p>`)}</div>`
+    ${(open.ungoverned ?? []).map(access => html`<p>Ungoverned${access.is_refused ? ', refused' : ''}: ${text(access.what)}, because ${text(access.why)}</p>`)}
+    ${open.attempts.filter(attempt => attempt.parted).map(attempt => html`<p>Attempt ${attempt.number}: ${text(attempt.parted)}</p>`)}</div>`
 }
 
-/** Lists and the chat show what an agent has used itself. */
+/** Describe the agent's own usage if it differs from the total of the tree, because lists and the chat show only that own usage. */
 const share = ({usage: own, total_usage: all}) => own.tokens !== all.tokens
   && `its own: ${all.usd_micro ? money(own.usd_micro) : count(own.tokens, 'token')}`
 
-/** The steps without those that a team puts around the call of a member, each with `hasInner`. */
+/** Return the steps without the wrapper steps that a team adds around each call to a member. `hasInner` marks steps with children. */
 function withoutWrappers(all) {
-  const wrappers = [] // The depths of those around the step at hand.
-  return all.flatMap((one, at) => {
-    while (wrappers.at(-1) >= one.depth) wrappers.pop()
+  const wrappers = [] // The depths of the wrapper steps that enclose the current step.
+  return all.flatMap((step, at) => {
+    while (wrappers.at(-1) >= step.depth) wrappers.pop()
     const next = all[at + 1]
-    const hasInner = next?.depth > one.depth
-    const isWrapper = hasInner && one.kind === 'step' && /(^|\W)child-[0-9a-f]{16}/.test(one.name) && next.state === one.state
-    if (!isWrapper) return {...one, hasInner, depth: one.depth - wrappers.length}
-    wrappers.push(one.depth)
+    const hasInner = next?.depth > step.depth
+    const isWrapper = hasInner && step.kind === 'step' && /(^|\W)child-[0-9a-f]{16}/.test(step.name) && next.state === step.state
+    if (!isWrapper) return {...step, hasInner, depth: step.depth - wrappers.length}
+    wrappers.push(step.depth)
     return []
   })
 }
 
-/** The time of a step on the axis of its turn. A step that has none within it has waited from `first_at_s` to its last try. */
-function span(one, ended_s, {from_s, until_s}) {
+/**
+ * Draw a step's bar on the time axis of its turn.
+ * For a step without children, the time from `first_at_s` to the start of its last try is drawn as waiting.
+ */
+function span(step, ended_s, {from_s, until_s}) {
   const percent = at_s => ((at_s - from_s) / (until_s - from_s || 1)) * 100
-  const part = (name, start_s, end_s) => svg`<rect class="part ${name} ${one.hasInner ? 'around' : ''}" rx="2" height="100%"
+  const part = (name, start_s, end_s) => svg`<rect class="part ${name} ${step.hasInner ? 'around' : ''}" rx="2" height="100%"
     x="${Math.min(percent(start_s), 99)}%" width="${Math.max(1, percent(end_s) - percent(start_s))}%"/>`
-  const hasWaited = !one.hasInner && one.first_at_s < one.started_at_s
-  const name = one.state === 'succeeded' && one.kind === 'model' ? 'busy' : tone(ICONS[one.state] ?? one.state)
-  return html`<svg class="span" width="100%" height="10" aria-hidden="true">${hasWaited ? part('wait', one.first_at_s, one.started_at_s) : nothing}
-    ${part(name, hasWaited ? one.started_at_s : one.first_at_s, ended_s)}</svg>`
+  const hasWaited = !step.hasInner && step.first_at_s < step.started_at_s
+  const name = step.state === 'succeeded' && step.kind === 'model' ? 'busy' : tone(ICONS[step.state] ?? step.state)
+  return html`<svg class="span" width="100%" height="10" aria-hidden="true">${hasWaited ? part('wait', step.first_at_s, step.started_at_s) : nothing}
+    ${part(name, hasWaited ? step.started_at_s : step.first_at_s, ended_s)}</svg>`
 }
 
-function step(one, axis, isPriced) {
-  const name = [one.agent, one.capability].filter(Boolean).join('.') || one.name.replace(/^aip\.(node|callback)\./, '')
-  const ended_s = one.ended_at_s ?? (one.state === 'open' ? axis.until_s : one.started_at_s)
-  const {usd_micro, tokens} = one.total_usage
-  const facts = joined([one.dropped && 'dropped by a retry', one.tries > 1 && `${one.tries} tries`])
-  const rails = Array.from({length: Math.min(one.depth, DEPTH_MAX)}, () => html`<span class="rail"></span>`)
-  return html`<li aria-level=${one.depth + 1}><details ?open=${!one.hasInner && ['failed', 'waiting'].includes(one.state)}>
-    <summary class="row"><span class="what">${rails}${picture(one.state)}<span><b>${text(name)}</b><span class="sr">, ${one.state}</span>${
-        facts ? html` <span class="dim">${facts}</span>` : nothing}</span></span>${span(one, ended_s, axis)}
-      <span class="num">${duration(ended_s - one.first_at_s)}</span>
+function stepView(step, axis, isPriced) {
+  const name = [step.agent, step.capability].filter(Boolean).join('.') || step.name.replace(/^aip\.(node|callback)\./, '')
+  const ended_s = step.ended_at_s ?? (step.state === 'open' ? axis.until_s : step.started_at_s)
+  const {usd_micro, tokens} = step.total_usage
+  const facts = joined([step.dropped && 'dropped by a retry', step.tries > 1 && `${step.tries} tries`])
+  const rails = Array.from({length: Math.min(step.depth, DEPTH_MAX)}, () => html`<span class="rail"></span>`)
+  return html`<li aria-level=${step.depth + 1}><details ?open=${!step.hasInner && ['failed', 'waiting'].includes(step.state)}>
+    <summary class="row"><span class="what">${rails}${picture(step.state)}<span><b>${text(name)}</b><span class="sr">, ${step.state}</span>${
+        facts ? html` <span class="dim">${facts}</span>` : nothing}</span></span>${span(step, ended_s, axis)}
+      <span class="num">${duration(ended_s - step.first_at_s)}</span>
       <span class="num dim">${isPriced ? (usd_micro ? money(usd_micro) : nothing) : tokens ? number(tokens) : nothing}</span></summary>
-    ${tokens || one.attempt > 1 ? html`<p class="dim">${joined([...cost(one.total_usage), one.attempt > 1 && `attempt ${one.attempt}`])}</p>` : nothing}
-    ${one.kind === 'model' && one.capability !== 'embed' ? chat(one) : [said('With', one.request), one.approvals.map(approval), outcome(one, 'Result')]}
+    ${tokens || step.attempt > 1 ? html`<p class="dim">${joined([...cost(step.total_usage), step.attempt > 1 && `attempt ${step.attempt}`])}</p>` : nothing}
+    ${step.kind === 'model' && step.capability !== 'embed' ? chat(step) : [said('With', step.request), step.approvals.map(approval), outcome(step, 'Result')]}
   </details></li>`
 }
 
-function chat(one) {
-  const messages = Array.isArray(one.request.messages) ? one.request.messages : []
-  // Earlier answers and the results of tools stand above.
-  const added = messages.filter(message => !one.continues || !['assistant', 'tool'].includes(message?.role))
-  const calls = one.result?.tool_calls
+function chat(step) {
+  const messages = Array.isArray(step.request.messages) ? step.request.messages : []
+  // If this request continues an earlier one, omit the model's answers and the tool results, which the steps above already show.
+  const added = messages.filter(message => !step.continues || !['assistant', 'tool'].includes(message?.role))
+  const calls = step.result?.tool_calls
   const shown = added.map(message => said(message?.role, message?.content))
   const earlier = shown.splice(0, added.findLastIndex(message => message?.role === 'assistant') + 1)
   return [
     earlier.length ? html`<details class="earlier"><summary class="dim">${count(earlier.length, 'earlier message')}</summary>${earlier}</details>` : nothing,
-    shown, one.approvals.map(approval),
+    shown, step.approvals.map(approval),
     Array.isArray(calls)
-      ? [said('Answer', one.result.text), calls.map(call => said('Calls', `${call?.name} ${call?.arguments}`))]
-      : outcome(one, 'Result'),
+      ? [said('Answer', step.result.text), calls.map(call => said('Calls', `${call?.name} ${call?.arguments}`))]
+      : outcome(step, 'Result'),
   ]
 }
 

@@ -1,4 +1,4 @@
-// One turn of a conversation: the prompt, the answer with its tool calls, what waits for a person, and the cost.
+// Renders one turn of a conversation: the prompt, the answer with its tool calls, pending approvals and questions, and the cost.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {files, withNames, withoutFiles} from './files.js'
 import {correcting, field, fieldsOf, typedIn, valueOf} from './form.js'
@@ -6,7 +6,7 @@ import {markdown} from './markdown.js'
 import {cost, exact, icon, joined, loginOf, moment, question, text} from './parts.js'
 import {steps} from './transcript.js'
 
-const CHARS = 4_000 // Of a tool's arguments or result. The transcript has all.
+const CHARS = 4_000 // The most characters shown of a tool's arguments or result. The transcript has the full text.
 const LINE_CHARS = 200
 const ENDED = ['done', 'failed', 'refused', 'cancelled', 'expired']
 const TOLD = {
@@ -20,7 +20,7 @@ export const isOpen = turn => !ENDED.includes(turn.state)
 export const isAtWork = turn => ['accepted', 'working'].includes(turn.state) && !turn.notice
 export const isInForeground = turn => isOpen(turn) && !turn.in_background
 
-/** Add an event of its stream to a turn. */
+/** Update `turn` in place with one event from its stream. */
 export function apply(turn, event) {
   const last = turn.events.at(-1)
   if (event.type === 'end') {
@@ -34,28 +34,28 @@ export function apply(turn, event) {
   }
 }
 
-/** The texts and the tool calls of a turn in their order, each call with its result. */
+/** Return the text parts and tool calls of a turn in order, with each tool result attached to its call. */
 function partsOf(turn) {
   const parts = []
   for (const event of turn.events) {
     const last = parts.at(-1)
-    if (event.type === 'tool_result') Object.assign(parts.find(one => one.id === event.id) ?? {}, {result: event.result})
+    if (event.type === 'tool_result') Object.assign(parts.find(part => part.id === event.id) ?? {}, {result: event.result})
     else if (event.type === 'text' && last?.type === 'text') last.text += event.text
     else parts.push({...event})
   }
   const {answer = null} = turn
-  if (answer === null || parts.some(one => one.type === 'text')) return parts
+  if (answer === null || parts.some(part => part.type === 'text')) return parts
   return [...parts, {type: 'text', text: typeof answer === 'string' ? answer : JSON.stringify(answer, null, 2)}]
 }
 
-/** All text of the agent that may link to files. */
-const linking = ({events, answer}) => [...events.flatMap(one => one.files ?? one.text ?? []), typeof answer === 'string' ? answer : ''].join('')
+/** Join all of the agent's output in a turn that may contain links to files. */
+const linking = ({events, answer}) => [...events.flatMap(event => event.files ?? event.text ?? []), typeof answer === 'string' ? answer : ''].join('')
 
-const drawn = new WeakMap() // The Markdown of each turn, by the place of its part.
+const drawn = new WeakMap() // Caches each turn's rendered Markdown, as an array indexed by the position of the text part.
 
 function answer(turn, at, said) {
   if (!said.trim()) return nothing
-  // JSON, as of an agent with `output`, would lose its backslashes and stars.
+  // Show JSON, such as the answer of an agent with `output`, verbatim. Markdown would drop its backslashes and asterisks.
   if (/^\s*(\[\s*)*(\{\s*"|\[\s+["\d])/.test(said)) return html`<div class="answer"><pre tabindex="0">${text(said.trim())}</pre></div>`
   const parts = drawn.get(turn) ?? drawn.set(turn, []).get(turn)
   parts[at] = markdown(withNames(said), parts[at])
@@ -66,7 +66,7 @@ const prompt = said => (said.trim() ? html`<p class="prompt" dir="auto">${text(s
 const cut = (whole, most) => `${text(whole.slice(0, most))}${whole.length > most ? '…' : ''}`
 
 function tool({name, arguments: given = {}, result}, turn) {
-  // A result is the text that the model reads, which begins so after a failure or a denial.
+  // `result` is the text that the model receives. It starts with "error: " after a failure, and with "refused: " after a denial.
   const state = result !== undefined ? (/^(error|refused): /.test(result) ? 'failed' : 'succeeded')
     : !isOpen(turn) ? 'cancelled' : isAtWork(turn) ? 'running' : 'waiting'
   return html`<details class="tool"><summary>${icon(state)}<b>${text(name)}</b><span class="sr">, ${state}</span>
@@ -76,50 +76,53 @@ function tool({name, arguments: given = {}, result}, turn) {
       <pre tabindex="0">${cut(result, CHARS)}</pre></div>`}</details>`
 }
 
-/** The places that the turn's searches have found, each with its passage. */
+/** Render the sources that the turn's searches found, each with its passage. */
 function sources(turn) {
-  const cited = new Map(turn.events.flatMap(one => one.citations ?? []).map(one => [one.title, one.text]))
+  const cited = new Map(turn.events.flatMap(event => event.citations ?? []).map(citation => [citation.title, citation.text]))
   return [...cited].map(([title, passage]) => html`<details class="tool source"><summary><span class="dim">Source</span>
     <cite>${text(title)}</cite></summary><div class="said"><span class="dim">Passage</span><pre tabindex="0">${text(passage)}</pre></div></details>`)
 }
 
-function interrupt(app, one, resume) {
-  if (loginOf(one) && one.mine) {
-    const decide = () => app.perform(() => resume({id: one.id, approve: false}))
-    return question({...one, agent: '', task: 'the agent'}, '', {mine: true, decide, answer: () => app.logIn(loginOf(one))})
+function interrupt(app, wait, resume) {
+  if (loginOf(wait) && wait.mine) {
+    const decide = () => app.perform(() => resume({id: wait.id, approve: false}))
+    return question({...wait, agent: '', task: 'the agent'}, '', {mine: true, decide, answer: () => app.logIn(loginOf(wait))})
   }
-  if (!one.schema || !one.mine) {
-    const deny = () => app.ask({title: one.question, fields: [{name: 'comment', label: 'Comment, which the agent reads'}], button: 'Deny',
-      act: ({comment}) => resume({id: one.id, approve: false, comment})})
-    const decide = yes => (yes ? app.perform(() => resume({id: one.id, approve: true})) : deny())
-    const correct = () => app.ask(correcting(one, body => resume({id: one.id, ...body})))
-    return question({...one, task: one.capability || 'the agent'}, one.expires_at_s ? `until ${moment(one.expires_at_s)}` : '', {mine: one.mine, decide, correct})
+  if (!wait.schema || !wait.mine) {
+    const deny = () => app.ask({title: wait.question, fields: [{name: 'comment', label: 'Comment, which the agent reads'}], button: 'Deny',
+      act: ({comment}) => resume({id: wait.id, approve: false, comment})})
+    const decide = yes => (yes ? app.perform(() => resume({id: wait.id, approve: true})) : deny())
+    const correct = () => app.ask(correcting(wait, body => resume({id: wait.id, ...body})))
+    return question({...wait, task: wait.capability || 'the agent'}, wait.expires_at_s ? `until ${moment(wait.expires_at_s)}` : '', {mine: wait.mine, decide, correct})
   }
   const submit = event => {
     event.preventDefault()
     const form = event.target
     app.perform(async () => {
-      await resume({id: one.id, approve: true, answer: valueOf(one.schema, typedIn(form))})
+      await resume({id: wait.id, approve: true, answer: valueOf(wait.schema, typedIn(form))})
       form.reset()
     })
   }
-  return html`<form class="ask fields" aria-label="Question of the agent" @submit=${submit}><b>${text(one.question)}</b>
-    ${fieldsOf(one.schema).map(field)}<p class="acts"><button class="main">Answer</button>
-      <button type="button" @click=${() => app.perform(() => resume({id: one.id, approve: false}))}>Decline</button></p></form>`
+  return html`<form class="ask fields" aria-label="Question of the agent" @submit=${submit}><b>${text(wait.question)}</b>
+    ${fieldsOf(wait.schema).map(field)}<p class="acts"><button class="main">Answer</button>
+      <button type="button" @click=${() => app.perform(() => resume({id: wait.id, approve: false}))}>Decline</button></p></form>`
 }
 
-/** `shown`: the transcript that is open, as `{turn, transcript}`. `toggle` opens or closes one; without it there is no button. */
+/**
+ * Render a turn. `shown` is the open transcript, as `{turn, transcript}`.
+ * `toggle` opens or closes a turn's transcript. Without `toggle`, the turn has no Transcript button.
+ */
 export function turnView(app, turn, {resume, withdraw, rate, shown, toggle}) {
   const error = turn.state !== 'cancelled' && !isOpen(turn) && turn.error
   const status = turn.retry ? `Trying again: ${turn.retry.message}` : turn.state === 'held' && !turn.interrupts.length ? IN_DOUBT : turn.notice ?? TOLD[turn.state]
   const isShown = shown?.turn === turn.turn
   return html`<li class="turn"><h2 class="sr">You</h2>${prompt(withoutFiles(turn.prompt))}${files(app, turn.prompt, {kind: 'own'})}
     <h2 class="sr">The agent</h2>
-    ${partsOf(turn).map((one, at) => (one.type === 'text' ? answer(turn, at, one.text) : tool(one, turn)))}
+    ${partsOf(turn).map((part, at) => (part.type === 'text' ? answer(turn, at, part.text) : tool(part, turn)))}
     ${files(app, linking(turn), {above: turn.prompt})}
     ${sources(turn)}
-    ${(turn.left_out ?? []).map(one => html`<p class="left-out" role="note"><b>Left out</b> ${text(one)}</p>`)}
-    ${isOpen(turn) && !isAtWork(turn) ? turn.interrupts.map(one => interrupt(app, one, resume)) : nothing}
+    ${(turn.left_out ?? []).map(sentence => html`<p class="left-out" role="note"><b>Left out</b> ${text(sentence)}</p>`)}
+    ${isOpen(turn) && !isAtWork(turn) ? turn.interrupts.map(wait => interrupt(app, wait, resume)) : nothing}
     ${error ? html`<p class="failure"><b>${text(error.message)}</b> ${text(error.hint)}</p>` : nothing}
     <p class="facts dim">${isAtWork(turn) ? icon('running') : nothing}<span>${joined([status, !isOpen(turn) && moment(turn.at_s), ...cost(turn.usage)])}</span>
       ${turn.in_background ? html`<button class="quiet" @click=${() => withdraw(turn)}>Withdraw</button>` : nothing}

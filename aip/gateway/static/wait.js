@@ -1,4 +1,4 @@
-// One item of the inbox: all that a person needs to decide it, and afterwards the confirmation.
+// The detail pane of one inbox item: everything that a person needs to decide it, and the confirmation after the decision.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {exactly, get, keep, post, request} from './api.js'
 import {argumentsForm, argumentsView, changed, corrected, fieldsIn} from './arguments.js'
@@ -9,7 +9,7 @@ import {holdButtons} from './restored.js'
 import {address, count, icon, loginOf, moment, person, text} from './parts.js'
 
 /**
- * A row of GET /v1/approvals.
+ * An inbox item, which is a row of GET /v1/approvals.
  * @typedef {{id: string, kind: string, question: string, approvers: string[], agent: string, capability: string, arguments: any,
  *   schema: any, run: string, plan: string, task: string, message: string, expires_at_s: number | null, requested_by: string,
  *   since_s: number | null, mine: boolean, totals?: object[], rule: string, condition: string, description: string, takes: any, correctable: boolean, files: string[],
@@ -52,7 +52,7 @@ function stoppedBy(row) {
 }
 
 /**
- * Decide an approval.
+ * Send the decision to approve or deny the inbox item `id`.
  * @param {string} id
  * @param {{approve: boolean, comment: string, arguments?: any, totals?: object[]}} body
  */
@@ -65,7 +65,7 @@ export function decide(id, body) {
  * @param {any} app
  * @param {string} id
  * @param {() => void} then Called after a decision.
- * @param {() => unknown} onward The link that follows a confirmation.
+ * @param {() => unknown} onward Renders the link to the next item, which is shown below the confirmation.
  */
 export function waitPane(app, id, then, onward) {
   /** @type {Wait | null} */
@@ -84,14 +84,14 @@ export function waitPane(app, id, then, onward) {
   let again
 
   /**
-   * Look for a further wait of the same message. A correction that the agent refuses is asked for again, under a new id.
+   * Check whether the same message waits again. If the agent refuses corrected arguments, it requests approval again under a new id.
    * @param {AbortSignal} signal
    */
   async function readAgain(signal) {
     if (!row?.message) return Infinity
     /** @type {Wait[]} */
     const found = await get(`/approvals?${new URLSearchParams({id: row.message, limit: '2'})}`, {signal})
-    again = found.find(one => one.id !== id)
+    again = found.find(wait => wait.id !== id)
     app.later(0)
     return EVERY_MS
   }
@@ -100,7 +100,7 @@ export function waitPane(app, id, then, onward) {
     if (state.done) return readAgain(signal)
     const answer = await request(`/approvals?${new URLSearchParams({id, all: 'true', kind: Object.keys(KINDS).join()})}`, {signal})
     /** @type {Wait | undefined} */
-    const found = exactly(await answer.text()).find((/** @type {Wait} */ one) => one.id === id)
+    const found = exactly(await answer.text()).find((/** @type {Wait} */ wait) => wait.id === id)
     if (state.done || state.isBusy) return EVERY_MS
     state.isGone = !found
     row = found ?? row
