@@ -99,7 +99,9 @@ class ANPProtocol:
         from .client.remote import RemotePlatform
 
         if not self._place.url:
-            raise UsageError("no registry is named", hint="ANPProtocol(registry_url=…, key=…)")
+            raise UsageError(
+                "no registry is named", hint="pass its URL and access key: ANPProtocol(registry_url=…, key=…)"
+            )
         return RemotePlatform(self._place)
 
     async def find_agents(self, words: str = "", capability: str = "", limit: int = 10) -> list[FoundAgent]:
@@ -154,7 +156,7 @@ async def _read(url: str, most: int) -> bytes:
         raise PlatformUnavailable(f"{url} does not answer: {error or type(error).__name__}") from None
     if answer.status_code != 200:
         raise NotFound(
-            f"there is no agent card at {url}", hint="the host's owner must make an agent type public"
+            f"there is no agent card at {url}", hint="the host's owner must publish an agent on its gateway"
         )
     return data
 

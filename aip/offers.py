@@ -3,8 +3,9 @@
     agents:
       translator: {use: "aip.offers:Offer", config: {offer: acme/translate, price_max: 0.005}}
 
-The price is charged to the task's budget and paid by the project. The agent runs on the control node, where the bank is. In a
-dollar market (`assign: {mode: market, max_price: {usd: 0.01}}`) it bids the offer's price, and never pays more than its bid.
+The price counts against the calling task's budget, and the buying project pays it. The agent runs on the control node, beside
+the bank that keeps the projects' balances. If a task is auctioned for dollars (`assign: {mode: market, max_price: {usd:
+0.01}}`), the agent bids the seller's price, and never pays more than its bid.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class Offer(Agent):
 
     async def on_start(self, ctx: Context) -> None:
         record = find(Home.find())
-        assert record is not None  # This process is part of the running platform.
+        assert record is not None  # The platform is running, since this agent runs in it.
         self._bank = BankClient(Peers(sockets_of(record)))
         self._bids: dict[bytes, int] = {}  # Bid prices, by the digest of capability and arguments.
 
@@ -83,10 +84,13 @@ class Offer(Agent):
         return sold["answer"]
 
     async def _bid(self, asked: dict[str, Any], ctx: Context) -> Any:
-        """Bid the offer's current price, and remember it as the price limit for the requested work."""
+        """Answer the auction request `asked` with the seller's current price. If the call follows, it pays at most that price."""
         most = asked.get("max_price")
         if not isinstance(most, dict) or USD_MICRO not in most:
-            raise InvalidPayload("an offer has a price in dollars", hint="write max_price: {usd: 0.01}")
+            raise InvalidPayload(
+                "`max_price` is not in dollars, but an offer has a price in dollars",
+                hint="write max_price: {usd: 0.01}",
+            )
         price = await self._bank.quote(self.config.offer, _buyer(ctx))
         limit = int(self.config.price_max.scaleb(6))
         if price > limit:

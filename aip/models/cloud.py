@@ -1,12 +1,12 @@
-"""Access to models at Azure, Vertex and Bedrock: keys from the machine's credentials (`api_key: cloud:NAME`), and request
-formats.
+"""Access to models at Azure, Vertex and Bedrock: API keys from the machine's credentials, and each cloud's request format.
 
-Each key comes from the vendor's SDK, which finds the credentials in its usual places. The extra of the same name installs it.
+With `api_key: cloud:NAME`, the key comes from the vendor's SDK, which finds the credentials in its usual places. AIP's pip
+extra `NAME` installs that SDK.
 
-**Where a key may be sent.** A plan chooses `base_url`, and a cloud key grants more than one model: Google's grants everything
-that the machine's account may use. So the key is sent only over HTTPS to the vendor's own model hosts, or to the origins in the
-platform's environment variable `AIP_CLOUD_ORIGINS`. Hosts where the vendor's customers can read requests (API Management, S3,
-API Gateway, Cloud Run) do not count as the vendor's own.
+**Where a key may be sent.** A plan chooses `base_url`, and a cloud key gives access to more than the model: Google's key allows
+everything that the machine's account may do. So the key is sent only over HTTPS to the vendor's own model hosts, or to the
+origins in the platform's environment variable `AIP_CLOUD_ORIGINS`. Hosts where the vendor's customers can read requests (API
+Management, S3, API Gateway, Cloud Run) do not count as the vendor's own.
 
 **Errors and logs** of the SDKs may quote credentials: botocore logs what it signs, and google-auth quotes the login service's
 reply. So their loggers are silenced, and only the class and code of an error are shown.
@@ -154,7 +154,7 @@ def check_usable(name: str, base_url: str) -> None:
     check_destination(name, base_url, os.environ.get(ORIGINS_VARIABLE, ""))
     if not all(map(_is_installed, CLOUDS[name].modules)):
         raise NotFound(
-            f"{CLOUD_PREFIX}{name} needs the extra {name}, which is not installed",
+            f"{CLOUD_PREFIX}{name} needs the extra {name}, an optional dependency which is not installed",
             hint=f"pip install 'agent-infrastructure-platform[{name}]'",
         )
 

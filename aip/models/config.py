@@ -69,7 +69,7 @@ class ModelConfig(BaseModel):
     retries: int = Field(default=3, ge=0, le=RETRIES_MAX)
     # The maximum number of concurrent requests across all runs. With None, it adapts to the vendor's capacity (`admission.py`).
     concurrency: int | None = Field(default=None, ge=1, le=CONCURRENCY_MAX)
-    # The node that sends requests; by default the caller's, if possible.
+    # The node that sends the HTTP requests: the calling agent's, or the control node. None prefers the calling agent's.
     calls_from: Literal["caller", "control"] | None = None
     # How much the model thinks: an effort in the vendor's words (`none`, `low`, `high`), or a number of tokens.
     reasoning: str | int | None = None
@@ -79,7 +79,7 @@ class ModelConfig(BaseModel):
     headers: dict[str, str] = Field(default_factory=dict)
     extra_body: dict[str, Any] = Field(default_factory=dict)  # Extra fields for each request body.
     fallback: tuple[str, ...] = Field(default=(), max_length=FALLBACKS_MAX)  # Other models of the plan.
-    serves: tuple[str, ...] = ()  # Patterns for the model names in code that this model serves.
+    serves: tuple[str, ...] = ()  # Patterns such as `gpt-4*`. Code that names a matching model gets this one.
     web_search: bool = False  # Whether calls may use the vendor's web search, whose cost is unbounded.
 
     @model_validator(mode="before")
@@ -110,11 +110,13 @@ class ModelConfig(BaseModel):
     def _is_an_endpoint(cls, value: str) -> str:
         parts = urlsplit(value)
         if parts.scheme not in ("http", "https") or not parts.hostname:
-            raise ValueError("write it with its scheme, such as https://api.example.com/v1")
+            raise ValueError(
+                "the URL is not a valid HTTP URL: write it with its scheme, such as https://api.example.com/v1"
+            )
         if parts.username or parts.password or parts.query or parts.fragment:
             raise ValueError(
-                "it must have no credentials, query or fragment: the key belongs in api_key: secret:NAME, "
-                "Azure's version in api_version"
+                "the URL must have no credentials, query or fragment: the key belongs in `api_key: secret:NAME`, "
+                "and Azure's version in `api_version`"
             )
         return value.rstrip("/")
 
@@ -123,6 +125,6 @@ class ModelConfig(BaseModel):
     def _is_a_reference(cls, value: str) -> str:
         if value and value not in CLOUD_KEYS and not secret.is_reference(value):
             raise ValueError(
-                "write secret:NAME and keep the key with `aip secret set NAME`; never the key itself"
+                "api_key must name a secret, never the key itself: write secret:NAME, and run `aip secret set NAME`"
             )
         return value

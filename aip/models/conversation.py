@@ -1,4 +1,4 @@
-"""The history that an `LLMAgent` keeps in its checkpoint, for asks outside a chat, which have no chat log."""
+"""The history that an `LLMAgent` keeps in its checkpoint. It serves calls outside a chat, for which there is no chat log."""
 
 from __future__ import annotations
 
@@ -67,7 +67,10 @@ class Conversation:
     def add(
         self, asked: str, answered: str, own: dict[str, Any] | None = None, details: Details | None = None
     ) -> None:
-        """Remember a turn. It is truncated if it would displace most of the others."""
+        """Store the prompt `asked` and its answer.
+
+        Both are truncated if they exceed three quarters of the history's size limit.
+        """
         if len(f"{asked}{answered}".encode()) > self._bytes_max * 3 // 4:
             asked, answered = (
                 cut(text, len(text.encode()[: self._bytes_max // 4].decode(errors="ignore")))

@@ -127,7 +127,7 @@ class Dialect:
                 body["stream_options"] = {"include_usage": True}
         extra = dict(self.config.extra_body)
         if self.config.api == "messages":
-            extra.pop("cache_control", None)  # The codec has already set it on individual blocks.
+            extra.pop("cache_control", None)  # The encoder has already set it on the message blocks.
         return _merged(extra, {name: value for name, value in body.items() if name not in self._refused})
 
     def marked(self, answer: Answer) -> Answer:

@@ -66,7 +66,7 @@ class _Item(msgspec.Struct):
 
 
 def has_tasks(provider: str, model: str) -> bool:
-    """Return whether a model is one of Google's, whose vectors depend on a task."""
+    """Return whether a model is one of Google's, which embed a text differently by purpose, such as query or document."""
     return provider in ("gemini", "vertex") or "gemini" in model
 
 
@@ -97,10 +97,12 @@ def checked_request(
     if "" in texts:
         raise InvalidPayload(f"texts[{texts.index('')}] is empty", hint="leave it out: it has no vector")
     if (size_bytes := sum(len(text.encode()) for text in texts)) > TEXTS_BYTES_MAX:
-        raise InvalidPayload(f"texts have {size_bytes} bytes, the limit is {TEXTS_BYTES_MAX}", hint=in_parts)
+        raise InvalidPayload(
+            f"`texts` is too large: {size_bytes} bytes, the limit is {TEXTS_BYTES_MAX}", hint=in_parts
+        )
     if dimensions is not None and not 1 <= dimensions <= NUMBERS_MAX // len(texts):
         raise InvalidPayload(
-            f"dimensions is {dimensions}; with {len(texts)} texts it is 1 to {NUMBERS_MAX // len(texts)}"
+            f"dimensions is {dimensions}; with {len(texts)} texts it must be 1 to {NUMBERS_MAX // len(texts)}"
         )
     return EmbedRequest(tuple(texts), dimensions, task, title)
 
@@ -167,7 +169,7 @@ def read_answer(data: bytes, request: EmbedRequest) -> Embeddings:
     if any(item.index for item in items):
         items.sort(key=lambda item: item.index or 0)
         if [item.index or 0 for item in items] != list(range(len(items))):
-            raise _garbage("an `index` is missing or repeated")
+            raise _garbage("the `index` of an embedding is missing or repeated")
     usage = document.get("usage")
     # Voyage and Jina report only the total.
     tokens = usage.get("prompt_tokens") or usage.get("total_tokens") if isinstance(usage, dict) else None

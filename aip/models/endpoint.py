@@ -62,7 +62,8 @@ CONNECT_S_MAX = 10.0  # A host that takes longer to connect is considered down.
 ERROR_BYTES_MAX = 2**20  # The maximum number of bytes to read from an error response.
 # The number of deltas at the start of a stream that are not batched, so that a short answer still streams.
 SINGLE_MAX = 8
-# Later deltas of all streams are sent together at multiples of this interval, since each frame wakes every process on its path.
+# After a stream's first deltas, the rest are batched, and all streams flush at multiples of this interval. Each batch wakes
+# every process between here and the caller.
 JOIN_S = 0.1
 # With many open streams, batches are sent less often, to stay near TEXTS_PER_S deltas a second. No delta waits longer than
 # `JOIN_S_MAX`.
@@ -134,8 +135,8 @@ class Endpoint:
         proxy = proxy_for(self._config.base_url)
         is_plain = self._config.base_url.startswith("http:")
         tls = is_plain or _tls(os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
-        # aiohttp's pool finds a connection in constant time. The pool needs no limit, since the vendor's gate limits concurrent
-        # calls.
+        # aiohttp's pool finds a connection in constant time. The pool needs no limit, since `routing/vendor_gate.py` already
+        # limits concurrent calls.
         self._new_client: Callable[[], ClientSession] = lambda: aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEP_ALIVE_S, ssl=tls),
             headers={"user-agent": "aip", "accept": "application/json", "content-type": "application/json"},
@@ -312,12 +313,12 @@ class Endpoint:
         ):
             raise Rejected(
                 "the request could not be made: a header has a character that HTTP does not allow",
-                hint="does the secret of api_key or of a header have a line break, or a space at its end?",
+                hint="check the secrets in `api_key` and `headers` for a line break or a trailing space",
             )
-        # On a redirect to another host the client removes `authorization`, but no other header.
+        # Follow redirects only if no other header could leak: for another host, aiohttp removes only `authorization`.
         follow = headers.keys() <= {"authorization"}
         encoded = msgspec.json.encode(body)
-        # aiohttp writes a large body in parts.
+        # Wrap a large body in a file object, which aiohttp sends in chunks.
         data = io.BytesIO(encoded) if len(encoded) > 2**20 else encoded
         return await self._client.post(
             self._config.base_url + path, data=data, headers=headers, allow_redirects=follow

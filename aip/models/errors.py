@@ -1,25 +1,25 @@
 """Errors of models' endpoints. The class of an error decides whether it is retried, and whether the request may cost anything.
 
-    class               code                 retried here        the endpoint may charge for it
-    RateLimited         model.rate_limited   it waits            no
-    Unreachable         model.unreachable    yes                 no (a 5xx, or no connection at all), unless it had begun
-    Unable              model.unable         no                  no: a 5xx that would recur
-    CutOff              model.cut_off        yes                 yes: it stalled, or broke off in the middle
-    Garbage             model.garbage        yes                 yes: its reply is malformed
-    Rejected            model.rejected       no                  no: the request or its key is wrong
-    QuotaExhausted      model.quota          no                  no: the account behind the key has no credit
-    PromptTooLong       model.too_long       no                  no: the prompt does not fit into the model's window
-    Filtered            model.filtered       no                  as reported; nothing if the prompt was refused
-    Declined            model.declined       no                  as reported: the model wrote a refusal
-    OutputLimitReached  model.output_limit   no                  as reported: the output limit cut the answer short
-    EmptyAnswer         model.empty          no                  as reported: no text and no tool call
-    Unstructured        model.unstructured   after one repair    yes, and its usage is known
-    Unpriced            model.unpriced       no                  nothing was sent
-    Unbounded           model.unbounded      no                  nothing was sent
+    class               code                 retried here       may be billed     cause
+    RateLimited         model.rate_limited   after a wait       no                the endpoint answered 429
+    Unreachable         model.unreachable    yes                if output began   a 5xx, or no connection at all
+    Unable              model.unable         no                 no                a 5xx that would recur
+    CutOff              model.cut_off        yes                yes               the answer stalled or broke off
+    Garbage             model.garbage        yes                yes               the answer is malformed
+    Rejected            model.rejected       no                 no                the request or the API key is wrong
+    QuotaExhausted      model.quota          no                 no                the vendor account has no credit
+    PromptTooLong       model.too_long       no                 no                the prompt exceeds the context window
+    Filtered            model.filtered       no                 reported usage    a content filter; a refused prompt is free
+    Declined            model.declined       no                 reported usage    the model wrote a refusal
+    OutputLimitReached  model.output_limit   no                 reported usage    the output limit cut the answer short
+    EmptyAnswer         model.empty          no                 reported usage    the answer has no text and no tool call
+    Unstructured        model.unstructured   one repair round   reported usage    the answer does not fit the schema
+    Unpriced            model.unpriced       no                 no, never sent    the model has no prices
+    Unbounded           model.unbounded      no                 no, never sent    the request has no maximum cost
 
-An endpoint may request a retry delay. The exchange waits that long; a longer delay is left to the plan's retry, which reads
-`details["retry_after_s"]`. No error contains a request, a response or a header. Endpoints are quoted only in part, without the
-key.
+An endpoint may request a retry delay. `exchange.py` waits that long, up to its `PAUSE_S_MAX`. A longer delay is left to the
+plan's retry, which reads `details["retry_after_s"]`. No error contains a request, a response or a header. An endpoint's error
+text is quoted only in part, and without the API key.
 
 **From an endpoint's error to a class** (`endpoint_error`). An error may be in the body of an error response, in the body of a
 200 (OpenRouter), in a stream event or in a choice. It may be identified by `code`, by `type`, or only by its text. The same
@@ -28,8 +28,8 @@ fault gets the same class in every case. Sources for the formats that are not Op
 - OpenRouter, "Errors and Debugging": `error.code` is the HTTP status, also where the reply itself has status 200.
 - Azure OpenAI: status 400 with code `content_filter` for a prompt (docs.litellm.ai, "Azure Content Filter Error"), and
   `finish_reason: content_filter` for an answer.
-- Gemini: errors are google.rpc.Status, in a list at its OpenAI-compatible endpoint; the pause is in a google.rpc.RetryInfo. Its
-  rate limits say "You exceeded your current quota", so that prose never decides between a rate limit and an empty account.
+- Gemini: errors are google.rpc.Status, in a list at its OpenAI-compatible endpoint; the retry delay is in a google.rpc.RetryInfo.
+  Even its rate limit errors say "You exceeded your current quota", so that phrase is never taken to mean a lack of credit.
 - Anthropic, "Errors": an error within a stream has only its `type`; a lack of credit is a 400, recognized by its text.
 - OpenAI's Responses: the codes of a failed response (the `openai` package, `types/responses/response_error.py`).
 - LiteLLM, `litellm_core_utils/exception_mapping_utils.py` and `core_helpers.py`: vendors' texts for a prompt that is too long,
@@ -207,9 +207,7 @@ class Unpriced(Refused):
 
 
 class WrongDimensions(ModelFailed):
-    """The endpoint ignored `dimensions`, or the vectors do not fit into a message. Leave out `dimensions`, or embed fewer
-    texts.
-    """
+    """The endpoint ignored `dimensions`, or the vectors are too large to return. Omit `dimensions`, or embed fewer texts."""
 
     code = "model.dimensions"
     retryable = False
@@ -222,7 +220,7 @@ class CallLimitReached(Refused):
 
 
 class AskFailed(AgentFailed):
-    """An ask of an `LLMAgent` ended without an answer: the base of the `llm.*` errors."""
+    """The base of the `llm.*` errors: an `LLMAgent` did not reach an answer to a prompt."""
 
     code = "llm.failed"
     retryable = False
@@ -274,7 +272,7 @@ QUOTA_WORDS = re.compile(
     r"|credits are depleted|insufficient balance"  # Gemini; Z.ai, Kimi
     r"|key limit exceeded|free-models-per-day"  # OpenRouter
 )
-# llama.cpp responds with status 500 to requests that it cannot serve.
+# These phrases mark a request that the server can never serve, which llama.cpp reports with status 500.
 UNABLE_WORDS = ("input is not supported", "requires --jinja", "cannot use both json_schema")
 FILTER_CODES = frozenset(
     {"content_filter", "content_policy_violation", "image_content_policy_violation"}
@@ -396,7 +394,7 @@ def _status(code: Any) -> int | None:
 
 
 def status_of(error: Any) -> int | None:
-    """Infer the HTTP status of a Responses or Messages error that arrived in a stream or in a 200 response."""
+    """Infer an HTTP status for an error that OpenAI's Responses or Anthropic's Messages API sent in a stream or with a 200."""
     fields = error if isinstance(error, Mapping) else {}
     codes = {str(fields.get(key)).lower() for key in ("code", "type")}
     named = next((status for code, status in STATUS_OF_CODE.items() if code in codes), None)

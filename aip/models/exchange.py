@@ -1,15 +1,17 @@
 """Runs one model call from request to answer, with retries, backoff and one repair round. Every attempt is metered.
 
-    gate ─► reserve the bound ─► send ─┬─ answer ───────────► settle its usage ─► fits the schema? ─┬─ yes: done
-      ▲      BudgetExceeded: nothing   │                       └─ holds none (filtered, declined,   └─ no: one repair
-      │      was sent                  │                          cut off, empty): an error, paid once
-      │                                ├─ failed, free ─────► settle nothing  ──┐
-      │                                └─ failed, cost unknown ► all of it ─────┤
-      └── pause, if retries and the deadline leave room ◄───────────────────────┘
+Each attempt reserves its maximum cost from the budget, or raises `BudgetExceeded` without sending anything. Then it is sent:
 
-Each attempt has its own reservation, because the endpoint may charge for each, so retries never overspend an account. A call
-waits at the vendor's gate before it reserves, so that waiting calls hold no money. Under a budget that limits money
-(`amounts.money_limit`), a model without a price is refused before anything is sent.
+    outcome                                       charged              next step
+    an answer                                     its usage            return it, after one repair if it does not fit the schema
+    a filtered, declined or empty answer, or      its usage            raise an error, without a retry
+      one that the output limit made unusable
+    a failure that the vendor does not bill       nothing              pause and retry, if retries and the deadline allow
+    a failure whose cost is unknown               the maximum cost     pause and retry, if retries and the deadline allow
+
+Each attempt has its own budget reservation, because the endpoint may charge for each. So retries never overspend an account. A
+call waits at the gate, the limiter of the vendor's concurrency and rate, before it reserves, so that waiting calls hold no
+money. Under a budget that limits money (`amounts.money_limit`), a model without a price is refused before anything is sent.
 
 The pause between attempts is the delay that the endpoint requests, or else exponential backoff with full jitter, which spreads
 out callers that were refused together. A 429 does not count as an attempt (`admission.py`).
@@ -40,7 +42,7 @@ from .meter import Bound, Usage
 from .paused import Continuation
 from .profiles.traits import traits_of
 
-SCHEMA_UNKNOWN = (400, 404, 415, 422, 501)  # Statuses that may indicate an unsupported field.
+SCHEMA_UNKNOWN = (400, 404, 415, 422, 501)  # HTTP statuses that may mean an unsupported request field.
 # The maximum number of refused schemas to remember. Forgetting one only causes another refusal, which is free.
 SCHEMAS_MAX = 1_000
 ATTEMPT_S_MIN = 0.1  # With less time left, an attempt would cost money and not finish in time.
@@ -65,7 +67,7 @@ class Sender(Protocol):
 
 
 class Gate(Protocol):
-    """The interface of `Admission`, which tests replace with a fake."""
+    """Admits requests within a vendor's concurrency and rate limits. `Admission` implements it, and tests use a fake."""
 
     async def __aenter__(self) -> None: ...
     async def __aexit__(self, *raised: object) -> None: ...
@@ -160,7 +162,7 @@ class Exchange:
     reported_requests: int = 0  # Requests with reported usage. The cost of the others is estimated.
 
     async def chat(self, request: Request) -> dict[str, Any]:
-        """Return the complete answer. Raises a refusal, or an error of `errors.py`."""
+        """Return the complete answer. Raises an error of `errors.py`, or the error of a budget, kill order or deadline."""
         await self._check(request)
         answer = await self._answer(request)
         is_unheeded = tool_forms.forces_tool(request) and not answer.tool_calls and answer.finish == "stop"
@@ -211,7 +213,7 @@ class Exchange:
         yield self._result(answer, value)
 
     async def embed(self, request: EmbedRequest) -> dict[str, Any]:
-        """Return the embeddings of the request's texts. Raises a refusal, or an error of `errors.py`."""
+        """Return the embeddings of the request's texts. Raises the same kinds of errors as `chat`."""
         config, failures = self.model.config, 0
         if config.api == "messages":
             raise Rejected(
@@ -274,7 +276,7 @@ class Exchange:
     async def _pause(self, error: ModelFailed, failures: int) -> None:
         """Wait for the next attempt, or raise `error` if this was the last."""
         self._count_on(error, failures)
-        # The vendor's gate has already handled rate limits, except those that arrived within a possibly billed answer.
+        # `self.gate` has already retried rate limit errors, except those in the middle of an answer that may be billed.
         is_retried = error.cost_unknown if isinstance(error, RateLimited) else error.retried
         if not is_retried or failures > self.model.config.retries:
             raise error
@@ -308,7 +310,7 @@ class Exchange:
         while not has_begun:
             self._check_limit(bound)
             async with self.gate, self.reserve(**self._amounts(bound)) as held:
-                written: meter.StreamMeter | None = None  # Set only while the endpoint is generating.
+                written: meter.StreamMeter | None = None  # Meters the text while the endpoint is generating.
                 try:
                     timeout_s = await self._begin(held, bound)
                     written = meter.StreamMeter()
@@ -333,9 +335,9 @@ class Exchange:
                         raise
 
     async def _begin(self, held: HeldBudget, bound: Bound) -> float:
-        """Return the timeout for an attempt that the vendor's gate has admitted and that has reserved its budget.
+        """Run the last checks before an attempt is sent, and return its timeout.
 
-        If the attempt cannot start, nothing is charged.
+        If the attempt cannot start, its budget reservation `held` is released without a charge.
         """
         try:
             await self.gate.sending()

@@ -3,8 +3,8 @@
 A value that cannot be applied is refused when the plan is read.
 
 `extra_body` is for fields that AIP does not know, so it is checked against a deny list: fields that AIP sets itself, and fields
-that let a call cost more than its reservation (L1). The list covers OpenAI, Anthropic, Gemini, OpenRouter, xAI, LiteLLM, vLLM,
-llama.cpp and Ollama.
+that let a call cost more than the budget reserved for it (guarantee L1). The list covers OpenAI, Anthropic, Gemini, OpenRouter,
+xAI, LiteLLM, vLLM, llama.cpp and Ollama.
 """
 
 from __future__ import annotations

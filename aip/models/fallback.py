@@ -1,7 +1,7 @@
-"""The model's side of a fallback (`routing/fallback.py`): answers name the model, and outage errors list its fallbacks.
+"""Adds the model's name to its answers, and its list of fallback models to its outage errors (see `routing/fallback.py`).
 
-A calling agent's turn tries the listed fallbacks. A task or a client has no turn, so the model calls them itself, with the
-caller's credential, labels and budget.
+If the caller is an agent, its turn tries the listed fallbacks. A task or a client has no turn, so the failed model's agent
+calls the fallbacks itself, with the caller's credential, labels and budget.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ Message = Mapping[str, Any]
 
 ORIGIN = "aip_origin"
 MEDIA = ("image_url", "input_audio", "file")
-# The tool call ids that all vendors accept. A longer id may contain a signature (LiteLLM).
+# The tool call ids that all vendors accept. LiteLLM makes longer ids by appending Gemini's thought signature.
 PORTABLE_ID = re.compile(r"[A-Za-z0-9_-]{1,40}")
 # Gemini's placeholder signature for a tool call that another model made (ai.google.dev, "Thought signatures", FAQ).
 NO_SIGNATURE = {"google": {"thought_signature": "skip_thought_signature_validator"}}
@@ -61,7 +61,8 @@ def for_endpoint(messages: Sequence[Message], origin: str, *, as_written: bool) 
     result: list[Message] = []
     taken: set[str] = set()
     renamed: dict[str, str] = {}
-    # Adapters look up an answer's fields by its text, so identical answers all carry the reasoning of the last one.
+    # Framework adapters find an answer's reasoning by the answer's text, so identical answers all get the last one's reasoning.
+    # Send it only with that last answer.
     last = {repr(message[PARTS]): index for index, message in enumerate(messages) if PARTS in message}
     for index, message in enumerate(messages):
         if message["role"] == "assistant":
@@ -109,7 +110,10 @@ def without_fields(message: Message, names: Container[str]) -> Message:
 
 
 def _free_id(given: str, taken: set[str], *, own: bool) -> str:
-    """Return a unique tool call id that the endpoint accepts. Some endpoints restart their numbering in every answer."""
+    """Return the tool call id `given`, or a new id if it is `taken` or the endpoint might refuse it.
+
+    `own` means that this endpoint issued the id. Some endpoints restart their numbering in every answer, so ids can repeat.
+    """
     if given in taken or not (own or PORTABLE_ID.fullmatch(given)):
         given = "call_" + hashlib.sha256(f"{len(taken)} {given}".encode()).hexdigest()[:24]
     taken.add(given)

@@ -7,11 +7,11 @@ From a plan alone:
         use: aip.models:LLMAgent
         config:
           instructions: You read papers and answer in one paragraph.
-          model: writer                                  # of `models:`
+          model: writer                                  # a name in the plan's `models`
           tools: [researcher.web.search, tools.git]      # capabilities of other agents, tools of outside servers
           team: [checker]                                # agents that it may delegate to (`team.py`)
           steps_max: 6
-          budget: {usd_micro: 20000}                     # of one ask
+          budget: {usd_micro: 20000}                     # for answering one prompt
 
 or as a class, whose own capabilities are tools of its model too, like plain functions in its `tools`:
 
@@ -25,22 +25,24 @@ or as a class, whose own capabilities are tools of its model too, like plain fun
             \"\"\"The mean of some numbers.\"\"\"
             return sum(numbers) / len(numbers)
 
-In one ask the agent calls its model, makes the tool calls that the model asks for, and lets it read their results, until the
-model answers or an error ends the ask. Tool calls are messages of this agent, also those of its own capabilities, so the guard
-decides about each. The caller's budget pays for each model call, within what is left of the ask's own budget.
+An *ask* is one call of `ask` or `ask_stream`. In it, the agent calls its model, makes the tool calls that the model requests,
+and returns their results to the model, until the model answers or an error ends the ask. Every tool call is a message of this
+agent, even a call of its own capability, so the guard checks each one. The caller's budget pays for each model call, up to the
+agent's `budget` setting.
 
-An ask is durable: after a crash, a question or an approval, it replays the recorded answers of its model and tools, and
-continues from there (`runtime/durable/recorder.py`). It survives a full context window (`input/window.py`) and a tool server
-that is down (`input/tool_list.py`).
+An ask is durable: after a crash, or a wait for a person's answer or approval, it replays the recorded answers of its model and
+tools, and continues from there (`runtime/durable/recorder.py`). It survives a full context window (`input/window.py`) and a
+tool server that is down (`input/tool_list.py`).
 
 In a chat the broker keeps the conversation, and `ask_stream` gets it as `history` (docs/guides/chat.md). `memory.turns_max`
-bounds what the model sees of it. With that setting, other asks remember too (`conversation.py`).
+limits how many earlier turns the model sees. With that setting, the agent also remembers prompts and answers outside a chat
+(`conversation.py`).
 
 `AskLimits` checks each tool call before it is made, and ends loops (`ask_limits.py`).
 
-A failed tool call either ends the ask (a spent budget, a kill order, a cancellation, a lost process, an effect in doubt), or is
-shown to the model, which can then try something else. AIP does not promise that a model follows its instructions. The tool list
-and the guard decide what it can do, and no text that it reads changes either.
+A failed tool call either ends the ask (a spent budget, a kill order, a cancellation, a lost process, an effect with an unknown
+outcome), or is shown to the model, which can then try something else. AIP does not promise that a model follows its
+instructions. The tool list and the guard decide what the model can do, and no text that it reads can change them.
 """
 
 from __future__ import annotations
@@ -112,7 +114,7 @@ CALL_S_MAX = 86_400.0  # The time limit of a model call, unless its turn ends ea
 TURNS_MAX = 1_000
 # The size limit of the stored conversation. Every checkpoint carries it, so anything larger belongs in a memory store.
 BYTES_MAX = 1 * 2**20
-# The maximum number of recalled memories. The model reads them again at each step of an ask.
+# The maximum number of recalled memories. They are sent again with every model call for the same prompt.
 RECALLED_MAX = 50
 REMEMBERED_BYTES_MAX = 16 * 2**10  # The longest text that a memory store accepts.
 QUESTION_CHARS_MAX = 4_000  # The longest query that a memory store accepts.
@@ -161,7 +163,7 @@ class LLMConfig(BaseModel):
     skills: str | None = Field(default=None, min_length=1, json_schema_extra=FOLDER)
     workspace: bool = Field(default=False, strict=True, json_schema_extra=HAS_WORKSPACE)
     output: dict[str, Any] | None = None  # The JSON Schema of the answer. Without it, the answer is text.
-    steps_max: int = Field(default=8, ge=1, le=STEPS_MAX)  # The maximum number of model calls per ask.
+    steps_max: int = Field(default=8, ge=1, le=STEPS_MAX)  # The maximum number of model calls per prompt.
     # The maximum number of times that a tool call may be repeated without progress.
     repeats_max: int = Field(default=REPEATS, ge=2, le=STEPS_MAX)
     max_output_tokens: int | None = Field(default=None, ge=1)
@@ -170,17 +172,17 @@ class LLMConfig(BaseModel):
     memory: Memory = Memory()
     team: Members = {}
     depth_max: int = Field(default=2, ge=1, le=DEPTH_MAX)  # Levels of children below this agent.
-    children_max: int = Field(default=8, ge=1, le=CHILDREN_MAX)  # The maximum number of children per ask.
+    children_max: int = Field(default=8, ge=1, le=CHILDREN_MAX)  # The most child agents started per prompt.
 
 
 class LLMAgent(Agent):
     """An agent that answers with a language model and calls tools."""
 
     keeps_conversation: ClassVar[bool] = True
-    # A string, or a function or method that takes the context and returns the instructions for each ask.
+    # The system prompt: a string, or a function or method that takes the context and is called for each prompt.
     instructions: ClassVar[Any] = ""
     model: ClassVar[str] = ""  # A name in the plan's `models`.
-    # Functions, and names of other agents and servers.
+    # The model's tools: Python functions, and the names of other agents and MCP servers.
     tools: ClassVar[Sequence[str | Callable[..., Any]]] = ()
     output: ClassVar[Any] = None  # A JSON Schema, or a type that pydantic knows.
 
@@ -191,7 +193,7 @@ class LLMAgent(Agent):
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         add_functions(cls, cls.tools)
-        own = cls.on_start  # This may be inherited from a mixin.
+        own = cls.on_start  # A mixin that is not an `LLMAgent` may define this method.
         if "on_start" not in vars(cls) and any(
             issubclass(base, LLMAgent) and base.on_start is own for base in cls.__bases__
         ):
@@ -225,7 +227,7 @@ class LLMAgent(Agent):
             )
         if config.memory.turns_max and hasattr(kind, "State") and turn_of(ctx).keys.is_explicit:
             raise UsageError(
-                f"{kind.__name__} declares a State, and `memory.turns_max` keeps its conversation in the same checkpoint",
+                f"{kind.__name__} declares a State, which conflicts with `memory.turns_max`: both use the agent's one checkpoint",
                 hint="leave one of them out: a chat needs no `memory.turns_max`",
             )
         self._model = model if "/" in model or model.startswith("models.") else f"models.{model}"
@@ -244,7 +246,7 @@ class LLMAgent(Agent):
 
     def _new_conversation(self) -> Conversation:
         memory = self.config.memory
-        if memory.summary and memory.turns_max:  # Keep extra turns until the next ask summarises them.
+        if memory.summary and memory.turns_max:  # Keep an extra turn until the next call summarises it.
             return Conversation(memory.turns_max + 1, BYTES_MAX)
         return Conversation(memory.turns_max, memory.bytes_max)
 
@@ -257,7 +259,7 @@ class LLMAgent(Agent):
                 if "answer" in part:
                     report_left_out(ctx, part.get("left_out", ()))
                     return part["answer"]
-        raise AssertionError("an ask ends in an answer or an error")
+        raise AssertionError("`_ask` ended with neither an answer nor an error")
 
     @capability(durable=True)
     async def ask_stream(
@@ -281,7 +283,8 @@ class LLMAgent(Agent):
     async def clear_conversation(self, ctx: Context) -> int:
         """Forget the earlier prompts and answers of this conversation, and return how many turns it had."""
         turns = len(self._memory)
-        if self.config.memory.turns_max:  # Otherwise the checkpoint belongs to the author's code.
+        # Without this setting, a subclass may use the checkpoint for its own state.
+        if self.config.memory.turns_max:
             empty = self._new_conversation()
             empty.cleared_at_s = time.time()
             await ctx.checkpoint(empty.to_state())
@@ -312,7 +315,7 @@ class LLMAgent(Agent):
             raise
 
     async def _report(self, ctx: Context, spent: _Spent) -> None:
-        """Record the model cost of all attempts so far in the audit log, for the trace. Only child agents do this."""
+        """If this agent is a child in a team, write the model cost of its attempts to the audit log, for the trace."""
         if self._is_child:
             used = spent.as_json()
             try:
@@ -409,7 +412,8 @@ class LLMAgent(Agent):
                 self._act(ctx, children, limits, checked, pictures, window, library)
             ) as ended:
                 async for place, results[place] in ended:
-                    if history is not None:  # Yield immediately, so that a stopped turn keeps its results.
+                    # In a chat, yield each result at once, so a stopped turn keeps it.
+                    if history is not None:
                         yield {"tool": calls[place].name, "result": results[place], "id": calls[place].id}
             read = zip(calls, limits.end_step(checked, results), strict=True)
             window.add_round(
@@ -427,7 +431,7 @@ class LLMAgent(Agent):
             ctx.log.warning("the answer was cut at the model's limit of output tokens")
             value += CUT_MARK
             yield {"delta": CUT_MARK}
-        # Endpoints refuse missing extra fields only in requests with tools.
+        # Keep the answer's vendor-specific fields only if tools are used, since only then do endpoints require them back.
         extra = chat.extra_fields(answer["message"]) if tools or window.work() else {}
         details = Details(at_s=time.time() if is_own else 0.0, work=window.work())
         await self._remember(ctx, window, Exchange(prompt, result_text(value), extra, details))
@@ -443,7 +447,10 @@ class LLMAgent(Agent):
         yield {**last, "model": answer["model"]} if answer.get("instead_of") else last
 
     def _is_own(self, history: History | None, ctx: Context) -> bool:
-        """Return whether earlier turns come from the checkpoint. Outside a chat, a given history only seeds the checkpoint."""
+        """Return whether earlier turns come from the agent's checkpoint rather than from `history`.
+
+        Outside a chat, `history` only provides the checkpoint's first turns.
+        """
         is_chat = "turn" in history[-1] if history else False
         return history is None or bool(
             self.config.memory.turns_max and not (is_chat or conversation_owner(ctx.agent))
@@ -456,7 +463,10 @@ class LLMAgent(Agent):
         return list(self._memory), prompt, _Kept(self._memory.summary)
 
     def _given_turns(self, history: History, prompt: str) -> tuple[list[Exchange], str, _Kept]:
-        """Return the turns after the summary, the prompt merged with any unanswered prompts, and the saved window state."""
+        """Split up a chat's `history`, and return three values.
+
+        They are the turns that no summary covers yet, `prompt` with any unanswered prompts prepended, and the saved summary.
+        """
         turns, prompt = alternating(history, prompt)
         saved, cleared_at_s = _Kept(**state_of(history).get("window", {})), self._memory.cleared_at_s
         self._memory.room_bytes = self._memory.room_bytes or saved.room_bytes
@@ -464,7 +474,7 @@ class LLMAgent(Agent):
         is_of_branch = saved.number in numbers or saved.number < min(numbers, default=0)
         if not (self.config.memory.summary and is_of_branch and saved.at_s > cleared_at_s):
             saved = _Kept()
-        # Add asks from outside the chat, such as a timer's.
+        # Merge in the turns that this agent answered outside the chat, such as a timer's prompts.
         if beside := [turn for turn in self._memory if turn.details.at_s]:
             turns = sorted([*turns, *beside], key=lambda turn: turn.details.at_s)
         since = max((saved.at_s, saved.number), (cleared_at_s, 0))
@@ -516,7 +526,7 @@ class LLMAgent(Agent):
                         begun = True
                         if "delta" not in part:
                             spent.add(part["usage"])
-                            # Pictures, extra messages or a fallback model would distort the size estimate.
+                            # Measure the window only on a plain request: pictures, `more` or a fallback model would distort it.
                             if not more and messages == plain and not part.get("instead_of"):
                                 self._measure(part, window.size_bytes(), refused_bytes)
                         yield part
@@ -540,7 +550,7 @@ class LLMAgent(Agent):
 
         async def ask(messages: list[dict[str, Any]]) -> str:
             request = {"messages": messages, "limit": spent.left()}
-            # Key this step by its arguments, because another attempt may have summarised different turns.
+            # In this scope a replay matches calls by their arguments, as another attempt may have summarised other turns.
             scope = Scope(f"{turn_of(ctx).keys.scope().name}/summary".lstrip("/"))
             (answer,) = [part async for part in self._asked(ctx, scope, request, streamed=False)]
             spent.add(answer["usage"])
@@ -571,7 +581,7 @@ class LLMAgent(Agent):
             yield answer
             return
         with turn_of(ctx).keys.within(scope):
-            # A stream is an async generator, so that leaving it early cancels it at its source.
+            # `ctx.stream` returns an async generator. Closing it early cancels the model's call.
             parts: Any = ctx.stream(self._model, "chat_stream", arguments, timeout_s=CALL_S_MAX)
         async with aclosing(parts):
             async for part in parts:
@@ -635,7 +645,7 @@ class LLMAgent(Agent):
             self._memory.add(*turn)
             await ctx.checkpoint(self._memory.to_state())
 
-        if self.config.memory.turns_max and not self._is_child:  # A child agent gets only one ask.
+        if self.config.memory.turns_max and not self._is_child:  # A child agent answers only one prompt.
             await (ctx.step("conversation", add_turn) if turn_of(ctx).is_durable else add_turn())
         await self._keep(turn.prompt, turn.answer, ctx)
 
@@ -647,7 +657,7 @@ class LLMAgent(Agent):
             try:
                 self._members = await self._team.tools(ctx)
             except (NotFound, UsageError) as error:
-                # The author's class may use the attribute `team` for something else.
+                # If `team` is a class attribute that names no usable agent, assume that it serves another purpose.
                 is_foreign = isinstance(error, NotFound) or not ctx.run
                 if not (self._has_team_of_class and is_foreign) or self._team.capabilities:
                     raise
@@ -674,9 +684,9 @@ class LLMAgent(Agent):
         window: Window,
         library: Library,
     ) -> AsyncGenerator[tuple[int, str], None]:
-        """Run the calls concurrently, yielding each one's index and text as it finishes.
+        """Run the `checked` tool calls concurrently. As each finishes, yield its index and its result as text.
 
-        If a call's error ends the ask, it is raised after all calls have finished.
+        An error that must not be shown to the model is raised after all calls have finished.
         """
         ended: asyncio.Queue[tuple[int, asyncio.Task[Any]]] = asyncio.Queue()
         tasks, errors, keys = list[asyncio.Task[Any]](), dict[int, AIPError](), dict[int, str]()
@@ -701,7 +711,7 @@ class LLMAgent(Agent):
                     yield place, call.reply or window.read(call.arguments)
             for place, call in enumerate(checked):
                 if call.tool is not None and call.tool is not _READ:
-                    # Number the calls per turn, since a turn may contain several asks.
+                    # Number equal tool calls across the whole turn, since a turn may answer several prompts.
                     keys[place] = f"{ctx.idempotency_key}:{turn_of(ctx).keys.numbered(call.key)}"
                     tasks.append(asyncio.create_task(make(call, keys[place])))
                     tasks[-1].add_done_callback(
@@ -745,7 +755,10 @@ _READ = Tool(READ, "", READ, "", {})  # The window handles this tool; no agent i
 
 
 class _Kept(NamedTuple):
-    """The window's state as saved in a conversation's log. `number` and `at_s` identify the last summarised turn."""
+    """A chat's summary and the model's window size, which are saved in the conversation's log between turns.
+
+    `number` and `at_s` identify the last turn that the summary covers.
+    """
 
     summary: str = ""
     number: int = 0
@@ -778,7 +791,7 @@ def _within_memory(text: str) -> str:
 
 
 def _extra_of(message: Mapping[str, Any], place: int) -> dict[str, Any]:
-    """Return the extra fields that must be sent back to the model with the tool call at index `place`."""
+    """Return the vendor-specific fields that later requests must repeat for the tool call at index `place` of `message`."""
     call: Mapping[str, Any] = next(iter((message.get("tool_calls") or ())[place:]), {})
     extra = {"message": {} if place else chat.extra_fields(message), "call": chat.extra_call_fields(call)}
     return {"extra": extra} if any(extra.values()) else {}
@@ -793,7 +806,7 @@ async def _shortened(ctx: Context, window: Window, error: AIPError) -> bool:
     async def recorded() -> str:
         return left
 
-    # A replay gets the same recorded refusal. It must also continue, even if its conversation has become shorter.
+    # Record the result. A replay gets the same "too long" error, and must send again even if it has nothing left to remove.
     if turn_of(ctx).is_durable:
         left = await ctx.step("window", recorded)
     if left:
@@ -846,7 +859,7 @@ def with_remembered(prompt: str, hits: Sequence[Mapping[str, Any]]) -> str:
 
 
 class _Spent:
-    """The usage of one ask's model calls, and what is left of the ask's own budget."""
+    """The usage of the model calls for one prompt, and what is left of the agent's `budget` for that prompt."""
 
     def __init__(self, budget: AskBudget) -> None:
         self._limits = budget.amounts()

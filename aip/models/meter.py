@@ -136,7 +136,7 @@ class StreamMeter:
 
 
 class PdfPart(dict[str, Any]):
-    """A PDF in a message. Its `tokens` are bounded by the model's window. Callers' messages never contain this type."""
+    """A PDF as a part of a message, which only AIP creates. `tokens` is an upper bound, taken from the model's context window."""
 
     def __init__(self, name: str, url: str, tokens: int) -> None:
         super().__init__(type="file", file={"filename": name, "file_data": url})
@@ -190,7 +190,7 @@ def _file_tokens(request: Request) -> int:
             elif message.get("role") != "assistant" and (
                 not isinstance(part, Mapping) or part.get("type") != "text"
             ):
-                # An assistant's own parts, including thinking, arrived as text, so their bytes bound them.
+                # Assistant messages are exempt: their parts, including thinking, are text, so their size bounds their tokens.
                 raise InvalidPayload(
                     f"messages[{index}].content has a part that is not text, whose cost cannot be bounded before it is sent",
                     hint="send text, or pictures as image_url with a data: or https: address",
@@ -282,7 +282,7 @@ class _Counts(NamedTuple):
     output: int
     cached: int  # Included in `prompt`.
     written: int  # Cache writes, also included in `prompt`.
-    written_1h: int  # Included in `written`.
+    written_1h: int  # Writes to the one-hour cache, included in `written`.
     reasoning: int  # Included in `output`.
 
     def usd_micro(self, rates: Rates) -> int:
@@ -367,7 +367,7 @@ def _counts(reported: Mapping[str, Any] | None) -> _Counts | None:
 
 
 def _detail(reported: Mapping[str, Any], of: str, name: str, at_top: str = "") -> int:
-    """Return a count from the prompt or completion details, or else from the top-level field `at_top`."""
+    """Return the count `name` from the field `{of}_tokens_details`, or else the top-level field `at_top`, or else 0."""
     details = reported.get(f"{of}_tokens_details")
     count = _count(details.get(name)) if isinstance(details, Mapping) else None
     return _either(count, _count(reported.get(at_top)) or 0)

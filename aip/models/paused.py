@@ -24,7 +24,7 @@ class Continuation:
         self._count = 0
 
     def request(self, first: Request) -> Request:
-        """Return the request for the next piece."""
+        """Return the next request to send: `first`, with the paused answer so far appended if there is one."""
         if self._paused is None:
             return first
         return replace(first, messages=(*first.messages, self._paused.as_message()))

@@ -72,7 +72,9 @@ class TieredRates(Rates):
             raise ValueError("write tiers in rising order of `above`")
         for name in Rates.model_fields:
             if getattr(self, name) is not None and any(getattr(tier, name) is None for tier in self.tiers):
-                raise ValueError(f"each tier needs its own `{name}`")
+                raise ValueError(
+                    f"a tier lacks a rate that the base prices set: each tier needs its own `{name}`"
+                )
         return self
 
     def for_prompt(self, tokens: int) -> Rates:
@@ -107,7 +109,7 @@ class Period(TieredRates):
 
 
 class Prices(TieredRates):
-    """The usual rates, and periods with others. Of several periods that include a moment, the last one applies."""
+    """A model's default rates, plus `periods` in which other rates apply. Where periods overlap, the last one wins."""
 
     periods: tuple[Period, ...] = Field(default=(), max_length=PERIODS_MAX)
 

@@ -20,9 +20,11 @@ from .meter import Usage
 
 LOW = 0.5  # Calls are paced only when less than this fraction of an allowance is left.
 KEPT = 0.03  # This fraction of an allowance stays unused, so that a chat's large prompt fits at once.
-# The remaining allowance is spread over at least this long, or over two response times, since the headers are that old.
+# The remaining rate limit allowance is spread over at least this many seconds. It is spread over twice the response time if
+# that is longer, because the headers are out of date by then.
 AHEAD_S_MIN = 2.0
-_NAMES = {  # Each header pattern, with whether it counts requests, input tokens and output tokens.
+# Each header's name, with three flags: whether its limit counts requests, input tokens and output tokens.
+_NAMES = {
     "x-ratelimit-{}-requests": (1, 0, 0),
     "x-ratelimit-{}-tokens": (0, 1, 1),
     "anthropic-ratelimit-requests-{}": (1, 0, 0),
@@ -36,7 +38,7 @@ _DURATION = re.compile(rf"(?:{_NUMBER}h)?(?:{_NUMBER}m)?(?:{_NUMBER}(?:s|$))?(?:
 
 
 class RateHeaders:
-    """Derives an allowed call rate from an endpoint's `newest` headers and the mean size of its calls."""
+    """Derives the allowed calls per second from the latest rate limit headers (`newest`) and the mean tokens per call."""
 
     def __init__(self) -> None:
         self.newest: Mapping[str, str] = {}
@@ -45,7 +47,8 @@ class RateHeaders:
     def allowed_per_s(self, usage: Usage, took_s: float) -> float | None:
         """Return the calls per second that the limits allow after this answer, or None if no limit is announced."""
         if usage.reported:
-            # Only some vendors count cached tokens. If the rate is too high, 429s correct it.
+            # Update the moving averages. They omit cached tokens, which only some vendors count. For those vendors the derived
+            # rate is too high, and 429s correct it.
             self._calls = 0.9 * self._calls + 1
             self._input = 0.9 * self._input + usage.input_tokens - usage.cached_tokens
             self._output = 0.9 * self._output + usage.output_tokens

@@ -155,7 +155,9 @@ def _answer(response: Mapping[str, Any], *, begun: bool = False) -> Answer:
         counted = bool(used.get("input_tokens") or used.get("output_tokens"))
         raise _failure(error or "the response failed", begun or counted or bool(response.get("output")))
     if status in UNFINISHED:
-        raise CutOff(f"the endpoint's response is {status}", hint="try again later")
+        raise CutOff(
+            f"the endpoint did not finish its response, whose status is {status}", hint="try again later"
+        )
     items = typed_parts(response.get("output"))
     called = bounded_calls([item for item in items if item["type"] == "function_call"])
     calls = tuple(_tool_call(item, index) for index, item in enumerate(called))
@@ -176,7 +178,10 @@ def _answer(response: Mapping[str, Any], *, begun: bool = False) -> Answer:
 
 
 def _failure(error: Any, begun: bool) -> ModelFailed:
-    """Build the error for a request that the endpoint accepted and then failed. Only a refusal before any output is free."""
+    """Build the error for a request that the endpoint accepted and then failed.
+
+    `begun` means that output was already generated. The request counts as free only if it was refused before that.
+    """
     pause = PAUSE.search(as_text((as_mapping(error) or {}).get("message")))
     after_s = float(pause[1]) / (1_000 if pause[2] == "ms" else 1) if pause else None
     failure = endpoint_error(error, status=status_of(error), after_s=after_s)
@@ -193,7 +198,7 @@ def _tool_call(item: Mapping[str, Any], index: int) -> ToolCall:
 
 
 def _kept(items: list[Mapping[str, Any]]) -> dict[str, Any]:
-    """Return the extra field with everything, besides text and tool calls, that the next request must send back."""
+    """Return the message field that records the `items` which later requests must send back, such as reasoning, or {}."""
     # A reasoning item with only an id refers to a stored response, and so do the ids of the items after it. In that case, drop
     # the reasoning and those ids.
     thoughts = [item for item in items if item["type"] == "reasoning"]

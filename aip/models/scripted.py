@@ -46,19 +46,20 @@ def tool_call(name: str, /, **arguments: Any) -> ScriptedCall:
 class ScriptedModel(AgentType):
     """A fake model for tests, called `name`. Each request consumes the next script entry, and is recorded in `requests`.
 
-        a text                               is the answer
+        script entry                         what the model does
+        a string                             answers with it
         `tool_call(…)`, or a list of them    calls these tools
-        an exception                         is raised
-        a function                           gets the request, and returns one of these
-        any other value                      is the answer as JSON, for an output schema
-        for `embed`, a list of vectors       has one for each text
+        an exception                         raises it
+        a function                           calls it with the request, and uses the result as the entry
+        a list of vectors, for `embed`       returns them, one for each text
+        any other value                      answers with it as JSON, for an output schema
 
     Requests and answers are checked as those of a real model are. They use no tokens and no money.
 
     Args:
         name: The name by which agents call it, as in a plan's `models`.
-        script: One entry for each request, in their order.
-        serves: Patterns of the model names in a framework's code that it answers for, such as `gpt-*`.
+        script: One entry for each request, in order.
+        serves: Patterns such as `gpt-*`. A framework's code that names a matching model gets this one.
         web_search: Whether requests may ask for the vendor's search.
     """
 
@@ -74,7 +75,7 @@ class ScriptedModel(AgentType):
         number = len(self.requests)
         if number > len(self._script):
             raise ScriptEnded(
-                f"{self.name} is asked for answer {number}, and its script has {len(self._script)}"
+                f"the script has run out: {self.name} is asked for answer {number}, and its script has {len(self._script)}"
             )
         entry = self._script[number - 1]
         entry = entry(request) if callable(entry) else entry

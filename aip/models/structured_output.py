@@ -73,7 +73,9 @@ def _compiled(schema: Mapping[str, Any]) -> UntrustedSchema:
     try:
         return UntrustedSchema(dict(schema), patterns=True)
     except SchemaUnusable as why:
-        raise InvalidPayload(f"schema: {why}", hint="refer to $defs inside it only") from None
+        raise InvalidPayload(
+            f"the schema is unusable: {why}", hint="a $ref may point only to the schema's own $defs"
+        ) from None
 
 
 def spelled_out(request: Request) -> Request:

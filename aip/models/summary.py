@@ -12,7 +12,8 @@ from .errors import PromptTooLong
 CHARS_MIN = 400
 CHARS_MAX = 4_000  # The maximum length of a summary. Every later request includes it.
 ROOM_PART = 4  # A summary takes at most a quarter of a known window.
-CHARS_PER_WORD = 10  # This overestimates word length, since models write more than they are asked to.
+# Converts the character limit to a word limit. It is high, since models exceed word limits.
+CHARS_PER_WORD = 10
 CALLS_MAX = 24  # The maximum number of model calls for one summary, including requests that were too long.
 INCOMPLETE = "\n[The summary breaks off here. The rest is missing.]"
 INSTRUCTIONS = (
@@ -25,7 +26,7 @@ INSTRUCTIONS = (
 async def summarised(
     before: str, texts: Sequence[str], room_bytes: int, ask: Callable[[list[dict[str, Any]]], Awaitable[str]]
 ) -> str:
-    """Summarise `texts` together with the earlier summary. A text that is too long for one request is split in half."""
+    """Extend the summary `before` with `texts`, calling the model through `ask`. Text too long for one request is halved."""
     chars_max = min(CHARS_MAX, max(CHARS_MIN, room_bytes // ROOM_PART)) if room_bytes else CHARS_MAX // 2
     instructions = {"role": "system", "content": INSTRUCTIONS.format(words=chars_max // CHARS_PER_WORD)}
     summary, pieces = before, deque(["\n\n".join(texts)])

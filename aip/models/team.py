@@ -1,15 +1,15 @@
 """Teams: an `LLMAgent` delegates work to children, which it starts from agents of its plan (docs/guides/teams.md).
 
-Each member of a team is a tool of the model. Each call of that tool gets a child of its own:
+Each member of a team is a tool of the model. Each call of that tool starts a new child agent:
 
-    spawn    a new agent of the member's type, under the member's name in the plan, so that policies and kill orders apply to it
-    split    a part of the budget. A child that uses it up fails, and the parent's model is told so
-    only     the child may use only the capabilities in the member's `may` that the parent has too
-    call     the child is called with the parent's remaining time; cancelling or killing the parent ends it
+- The child is a new agent of the member's type. It has the member's name in the plan, so policies and kill orders apply to it.
+- It gets a part of the budget. If it uses that up, it fails, and the parent's model is told so.
+- It may use only those of the parent's capabilities that the member's `may` allows.
+- It is called with the parent's remaining time. Cancelling or killing the parent ends the child.
 
-A child's key is derived from the idempotency key of its call. So a retried attempt of the parent finds the same child, with its
-records, its effects and its remaining budget. The key also holds the number of levels allowed below the child, which no model
-can change.
+The key in a child's address is derived from the idempotency key of the tool call. So a retried attempt of the parent finds the
+same child, with its recorded steps, its effects and its remaining budget. The address also holds the number of levels allowed
+below the child, which no model can change.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from .input.model_tools import DOC_CHARS_MAX, Found, Reference, chosen
 
 # The maximum depth of children, as in the strict policy. Each level adds two levels of budget accounts.
 DEPTH_MAX = 4
-# The maximum number of children per ask, as in the strict policy. Each may get a sub-budget, and a turn can have at most 256 of
-# those.
+# The maximum number of child agents per prompt, the same as in AIP's `strict` policy. Each child may get a sub-budget, and a
+# turn can have at most 256 sub-budgets.
 CHILDREN_MAX = 100
 # How often a child's process may be lost within one attempt, before the parent's attempt fails too.
 LOST_MAX = 3
@@ -75,7 +75,7 @@ def _as_map(team: Any) -> Any:
         team = dict.fromkeys(team)
     if not isinstance(team, Mapping):
         raise ValueError(
-            "a team is a list of the plan's names for agents, or a map of these to their options"
+            "a team must be a list of agent names from the plan, or a map from such names to their options"
         )
     return {name: {} if terms is None else terms for name, terms in team.items()}
 
@@ -101,7 +101,7 @@ Members = Annotated[
 
 
 class PartSpent(AgentFailed):
-    """A team or a child agent has used up its part of the budget. Unlike `BudgetExceeded`, this pauses no run."""
+    """A team or a child agent has used up the budget assigned to it. Unlike `BudgetExceeded`, this does not pause the run."""
 
     code = "llm.budget_spent"
     retryable = False
@@ -109,7 +109,7 @@ class PartSpent(AgentFailed):
 
 
 class TooManyChildren(Refused):
-    """An ask has delegated to more child agents than `children_max`."""
+    """An `LLMAgent` tried to start more than `children_max` child agents for one prompt."""
 
     code = "refused.children"
     default_hint = "raise children_max"
@@ -130,7 +130,8 @@ class Team:
 
     async def _described(self, ctx: Context, text: str) -> Mapping[str, Any]:
         name, _, capability = text.partition(".")
-        # Describe a child instead of the plan's own agent, which may be this agent or one that is waiting for it.
+        # Request the description from a new instance. The plan's own instance may be this agent, or may be waiting for this
+        # agent, and so could not reply.
         address = f"{await _type_of(ctx, name)}/{child_key(ctx.run, name, 0, '0' * MARK_CHARS)}"
         try:
             matches = chosen(Reference(name, capability or ASK), await ctx.call(address, "aip.describe"))
@@ -138,7 +139,7 @@ class Team:
             raise UnknownCapability(error.message.replace("tools:", "team:", 1), hint=error.hint) from None
         if len(matches) > 1:
             raise UnknownCapability(
-                f"team: {text} names {len(matches)} capabilities",
+                f"team: {text} names {len(matches)} capabilities, but a member must have exactly one",
                 hint=f"name one, such as {name}.{matches[0][1]}",
             )
         _, self.capabilities[text], spec = matches[0]
@@ -146,7 +147,7 @@ class Team:
 
 
 class Children:
-    """The child agents of one ask. If the team shares a budget, `ctx` charges that budget."""
+    """The child agents that are started for one prompt. If the team shares a budget, `ctx` charges that budget."""
 
     def __init__(self, team: Team, ctx: Context, budget: Mapping[str, int], part: str) -> None:
         self.ctx = ctx
@@ -165,7 +166,7 @@ class Children:
 
     @contextmanager
     def within_budget(self) -> Iterator[None]:
-        """Convert a `BudgetExceeded` on the ask's own budget to `PartSpent`."""
+        """Convert a `BudgetExceeded` to `PartSpent` if the exhausted budget is the one that this team shares."""
         try:
             yield
         except BudgetExceeded as error:
@@ -189,8 +190,8 @@ class Children:
                     raise
                 return {"spent": error.message}
 
-        # Record this as a step, so that a finished child is not restarted, even if a later attempt has budget left. The same
-        # holds when a transcript is replayed.
+        # Record the child's outcome as a durable step. Then neither a retry, which may have budget again, nor the replay of a
+        # transcript restarts a child that has finished.
         step = f"child-{_mark(key.removeprefix(ctx.idempotency_key))}"
         ended = await (ctx.step(step, outcome) if turn_of(ctx).is_durable else outcome())
         if "spent" in ended:
@@ -231,7 +232,7 @@ async def _type_of(ctx: Context, name: str) -> str:
     if find is None:
         raise UsageError(
             "an agent in a sandbox cannot lead a team",
-            hint="name the others in `tools`, or change its `isolation`",
+            hint="list the members in `tools` instead of `team`, or change the agent's `isolation`",
         )
     return type_of(await find(name, "aip.start"))
 
@@ -241,6 +242,6 @@ def _mark(*about: str) -> str:
 
 
 def _is_of(error: BudgetExceeded, *parts: str) -> bool:
-    """Return whether the exhausted account is one of these sub-budgets, or lies below one."""
+    """Return whether `error` is about one of the sub-budgets named in `parts`, or about a budget nested in one."""
     account = str(error.details.get("account", ""))
     return any(part and f"/{part}." in account for part in parts)

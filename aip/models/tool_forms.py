@@ -76,7 +76,10 @@ def forces_tool(request: Request) -> bool:
 
 
 def unforced(request: Request) -> Request:
-    """Replace a forced tool choice with an instruction in the system text, which keeps a cached prompt unchanged."""
+    """Replace a forced tool choice with an instruction to call the tool.
+
+    The instruction goes into the system text. It is the same in each request, so the vendor's prompt cache still applies.
+    """
     tools, words = request.tools, "Answer only by calling one of your tools, never in plain text."
     if isinstance(request.tool_choice, Mapping):
         name = request.tool_choice["function"]["name"]

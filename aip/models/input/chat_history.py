@@ -2,10 +2,10 @@
 
     [{"role": "user", "content": "Where is A17?"}, {"role": "assistant", "content": "On its way.", "extra": {…}}]
 
-`extra` holds the fields that a model's endpoint needs sent back with its answer (docs/guides/models.md).
+`extra` holds vendor-specific fields of an answer, which later requests must send back (docs/guides/models.md).
 
-For `LLMAgent` and adapted agents, an answer also has `turn`, which holds the fields of `Details` from the conversation's log
-(`aip/messaging/chat_context.py`).
+For `LLMAgent` and agents of other frameworks, an answer also has the key `turn`. It holds a `Details` record from the
+conversation's log, with that turn's number and tool calls (`aip/messaging/chat_context.py`).
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class _Worked(msgspec.Struct):
 
 
 def _details(message: Mapping[str, Any]) -> Details:
-    """Parse a message's `turn` field. An invalid value is ignored, so that a caller cannot inject a system message."""
+    """Parse a message's `turn` field, or ignore it if invalid: a caller could hide a system message among its tool calls."""
     try:
         details = msgspec.convert(message.get("turn", {}), Details)
         msgspec.convert(details.work, list[_Worked])

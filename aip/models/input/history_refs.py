@@ -1,12 +1,13 @@
-"""Replaces earlier turns in a chat turn's transcript with references to the conversation, so that they are not stored again.
+"""Avoids storing a chat's history again in each turn's transcript, by replacing its messages with references.
 
-    {"history": null}                       in the arguments: the turn's history (`aip/messaging/chat_context.py`)
-    {"aip_history": [FIRST, COUNT]}         in a model's request: these messages of the history
-    {"aip_history": [AT, 1, CHARS, END]}    a message that the window has truncated
+    reference                               where                 stands for
+    {"history": null}                       the turn's arguments  the whole history (`aip/messaging/chat_context.py`)
+    {"aip_history": [FIRST, COUNT]}         a model request       COUNT messages of the history, from index FIRST
+    {"aip_history": [AT, 1, CHARS, END]}    a model request       message AT cut to CHARS characters, plus the text END
 
-The broker labels a turn with the digest of its arguments, and references are used only for work with exactly these arguments. A
-message still matches if a framework has only changed its format. A replay does not need the references, because it compares
-digests of requests.
+The broker labels a chat turn with the digest of its arguments. References are used only in the transcript of a call with
+exactly these arguments. A message is still recognised as part of the history if a framework has only changed its format. A
+replay need not expand the references, because it compares digests of requests.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ from .chat_history import History, alternating, model_messages
 
 LABEL, REFERENCE = "aip.history", "aip_history"
 INLINE_BYTES_MAX = 2_000  # Shorter arguments are stored in full.
-BEGINNING_CHARS = 60  # Messages are matched by this many leading characters, which survive truncation.
+# A message is looked up in the history by this many first characters, as its end may be cut off.
+BEGINNING_CHARS = 60
 END_CHARS_MAX = 200  # The maximum length of the notice that the window appends to a truncated text.
 GONE = "[This message has expired with its conversation.]"
 
@@ -34,7 +36,7 @@ def labels(payload: bytes) -> list[tuple[str, str]]:
 
 
 class HistoryRefs:
-    """Replaces history messages with references in the transcript entries of one attempt."""
+    """Shrinks the transcript of one attempt at a chat turn, by replacing messages of the chat's history with references."""
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         self.arguments = codec.encode({**arguments, "history": None})
@@ -93,7 +95,7 @@ def _key(message: Any) -> bytes:
 
 
 def refers(first: Entry) -> bool:
-    """Return whether the work that begins with this transcript entry stores its history as references."""
+    """Return whether the transcript that begins with the entry `first` stores the chat's history as references."""
     arguments = codec.decode(first.arguments) if isinstance(first, Attempt) and first.arguments else {}
     return isinstance(arguments, dict) and arguments.get("history", ()) is None
 

@@ -2,29 +2,31 @@
 
 An `LLMAgent` and agents of other frameworks name their tools in the same way:
 
-    researcher               every capability of the plan's agent
-    researcher.web.search    one of them
+    entry in `tools`         what the model is offered
+    researcher               every capability of the plan's agent `researcher`
+    researcher.web.search    its capability `web.search`
     researcher.web           its capabilities in the domain `web`
-    tools.git                every tool of an outside server
-    tools.git.git_log        one of them
-    tools.git.resources      its resources
-    capability:web.search    that capability of any agent that has it, looked up in the registry at each call
+    tools.git                every tool of the MCP server `git`
+    tools.git.git_log        that server's tool `git_log`
+    tools.git.resources      that server's resources
+    capability:web.search    `web.search` of any agent that has it, looked up in the registry at each call
 
 A tool's parameters come from its agent's own description (`aip.describe`). Endpoints allow only letters, digits, `_` and `-` in
 a function name, so `web.search` is offered as `web_search`. If two names collide, the agent's name is prepended. A model can
 call only the offered names.
 
 The model reads a call's result or error as text of limited length (`result_text`, `error_text`). It never sees the errors that
-end its agent's turn (`ENDS_THE_TURN`: the budget, a needed approval, a question for the caller, a kill, a cancellation, an effect
-in doubt), so that it cannot try to work around them.
+end its agent's turn, so it cannot try to work around them. They are in `ENDS_THE_TURN`: an exhausted budget, a needed approval,
+a question for the caller, a kill order, a cancellation, and an effect whose outcome is unknown.
 
-Pictures, sounds and files in a result become placeholders, such as `[picture 1f0c…: image/png, 60 kB]`. `Pictures` adds
-the pictures of one turn to the messages for a model that accepts pictures. Endpoints differ in where they accept them, and this
-cannot be queried. So each form is tried until one is accepted (a refusal costs nothing):
+Pictures, sounds and files in a result become placeholders, such as `[picture 1f0c…: image/png, 60 kB]`. `Pictures` adds the
+pictures of one turn to the messages for a model that accepts pictures. Endpoints differ in where they accept a picture, and
+this cannot be queried. So these places are tried in order until one is accepted (a refusal costs nothing):
 
-    after the tools' results, as a message of the user     OpenAI, Azure, Gemini, Ollama, vLLM
-    within the result of its tool                          Mistral, which accepts no user message after a result
-    omitted, with a note; the placeholder and caption stay text-only models, budgets that have no room for a picture
+    where the picture goes                              works for
+    in a user message after the tool results            OpenAI, Azure, Gemini, Ollama, vLLM
+    inside the tool result                              Mistral, which accepts no user message after a result
+    nowhere: its placeholder, caption and a note stay   text-only models, and budgets that have no room for a picture
 """
 
 from __future__ import annotations
@@ -80,7 +82,7 @@ _OPEN: dict[str, Any] = {"type": "object", "additionalProperties": True}
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """A tool as named in a configuration.
+    """A parsed entry of an agent's `tools` setting, which names one or more tools.
 
     If `agent` is None, any agent with the capability matches. If `capability` is "", all of the agent's capabilities match.
     """
@@ -101,7 +103,7 @@ class Reference:
         if not complete or any(map(str.isspace, text)):
             raise UsageError(
                 f"tools: {text!r} is not a tool",
-                hint="write agent, agent.capability, tools.server, tools.server.tool, or capability:name",
+                hint="write AGENT, AGENT.CAPABILITY, tools.SERVER, tools.SERVER.TOOL, or capability:NAME",
             )
         return cls(agent, capability)
 
@@ -113,7 +115,10 @@ def references(tools: Iterable[Any]) -> list[Reference]:
 
 @dataclass(frozen=True, slots=True)
 class Tool:
-    """A tool offered to a model. `agent` is "" for the agent's own capability, and None for any agent that has it."""
+    """A tool offered to a model.
+
+    `agent` names the agent to call. "" means the calling agent itself, and None means any agent with the capability.
+    """
 
     name: str
     agent: str | None
@@ -122,15 +127,19 @@ class Tool:
     schema: Mapping[str, Any]
     timeout_s: float | None = None  # The timeout of a call, or None for the platform's default.
     is_effect: bool = False
-    writes: bool = False  # Whether the tool is an effect, or is listed in its tool server's `effects`.
+    # Whether the tool changes something: it is an effect, or its MCP server's `effects` lists it.
+    writes: bool = False
 
     def outcome_of(self, error: AIPError) -> AIPError:
-        """Convert an effect's timeout to `EffectInDoubt`, since a model would repeat the effect under a new key."""
+        """Return `error`, or `EffectInDoubt` if this tool is an effect that timed out.
+
+        A model that saw the timeout would repeat the call under a new idempotency key, and might perform the effect twice.
+        """
         if self.is_effect and isinstance(error, DeadlineExceeded):
             return EffectInDoubt(
                 f"{self.agent}.{self.capability} was cut off, and its outcome is not known: {error.message}",
-                # Nothing is recorded under this id. The work is therefore redelivered once, and then checks the effect's own
-                # record.
+                # No unknown outcome is recorded under this id. So the message or task is redelivered once, and then checks what
+                # the effect itself has recorded.
                 doubt=doubt_id(f"{self.agent}.{self.capability}"),
             )
         return error
@@ -161,7 +170,7 @@ def chosen(reference: Reference, description: Mapping[str, Any] | None) -> list[
         names = _meant(named, callable_once)
     if named and not names:
         raise UnknownCapability(
-            f"tools: {reference.agent} has no capability {named!r} that answers at once",
+            f"tools: {reference.agent} has no capability {named!r} that answers without streaming",
             hint=f"it has: {', '.join(sorted(callable_once)) or 'none'}",
         )
     return [(reference.agent, name, callable_once[name]) for name in names]
@@ -344,7 +353,7 @@ class Pictures:
         return self._forms[0](messages, urls) if self._shown else list(messages)
 
     def refused(self, error: AIPError) -> bool:
-        """Switch to the next form after a refusal, and return whether the messages should be sent again."""
+        """After `error`, place the pictures differently or omit them. Return whether the messages should be sent again."""
         if not self._shown:
             return False
         if isinstance(error, BudgetExceeded) or error.code in NO_ROOM:
@@ -361,7 +370,7 @@ _MARK = re.compile(r"\[picture ([0-9a-f]{12}): ")
 
 
 def _with_unseen(message: Mapping[str, Any], unseen: Container[str]) -> Mapping[str, Any]:
-    """Add a line to a tool's result for each of its pictures that the model does not get."""
+    """Append a "not shown" line to a tool result for each of its pictures whose name is in `unseen`."""
     content = message.get("content")
     if message.get("role") != "tool" or not isinstance(content, str):
         return message

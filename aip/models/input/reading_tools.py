@@ -1,11 +1,12 @@
 """The three tools with which a model reads documents: it can list them, search them, and open a page.
 
-The tools cover the files linked in an ask's user and tool messages, and the agent's `knowledge`. An agent with `knowledge` gets
-the tools from there, and calls about a linked file are intercepted here. Other agents are offered the tools when a file is
-linked. `aip/memory/linked_files.py` serves the files.
+The tools read the files that user messages and tool results link to, and the documents in the agent's `knowledge` folder. An
+agent with `knowledge` already has these tools, so only its calls about a linked file are intercepted here. Other agents are
+offered the tools when a file is linked. `aip/memory/linked_files.py` serves the files.
 
-Reading a linked file is not a recorded step of durable work: it changes nothing, and the model's recorded answers do not depend
-on a second read. Whether a call goes to `knowledge` depends only on the messages, so every attempt decides the same way.
+Reads of linked files are not recorded for replay: a read changes nothing, and a replay uses the model's recorded answers
+whatever a second read returns. Whether a call goes to `knowledge` depends only on the messages, so every attempt decides the
+same way.
 """
 
 from __future__ import annotations
@@ -46,7 +47,8 @@ _TOOLS: dict[str, tuple[str, dict[str, Any], list[str]]] = {
     ),
 }
 _DOCS = {doc for doc, _, _ in _TOOLS.values()}
-# Matches the result of `OPEN` for a scanned page. The model agent adds the picture later, so its bytes are never recorded.
+# Matches the link in the `OPEN` tool's result for a scanned page. The link is replaced with the picture only when the request
+# is sent to the vendor, so the picture's bytes are never recorded.
 _PICTURE = re.compile(r'"picture":"([0-9a-f]{64}/[\w.~%-]{0,600})#page=([1-9]\d{0,5})"', re.ASCII)
 
 
@@ -76,7 +78,10 @@ def opened_pictures(message: Mapping[str, Any]) -> list[tuple[File, int]]:
 
 
 async def viewed(ctx: Context, file: File, page: int = 0) -> View:
-    """Return a linked file's view, with a `problem` if the file is gone. Reading it marks the work as untrusted."""
+    """Load a linked file as a `View`, whose `problem` is set if the file is gone.
+
+    A successful read labels the current turn as having read untrusted data.
+    """
     try:
         return msgspec.msgpack.decode(await turn_of(ctx).view_file(file.link, page), type=View)
     except NotFound as error:
@@ -93,7 +98,7 @@ def _is_of_knowledge(tool: Tool) -> bool:
 
 
 class Library:
-    """The files linked in one ask, keyed by the names that the model sees."""
+    """The files that are linked while an agent answers one prompt, keyed by the names that the model sees."""
 
     def __init__(self, ctx: Context, tools: Mapping[str, Tool]) -> None:
         self._ctx = ctx

@@ -1,11 +1,11 @@
 """Finds the tools to offer to an agent's model, omitting servers that are down. `LLMAgent` and the adapters use it.
 
-A referenced agent's description is fetched once, at the first ask, so the agent need not exist earlier. An MCP server's is
-fetched at each ask, since its tools may change and depend on the person. A server that is down is omitted and reported in
-`gaps`. Any other failure to describe an agent ends the ask.
+The description of an agent in `tools` is fetched once, for the first prompt, so that agent need not exist earlier. An MCP
+server's description is fetched for each prompt, since its tools may change and depend on the user. A server that is down is
+omitted and reported in `gaps`. Any other failure to fetch a description is raised.
 
-In durable work, the servers' tool lists are a recorded step. So every attempt at an ask has the same list, and the model's
-recorded answers name the same tools, whichever servers are up by then.
+In a durable turn, the servers' tool lists are recorded. So every attempt to answer a prompt has the same tools, and the model's
+recorded answers still name valid tools, whichever servers are up by then.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from ...runtime.transcripts.transcript import REHEARSAL
 from .model_tools import Found, Reference, chosen
 
 SERVERS = "tools."
-START_S_MAX = 60.0  # The time limit for a server to start. It is capped at half of the ask's remaining time.
+START_S_MAX = 60.0  # The time limit for a server to start. It is capped at half of the turn's remaining time.
 SILENT_S_MAX = 5.0  # The time limit for a server that timed out last time.
-# The parts of a description that `offered` reads.
+# The fields of a tool's description that are recorded for replay. `model_tools.offered` needs only these.
 RECORDED = (
     "doc",
     "input",
@@ -42,7 +42,7 @@ def is_server(agent: str | None) -> bool:
 
 
 def ends_the_ask(agent: str | None, error: AIPError) -> bool:
-    """Return whether a tool's error ends the ask, instead of being shown to the model."""
+    """Return whether the error of a tool served by `agent` is raised to the caller, instead of being shown to the model."""
     return isinstance(error, ENDS_THE_ATTEMPT) and not (is_server(agent) and error.code == SERVER_LOST)
 
 
@@ -65,7 +65,10 @@ class ToolList:
         self._silent: set[str] = set()
 
     async def found(self, ctx: Context, gaps: list[str] | None = None) -> list[Found]:
-        """Return the tools of this ask in the order of their references. Missing tools are reported by a line in `gaps`."""
+        """Return the tools for one prompt, in their configured order.
+
+        Append a line to `gaps` for each entry whose server is down.
+        """
         for agent in self._others:
             if agent not in self._described:
                 self._described[agent] = await ctx.call(agent, "aip.describe")
@@ -84,16 +87,16 @@ class ToolList:
             else:
                 tools += chosen(ref, self._described.get(ref.agent or ""))
         for agent, setting in self._folders.items():
-            # Describe at each ask, because an update may change the skills without restarting this agent.
+            # Describe it for each prompt, because a plan update may change the skills without restarting the owner.
             try:
                 tools += chosen(Reference(agent, ""), await ctx.call(agent, "aip.describe"))
-            # The author may use this attribute name for something else.
+            # Only warn: the agent's class may use an attribute such as `knowledge` for its own purposes.
             except (NotFound, UsageError) as error:
                 ctx.log.warning("%s is not used, since it is no folder of a plan: %s", setting, error.message)
         return tools
 
     async def _of_servers(self, ctx: Context) -> dict[str, list[list[Any]]]:
-        """Return the names and descriptions of the tools for each reference whose server is up."""
+        """Map each configured entry, such as `tools.git`, to its `[name, description]` pairs. Omit servers that are down."""
         described: dict[str, Mapping[str, Any]] = {}
         for outcome in await asyncio.gather(
             *(self._describe(ctx, server, described) for server in self._servers), return_exceptions=True
@@ -115,7 +118,7 @@ class ToolList:
         try:
             described[server] = await ctx.call(server, "aip.describe", timeout_s=timeout_s)
         except NotReplayed:
-            return  # A rehearsal starts no server, and takes its tools from the recording.
+            return  # A replay of a transcript starts no server, and takes its tools from the recording.
         except AIPError as error:
             if isinstance(error, DeadlineExceeded):
                 self._silent.add(server)
@@ -129,7 +132,7 @@ def _given(owner: Agent) -> dict[str, Any]:
 
 
 def _folder_agents(owner: Agent) -> dict[str, str]:
-    """Map the name of each agent that serves one of the owner's folders to that folder's setting."""
+    """Find the agents that serve `owner`'s folders, such as `knowledge`. Map each agent's name to the setting, for warnings."""
     folders = folders_of(type(owner), _given(owner)).items()
     return {agent_name(setting, path): f"`{setting}: {path[:80]}`" for setting, path in folders if path}
 
@@ -139,7 +142,7 @@ def _of_server(reference: Reference, description: Mapping[str, Any]) -> list[Fou
         return chosen(reference, description)
     except UnknownCapability:
         if description.get("personal"):
-            return []  # This person lacks the tool, or has declined to log in.
+            return []  # The server's tools depend on the user, who lacks this one or has declined to log in.
         raise
 
 

@@ -1,24 +1,26 @@
-"""Holds the messages of one ask, and drops or truncates parts of them when the model's context window is full. No I/O.
+"""Holds the messages for answering one prompt, and drops or truncates some when the model's context window is full. No I/O.
 
     instructions │ summary │ earlier turns │ recalled memories, prompt │ rounds: a model's tool calls with their results
 
-The window is only a view: the conversation keeps everything. Parts are removed in this order, oldest first:
+Only the request is shortened: the stored conversation keeps everything. Parts are removed in the order below, oldest first.
+`fit` runs before a request if the window's size is known. It applies steps 1 to 3, and may drop the oldest of many rounds.
+`shorten` runs after the endpoint has refused a request, and may apply every step.
 
-    1. the ends of large results, and of earlier texts that fill a quarter of the window
-    2. earlier turns                                   `fit`: ahead of a request, where the window is known
-    3. results of all rounds but the last
-    4. recalled memories, the ends of the last results `shorten`: all of these, after the endpoint has refused a request
-    5. the summary, whole rounds, more of the results
+    1. the ends of large tool results, and of earlier texts that fill a quarter of the window
+    2. earlier turns
+    3. the tool results of all rounds but the last
+    4. recalled memories, then the ends of the last round's results
+    5. the summary, then whole rounds, then most of the last round's results
 
 A truncated text ends in a notice that lets the model read the rest: `READ` is offered as a tool from then on. Turns that are
 dropped without a summary are replaced by the notice `GAP`.
 
-The instructions, the prompt and the last round's calls always stay. Each call keeps a result, since endpoints refuse one
-without the other.
+The instructions, the prompt and the last round's tool calls always stay. Each tool call keeps a result, since endpoints refuse
+a call without its result.
 
-A prompt cache serves only the prefix that a request shares with the previous one. So more is removed than necessary and nothing
-is restored, and later requests only append. The amount is a multiple of a fixed step, so that a chat's next turn cuts at the
-same place.
+A vendor's prompt cache covers only the prefix that a request shares with the previous one. To keep that prefix stable, more is
+removed than necessary and nothing is restored, so later requests only append. The amount removed is a multiple of a fixed size,
+so that a chat's next turn cuts at the same place.
 
 Sizes are in bytes of text. The token count that the endpoint reports for a request shows how many bytes fit (`room_bytes`).
 """
@@ -43,10 +45,10 @@ Message = dict[str, Any]
 BYTES_PER_TOKEN = 3
 BYTES_PER_TOKEN_MAX = 5  # An endpoint that reports fewer tokens may have cut the prompt, as Ollama does.
 ANSWER_PART = 4  # At most a quarter of the window is kept free for the answer.
-FREED_PART = 3  # `shorten` removes a third of the request at once.
+FREED_PART = 3  # Each call of `Window.shorten` tries to remove a third of the request.
 # The characters kept of an old result. A short one, such as "refunded", stays complete.
 OLD_RESULT_CHARS = 80
-# The last round's results keep this many characters for as long as anything else can be removed.
+# The latest tool results are cut to fewer characters than this only when nothing else can be removed.
 LAST_RESULT_CHARS = 1_000
 ROUNDS_KEPT = 10  # This many rounds are kept until the endpoint refuses the request.
 LARGE_PART = 4  # A text that fills a quarter of the window is truncated before any turn is dropped.
@@ -109,7 +111,10 @@ def room_bytes(answer: Mapping[str, Any], sent_bytes: int, output_tokens: int | 
 
 
 class Window:
-    """The messages of one ask. `asked` is the prompt with recalled memories, `fixed_bytes` the size of the tools."""
+    """The messages that are sent to a model while it answers one prompt.
+
+    `asked` is `prompt` with the recalled memories prepended. `fixed_bytes` is the size of the tool definitions.
+    """
 
     def __init__(
         self,
@@ -144,7 +149,10 @@ class Window:
 
     @classmethod
     def of(cls, messages: Sequence[Message], prompt: str, fixed_bytes: int, capped: Container[str]) -> Window:
-        """Build a window from a framework's request. Results stay complete while they fit, except those of `capped` tools."""
+        """Build a window from the `messages` of a framework's request.
+
+        Results of the tools named in `capped` are cut to `RESULT_CHARS_MAX`. Other results stay complete while they fit.
+        """
         window, copies = (
             cls((), "", (), prompt, prompt, fixed_bytes),
             [{"content": None, **message} for message in messages],
@@ -227,14 +235,14 @@ class Window:
         return self.greeting and f"[{GREETING}\n{cut(self.greeting, GREETING_CHARS_MAX)}]\n\n"
 
     def size_bytes(self) -> int:
-        """Return the request's size without the lead-in, the text that `_lead_in` prepends to the first prompt.
+        """Return the request's size, without the text that `_lead_in` prepends to the first prompt.
 
-        The lead-in is not counted, so that a replay truncates exactly as the releases without a lead-in did.
+        Earlier AIP releases had no such text, and a replay of their recordings must truncate exactly as they did.
         """
         return self._fixed_bytes + _sizes(self.messages(has_lead_in=False))
 
     def bound_turns(self, turns_max: int, bytes_max: int, *, halves: bool) -> None:
-        """Drop earlier turns that exceed these limits. With `halves`, drop down to half of the limits once they are exceeded."""
+        """Drop the oldest turns until the rest fit both limits. With `halves`, exceeding a limit shrinks them to half of each."""
         if _sizes(self._earlier()) > bytes_max:
             sum(self._cut_earlier(bytes_max))
         held, part = _sizes(self._earlier()), 2 if halves else 1
@@ -257,7 +265,7 @@ class Window:
         return excess < size - bytes_max
 
     def shorten(self) -> str:
-        """Remove the next kind of content, and return its description, or "" if nothing more can be removed."""
+        """Remove the least important kind of content that is left, and return its name, or "" if nothing can be removed."""
         size = self.size_bytes()
         needed = size // FREED_PART + 1
         stages: dict[str, Callable[[], Iterator[int]]] = {
@@ -272,7 +280,7 @@ class Window:
         }
         return next((name for name, cuts in stages.items() if _free(cuts(), needed)), "")
 
-    # Each generator below makes one cut at a time, and yields the number of bytes freed.
+    # Each generator below truncates or drops one item at a time, and yields the number of bytes freed.
 
     def _cut_earlier(self, bytes_max: int) -> Iterator[int]:
         for message in self._earlier():
@@ -367,7 +375,7 @@ def _free(cuts: Iterator[int], needed_bytes: int) -> int:
 
 
 def _share(message: Message, bytes_max: int) -> int:
-    """Return how many characters of a message's text fit its share of the window, rounded down to a power of two."""
+    """Return how many characters of the message fit a quarter of `bytes_max`: all, or else a power of two."""
     text = str(message["content"] or " ")
     chars = bytes_max // LARGE_PART * len(text) // size_bytes(text)
     return len(text) if len(text) <= chars else 1 << max(chars, OLD_RESULT_CHARS).bit_length() - 1

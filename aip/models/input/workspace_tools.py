@@ -1,4 +1,4 @@
-"""Prepares an ask whose model has the tools of a workspace (`aip/compute/workspace`). `LLMAgent` and the adapters use it."""
+"""Prepares the files and the history for a model that has workspace tools (`aip/compute/workspace`)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ def _names(tools: Mapping[str, Tool]) -> set[str]:
 async def attach(
     ctx: Context, tools: Mapping[str, Tool], prompt: str, history: History | None = None
 ) -> list[str]:
-    """Copy the files linked in this and earlier prompts to the workspace, newest first. Return a sentence per missing file."""
+    """Copy the files linked in `prompt` and `history` to the workspace, newest first.
+
+    Return a notice for the model about each file that could not be copied.
+    """
     if not (offered := [tool for tool in tools.values() if tool.agent == WORKSPACE]):
         return []
     earlier = (
@@ -34,9 +37,9 @@ async def attach(
 
 
 def without_undone(earlier: Sequence[Exchange], tools: Mapping[str, Tool]) -> list[Exchange]:
-    """Remove the workspace calls of replaced turns from the history.
+    """Remove the workspace tool calls from those `earlier` turns that a later chat turn has replaced.
 
-    Their changes were undone, whereas the model is told that the calls it sees remain in effect.
+    The file changes of such a turn were undone, but the model is told that every call it sees remains in effect.
     """
     names, turns = _names(tools), []
     for turn in earlier:

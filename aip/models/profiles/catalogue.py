@@ -113,7 +113,8 @@ def _is_counted(price: ModelPrice) -> bool:
         return True  # A free model.
     if "input_mtok" not in billed or billed.intersection(_UNCOUNTED):
         return False
-    # A chat's usage does not separate picture tokens, so they must not cost more. Embeddings have only text.
+    # A chat model's usage counts picture tokens as text tokens, so accept it only if pictures cost no more. A model without an
+    # output price is an embedding model, which gets only text.
     return "output_mtok" not in billed or _at(price.input_image_mtok or Decimal(0), 0) <= _at(
         price.input_mtok, 0
     )

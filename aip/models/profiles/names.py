@@ -45,7 +45,7 @@ PROVIDERS = {
     "xai": Provider("https://api.x.ai/v1", "XAI_API_KEY", "x-ai"),
 }
 
-# Thinking counts against the output limit, and a model may send nothing while it thinks.
+# A model that thinks gets higher defaults, since thinking counts against the output limit and may delay the first byte.
 THINKING_OUTPUT_TOKENS = 16_384  # Some reasoning models refuse a higher limit.
 ANSWER_TOKENS = 4_096  # Room for the answer on top of a thinking budget.
 SLOW = {"timeout_s": 600.0, "idle_timeout_s": 300.0}  # The vendors' own SDKs wait ten minutes.

@@ -1,15 +1,15 @@
-"""Chooses which of a plan's models serves a model name that appears in an author's code. No I/O.
+"""Chooses which of a plan's models answers when an agent's code requests a model by name. No I/O.
 
     models:
       writer: {model: "anthropic:claude-sonnet-5-5", serves: ["gpt-4*", "claude-*"]}
 
-    rule   the plan's model                                     if the code sets its own base URL
-    1      has a pattern in `serves` that matches the name      the rule still applies
-    2      has that name, in the plan or at its endpoint        the model must be at that URL
-    3      is the usual one: `writer`, or the only chat model   the rule does not apply
+    rule   chooses the model that                                  if the code also sets a custom base URL
+    1      has a `serves` pattern that matches the name            the rule still applies
+    2      has that name, in the plan or at its vendor             the model must be at that URL
+    3      is named `writer`, or else is the only chat model       the rule does not apply
 
-So a request for a private model goes to another endpoint only if the plan says so. The caller decides whether to apply rule 3
-(`aip/adapters/model_choice.py`).
+A request for a model at a custom URL therefore goes elsewhere only if a `serves` pattern redirects it. The calling code decides
+whether to apply rule 3 (`aip/adapters/model_choice.py`).
 
 Patterns support one wildcard, `*`. Names match with or without their prefixes, such as `openai:` or `litellm/anthropic/`. An
 exact pattern wins over one with a wildcard, and a longer one over a shorter one. `clashes` finds ambiguous pairs.
@@ -42,7 +42,10 @@ _VARIABLES = (
 
 
 class Served(TypedDict):
-    """The facts about a plan's model that agents may see. `address` is a digest, since sandboxes and transcripts receive it."""
+    """The facts about a plan's model that agents may see.
+
+    `address` is only a digest of the model's URL, because this record reaches sandboxed agents and transcripts.
+    """
 
     name: str
     model: str
@@ -79,7 +82,7 @@ def own_address(name: str, base_url: str, environment: Mapping[str, str]) -> str
 
 
 def by_pattern(models: Sequence[Served], name: str) -> str:
-    """Apply rule 1: return the name of the model whose `serves` pattern matches best, or ""."""
+    """Return the name of the model with the `serves` pattern that best matches `name`, or "" if none matches."""
     matches = [
         (("*" not in pattern, len(pattern.replace("*", "")), -pattern.count("*")), model["name"])
         for model in models
@@ -90,7 +93,10 @@ def by_pattern(models: Sequence[Served], name: str) -> str:
 
 
 def by_name(models: Sequence[Served], name: str, address: str, preferred: str = "") -> str:
-    """Apply rule 2: find a model by name. If several match, choose `preferred`, then `writer`, then the first."""
+    """Return the plan's name for the model called `name`, or "". If `address` is set, the model must be at that URL.
+
+    If several models match, choose `preferred`, then the one named `writer`, then the first.
+    """
     if address:
         digest = _digest(address)
         models = [
@@ -106,7 +112,7 @@ def by_name(models: Sequence[Served], name: str, address: str, preferred: str = 
 
 
 def usual_model(models: Sequence[Served]) -> Served | None:
-    """Apply rule 3: return the chat model named `writer`, or else the only chat model, or else None."""
+    """Return the plan's default model: the chat model named `writer`, or else the only chat model, or else None."""
     chatting = [model for model in models if not traits_of(model["model"]).embeds]
     only = chatting[0] if len(chatting) == 1 else None
     return next((model for model in chatting if model["name"] == USUAL), only)
@@ -115,8 +121,8 @@ def usual_model(models: Sequence[Served]) -> Served | None:
 def embedders(models: Sequence[Served]) -> list[Served]:
     """Return the models that may serve embeddings, so that a broad pattern such as `gemini-*` does not select a chat model.
 
-    A model that `traits.py` does not know is included too, unless it is `writer`. It keeps only those of its patterns that are
-    exact or that name embedding models.
+    A model that `traits.py` does not know is included too, unless it is named `writer`. Such a model keeps only the `serves`
+    patterns that have no wildcard or that name embedding models.
     """
     usable = []
     for model in models:
@@ -138,11 +144,11 @@ def clashes(own: Iterable[str], others: Iterable[str]) -> Iterator[tuple[str, st
             yield pair
 
 
-def _overlap(one: str, other: str) -> bool:
-    if "*" not in one or "*" not in other:
+def _overlap(first: str, other: str) -> bool:
+    if "*" not in first or "*" not in other:
         return False
-    starts = sorted((pattern.partition("*")[0] for pattern in (one, other)), key=len)
-    ends = sorted((pattern.rpartition("*")[2] for pattern in (one, other)), key=len)
+    starts = sorted((pattern.partition("*")[0] for pattern in (first, other)), key=len)
+    ends = sorted((pattern.rpartition("*")[2] for pattern in (first, other)), key=len)
     return starts[1].startswith(starts[0]) and ends[1].endswith(ends[0])
 
 

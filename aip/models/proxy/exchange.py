@@ -72,7 +72,8 @@ class ProxyExchange:
         self._reply = reply
         self._reader: AnswerReader | None = None
         self._is_whole = self._is_free = False
-        self._is_text_seen = False  # True if the answer is a stream with a single choice.
+        # Whether the response is a single-choice stream, whose text can be metered.
+        self._is_text_seen = False
 
     async def run(self) -> None:
         if self._request.api == "free":
@@ -148,7 +149,10 @@ class ProxyExchange:
             ) from None
 
     async def _attempt(self, *, asks_usage: bool) -> bool:
-        """Send the request and relay its response. Return False if the endpoint refuses `stream_options`."""
+        """Send the request and relay its response.
+
+        `asks_usage` adds `stream_options` to request the token usage. Return False if the endpoint refuses that field.
+        """
         request, reply, added = self._request, self._reply, self.added
         if asks_usage:
             options = as_mapping(request.document.get("stream_options")) or {}

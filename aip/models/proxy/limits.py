@@ -28,7 +28,8 @@ def output_limits(
     if is_chosen:
         yield stated or 0, False
     elif not configured and not budget.keys() & {"usd_micro", "tokens"} and stated is None:
-        yield config.max_output_tokens, False  # This is only an estimate, reported if the call is cut off.
+        # No limit is sent. This estimate is charged if the call is cut off.
+        yield config.max_output_tokens, False
         return
 
     def is_a_share(limit: int) -> bool:

@@ -59,7 +59,7 @@ _FIELDS = {
     "audio": _OTHER_RATES,
     "background": ("lets the work go on where no kill order reaches it", "leave it out"),
 }
-# For each setting, the values that cost no more than the listed rates.
+# For each request field, given by its path, the values for which the vendor charges no more than its list prices.
 _USUAL = {
     ("service_tier",): ("auto", "default", "flex", "standard_only"),
     ("speed",): ("standard",),
@@ -137,7 +137,10 @@ class ProxyRequest:
         return self.document.get("reasoning_effort") or _at(self.document, "reasoning", "effort")
 
     def limited_to(self, limit: int, chat_field: str) -> Json:
-        """Return the fields that lower the output limit: those that the request has, or else its API's default field."""
+        """Return the request fields that cap the output at `limit` tokens.
+
+        These are the limit fields that the request already has, or else its API's default, which is `chat_field` for a chat.
+        """
         names = LIMIT_FIELDS[self.api]
         lowered = {name: min(limit, self.document[name]) for name in names if self.document.get(name)}
         return lowered or {chat_field if self.api == "chat" else names[0]: limit}
@@ -169,7 +172,10 @@ class ProxyRequest:
         return b"%s,%s" % (self.body.rstrip()[:-1], msgspec.json.encode(added)[1:])
 
     def as_step(self) -> Json:
-        """Return the request for a transcript, which stores `messages` as a difference from the previous request."""
+        """Return the request body for a transcript, with the Responses API's `input` renamed to `messages`.
+
+        Under that name, the transcript stores only the difference from the previous request.
+        """
         items = self.document.get("input")
         if self.api != "responses" or not isinstance(items, str | list):
             return self.document
@@ -202,7 +208,7 @@ def _unique(pairs: list[tuple[str, Any]]) -> Json:
     """Build a JSON object, and refuse duplicate fields, since the vendor might read a different value than the proxy."""
     fields = dict(pairs)
     if len(fields) < len(pairs):
-        raise ValueError("an object has a field twice")
+        raise ValueError("a JSON object has a duplicate field")
     return fields
 
 

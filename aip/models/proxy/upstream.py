@@ -72,12 +72,12 @@ class Upstream:
             self.base_url == PROVIDERS["openai"].base_url or catalogue.find("openai", model)
         ):
             settings["output_limit_field"] = "max_completion_tokens"
-        with suppress(UsageError):  # A model without prices is refused later if money is limited.
+        with suppress(UsageError):  # A model without prices is refused later, if the budget limits money.
             settings = catalogue.with_listed(settings, time.time())
         return ModelConfig(**{**settings, "api": "chat"})
 
     def stored(self, account: str, id: str) -> int | None:
-        """Return the token bound of a response or item that this account received through the proxy, or None."""
+        """Return an upper bound on the tokens of the earlier response or output item `id` of `account`, or None if unknown."""
         return self._stored.get((account, id))
 
     def remember(self, account: str, id: str, tokens: int) -> None:

@@ -3,15 +3,17 @@
 Each fallback call is a message of the same turn. So the guard checks it with the caller's rights, labels and budget, and it
 appears in the trace and the audit log. All calls belong to one recorded step, which records only the final answer.
 
-    the first model                                   a fallback model
-    has an outage       the next one is called        has an outage, or is denied    the next one is called
-    fails otherwise     the caller gets that error    fails otherwise                the caller gets that error
+    outcome of a call                         what happens next
+    any model has an outage                   the next model is called
+    the call to a fallback model is denied    the next model is called
+    any other failure                         the caller gets that error
 
-A fallback's own fallbacks come before the rest of the list, and no model is called twice. If none answers, the call waits for
-the first model that was only rate-limited; if there is none, the caller gets the first model's error. A stream falls back only
-before its first part.
+A fallback's own fallbacks come before the rest of the list, and no model is called twice. If no model answers, the call waits
+for the earliest one that was only rate-limited. If none was, the caller gets the original model's error. A stream falls back
+only before its first part.
 
-A model lists its fallbacks in its outage error. If the call never reached the model, they are read from its description.
+A model lists its fallbacks in its outage error. If the call never reached the model's agent, the list is read from that agent's
+description.
 """
 
 from __future__ import annotations
@@ -188,9 +190,11 @@ class Fallback:
         return error
 
 
-def _sum(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
-    """Add two usages. Numbers are summed, and `reported` is true only if it is true in both."""
-    total = {**one, **other}
-    for unit in one.keys() & other.keys():
-        total[unit] = one[unit] and other[unit] if isinstance(one[unit], bool) else one[unit] + other[unit]
+def _sum(first: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
+    """Add two dicts of token usage and cost. Numbers are summed, and a flag is true only if it is true in both."""
+    total = {**first, **other}
+    for unit in first.keys() & other.keys():
+        total[unit] = (
+            first[unit] and other[unit] if isinstance(first[unit], bool) else first[unit] + other[unit]
+        )
     return total

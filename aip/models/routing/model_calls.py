@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 
 class ModelCalls:
-    """The `Extension` of one cell. Each part is imported on first use, since many cells need none of them."""
+    """A cell's plug-in for model calls: fallbacks, references to chat history, and queues for vendors' rate limits.
+
+    Each of the three is imported on first use, since many cells need none of them.
+    """
 
     def __init__(self, gates: Gates | None = None) -> None:
         self._gates = gates

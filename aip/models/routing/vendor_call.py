@@ -1,6 +1,6 @@
-"""One turn's call to a model vendor, while it waits at the vendor's gate (`vendor_gate.py`).
+"""One turn's call to a model vendor, while it waits for the vendor's concurrency and rate limits (`vendor_gate.py`).
 
-This module sets the call's priority, suspends its deadlines during the wait (D1), and checks kill orders afterwards.
+This module sets the call's priority, extends its deadlines by the wait (guarantee D1), and checks kill orders afterwards.
 """
 
 from __future__ import annotations
@@ -62,9 +62,9 @@ class VendorCall:
             turn.cell.postpone(turn.envelope.id, since, now)
 
     async def enter(self) -> None:
-        """Wait until the vendor's gate admits this call. The caller must then call `queue.leave`.
+        """Wait until the vendor's concurrency and rate limits admit this call. The caller must then call `queue.leave`.
 
-        A call that a kill order holds back occupies no slot.
+        While a kill order delays the call, it does not count against the concurrency limit.
         """
         queue, turn = self.queue, self._turn
         has_waited = self._place is not None
@@ -110,7 +110,7 @@ def vendor_call(turn: CellTurn, lane: Lane) -> Iterator[VendorCall]:
 
 @asynccontextmanager
 async def vendor_slot(turn: CellTurn, lane: Lane) -> AsyncIterator[None]:
-    """Hold one slot at the vendor's gate, for a call that does not report its outcome."""
+    """Count one call against `lane`'s concurrency limit while the context is open, without reporting how the call ended."""
     with vendor_call(turn, lane) as call:
         await call.enter()
         try:

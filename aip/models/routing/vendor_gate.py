@@ -1,15 +1,16 @@
-"""Vendor gates limit the calls per account and model, across all runs and nodes. They do no I/O, and live in the orchestrator.
+"""A vendor gate limits the calls to one model on one account, across all runs and nodes. Gates run in the orchestrator. No I/O.
 
-Calls wait in their cells (`vendor_queue.py`). A cell reports its demand and the vendor's answers a few times a second, however
-many calls it makes, and gets its share of two limits:
+Calls wait in their cells (`vendor_queue.py`). A few times a second, however many calls it makes, a cell reports its running and
+waiting calls and the vendor's responses. In return it gets its share of two limits:
 
-    slots     calls at the same time. A cell keeps its slots from call to call. Calls with the same configured `concurrency` share
-              that many: a *lane*. The other calls share a window, which grows while answers come in time.
-    starts    calls that may begin, once the vendor has shown a rate limit. The best rank in any cell gets the next one.
+- `slots` limits concurrent calls. A cell keeps its slots from call to call. Calls with the same configured `concurrency` share
+  that many slots, and form a `Lane`. The other calls share an adaptive limit, which grows while answers arrive in time.
+- `starts` limits how many calls may begin, once the vendor has shown a rate limit. The waiting call with the highest priority,
+  in any cell, begins next.
 
-**The rate.** A 429 pauses the gate. The vendor's allowance is empty at each such pause, so the calls accepted between two
-pauses give its rate, whether it counts tokens or requests. The gate continues at that rate and probes for a higher one, slowly
-at first. Rate limit headers slow the gate before any 429.
+**The rate.** A 429 pauses the gate. At each such pause the vendor's allowance is used up. So the calls accepted between two
+pauses show the vendor's rate limit, whether it counts tokens or requests. The gate continues at that rate and probes for a
+higher one, slowly at first. Rate limit headers slow the gate before any 429.
 
 A configured `concurrency` is never exceeded among live cells, because a slot moves to another cell only after its holder has
 reported it free. Nothing here is journaled. A wrong estimate costs 429s or time, never money.
@@ -27,17 +28,22 @@ import msgspec
 RANKS = 6  # Priority order: chats, client calls, batches. Within each, work that has begun precedes new work.
 WINDOW_MAX = 100_000
 REPORT_S = 0.1  # The report interval of a cell whose calls wait for the rate limit.
-SILENT_S = 3.0  # A cell that has not reported for this long gets no more slots or starts.
+# A cell that has not reported for this long gets no further share of the concurrency and rate limits.
+SILENT_S = 3.0
 FORGET_S = 120.0  # A rate limit that no call has hit for this long is forgotten.
-TOLD_S = 30.0  # A rate from headers expires after this long.
+TOLD_S = 30.0  # A call rate that was derived from rate limit headers expires after this long.
 FIRST_PER_S_MIN = 4.0
 PER_S_MIN = 1 / 60
-REFUSED_PART = 0.05  # The rate stops growing when this fraction of calls is refused individually.
+# The call rate stops growing when this fraction of calls gets a 429 that does not pause the others.
+REFUSED_PART = 0.05
 RATE, CONCURRENCY, WINDOW = "rate_limit", "concurrency", "capacity"  # Reasons to wait.
 
 
 class Lane(msgspec.Struct, frozen=True, array_like=True):
-    """A group of calls that share slots. `slots` is their configured `concurrency`, or else their window's initial size."""
+    """A group of calls that share one concurrency limit.
+
+    With `is_written`, `slots` is the configured `concurrency`. Otherwise it is the initial value of an adaptive limit.
+    """
 
     gate: str
     slots: int
@@ -45,18 +51,18 @@ class Lane(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Report(msgspec.Struct, array_like=True):
-    """A cell's report on one lane: its calls, and the vendor's responses since the last report."""
+    """A cell's report to the orchestrator on the calls in `lane`: how many run and wait, and how the vendor has responded."""
 
     lane: Lane
     slots: int = 0
     running: int = 0
     waiting: list[int] = msgspec.field(default_factory=lambda: [0] * RANKS)
-    # The number of waiting calls for each run, agent name and flag of whether the vendor refused them.
+    # The waiting calls, as tuples of run, agent name, whether the vendor has refused them, and their number.
     runs: list[tuple[str, str, bool, int]] = []
     sent: int = 0
     refused: int = 0
     pause_s: float | None = None
-    told_per_s: float | None = None  # The rate that headers allow.
+    told_per_s: float | None = None  # The calls per second that the vendor's rate limit headers allow.
     widen: int = 0
     is_overloaded: bool = False
     is_last: bool = False
@@ -72,8 +78,8 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
 class _Holder:
     report: Report
     at: float
-    slots: int = 0  # An upper bound on the slots that the cell is using.
-    starts: int = 0  # The number of calls that the cell will be allowed to start at its next report.
+    slots: int = 0  # An upper bound on the number of calls that the cell is running at once.
+    starts: int = 0  # How many more calls the rate limit allows the cell. It is told so at its next report.
     served_at: float = 0.0
 
 
@@ -90,7 +96,8 @@ class _Rate:
         self._accepted = 0.0
         self._busy_s = 0.0  # Seconds with waiting calls since the last pause began.
         self._span_s = 0.0  # Seconds with waiting calls between the last two pauses.
-        self._tried = 0.0  # Seconds spent at the estimated rate, or the number of calls if that is lower.
+        # How long the estimated rate has been tested: in seconds, or in calls if those are fewer.
+        self._tried = 0.0
 
     @property
     def per_s(self) -> float:
@@ -121,10 +128,10 @@ class _Rate:
             self.starts = min(self.starts + open_s * per_s, 1 + 3 * REPORT_S * per_s)
 
     def _resume(self) -> None:
-        """Estimate the rate at the end of a pause, when all refusals are known."""
+        """Estimate the vendor's rate limit at the end of a pause, when all 429s that caused the pause have been reported."""
         self._is_measured = self._found < math.inf
         if self._is_measured:
-            # If a vendor allows no bursts, its allowance does not accumulate during the pause.
+            # Subtract a second from a long span: a vendor that allows no bursts accumulates no allowance during the pause.
             span_s = self._span_s - 1.0 if self._span_s > 4.0 else max(self._span_s, REPORT_S)
             self._found = max(PER_S_MIN, max(1.0, self._accepted) / span_s)
         else:
@@ -172,7 +179,7 @@ class _Gate:
         return Share(slots, starts, max(0.0, rate.paused_until - now))
 
     def _heard(self, now: float) -> list[_Holder]:
-        """Return the cells that reported recently, the least recently served first."""
+        """Return the cells that reported within `SILENT_S`, the one that was granted a call longest ago first."""
         heard = (holder for holder in self.holders.values() if now - holder.at < SILENT_S)
         return sorted(heard, key=lambda holder: holder.served_at)
 
@@ -187,8 +194,8 @@ class _Gate:
             limit = self._window = max(limit, min(wider, max(window, 2 * sum(demands)), WINDOW_MAX))
         chat = divide(limit, [sum(peer.report.waiting[:2]) for peer in same])
         rest = divide(limit - sum(chat), [all - first for all, first in zip(demands, chat, strict=True)])
-        # Hand out half of the unused slots, so that calls can start without asking first. Keep the rest for cells that have no
-        # slot.
+        # Share out half of the unused concurrency in advance, so that new calls need not wait for a report. Keep the other half
+        # for cells that have none yet.
         spare = math.ceil((limit - sum(chat) - sum(rest)) / 2 / len(same))
         others = (peer for peer in self.holders.values() if peer is not holder and peer.report.lane == lane)
         index = same.index(holder)
@@ -232,10 +239,10 @@ def divide(total: int, demands: Sequence[int]) -> list[int]:
 
 
 class VendorGates:
-    """All vendor gates of a platform.
+    """The concurrency and rate limiters of all model vendors that a platform calls.
 
-    Until `grows_at`, no cell gets additional slots under a configured `concurrency`, because other cells may still hold slots
-    that the previous orchestrator granted.
+    Until the time `grows_at`, no cell gets a larger share of a configured `concurrency`. After a restart, other cells may still
+    be using the shares that the previous orchestrator granted.
     """
 
     def __init__(self, grows_at: float = -math.inf) -> None:
@@ -253,7 +260,10 @@ class VendorGates:
         return shares
 
     def sweep(self, now: float) -> None:
-        """Forget unused gates and silent cells. A cell's last report may arrive after its exit, and so add the cell again."""
+        """Forget the limiters and the cells that have been idle for `FORGET_S`.
+
+        `cell_left` alone is not enough, since a cell's last report may arrive after its exit and register the cell again.
+        """
         for name, gate in list(self._gates.items()):
             gate.holders = {key: holder for key, holder in gate.holders.items() if now - holder.at < FORGET_S}
             if now > max(gate.used_at + FORGET_S, gate.rate.paused_until):

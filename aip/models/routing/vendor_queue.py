@@ -1,7 +1,9 @@
-"""The calls of one cell that wait at vendor gates (`vendor_gate.py`), and the cell's reports to the gates.
+"""Queues one cell's calls until a vendor's concurrency and rate limits admit them, and reports to the limiters
+(`vendor_gate.py`).
 
-Calls are served by rank. For new work, runs take turns, so that a small run does not wait for an entire batch. A call that the
-vendor refuses keeps its place. While the gates do not respond, the cell keeps its slots.
+Calls are served by priority. Among calls for newly started tasks and messages, runs alternate, so that a small run does not
+wait for an entire batch. A call that the vendor refuses keeps its place. While the orchestrator does not respond, the cell
+keeps its share of the concurrency limit.
 """
 
 from __future__ import annotations
@@ -23,17 +25,18 @@ from ...runtime.ports import CellLost, NotSent
 from .vendor_gate import RANKS, REPORT_S, Lane, Report, Share, VendorGates
 
 Gates = Callable[[list[Report]], Awaitable[list[Share]]]
-Place = tuple[int, int, int]  # A queue position: rank, the run's round-robin turn, and arrival number.
+# A queue position, sorted by priority, then round-robin round, then order of arrival.
+Place = tuple[int, int, int]
 
 QUIET_REPORT_S = 0.5
-IDLE_S = 2.0  # A lane releases its slots after this long without calls.
-# The maximum number of connections per lane and cell. One core cannot read more responses in time.
+IDLE_S = 2.0  # After this long without calls, a cell gives up its share of a concurrency limit.
+# The maximum number of concurrent calls from one queue of a cell. One core cannot read more responses in time.
 CONNECTIONS_MAX = 2_000
-BEGUN_MAX = 50_000  # The maximum number of started pieces of work to remember, at about 200 bytes each.
+BEGUN_MAX = 50_000  # The most tasks and messages whose queue position is remembered, at about 200 bytes each.
 
 
 class LaneQueue:
-    """The queue of one lane in this cell. `news` accumulates the next report."""
+    """This cell's queue of the calls that share one concurrency limit. `news` is its next report to the orchestrator."""
 
     def __init__(self, lane: Lane, hurry: Callable[[], None]) -> None:
         self.news = Report(lane)
@@ -43,10 +46,10 @@ class LaneQueue:
         self.quickest = math.inf  # The smallest fraction of its timeout that an answer has taken.
         self.overloaded_at = -math.inf
         self.refusing_since = math.inf
-        # The time and call of the last 429, until a later request succeeds.
+        # The time of the last 429, and a marker of the call that got it. Cleared when a later request succeeds.
         self.last_refusal: tuple[float, object] | None = None
-        self.tolerance = 0.0  # How many more 429s are tolerated without pausing the gate.
-        # For each piece of work, the queue position of its first call.
+        self.tolerance = 0.0  # How many more 429s may delay only their own call, rather than pause all calls.
+        # For each task or message that has begun, the queue position of its first model call.
         self.begun: OrderedDict[str, Place] = OrderedDict()
         self._hurry = hurry
         self._slots_max = min(CONNECTIONS_MAX, (open_files_max(os.getpid()) or 2 * CONNECTIONS_MAX) // 2)
@@ -55,7 +58,8 @@ class LaneQueue:
         self._heap: list[tuple[Place, int, asyncio.Future[AIPError | None]]] = []
         self._waiting = [0] * RANKS
         self._runs: Counter[tuple[str, str, bool]] = Counter()
-        self._turns: dict[tuple[int, str], int] = {}  # The latest round-robin turn of each run, in each rank.
+        # The last round-robin round assigned, by priority and run.
+        self._turns: dict[tuple[int, str], int] = {}
         self._served = [0] * RANKS
         self._numbers = count()
 
@@ -84,7 +88,10 @@ class LaneQueue:
         return any(self._waiting) and (self.is_paced or not self._slots) and self.pause_s < QUIET_REPORT_S
 
     def place(self, rank: int, run: str, work: str) -> Place:
-        """Return a call's queue position. Work that has begun gets `rank` and keeps its order; new work gets `rank + 1`."""
+        """Return the queue position for a call of `work`, which identifies a task or message.
+
+        If `work` has made a call before, it keeps that position, at priority `rank`. Otherwise it gets the lower `rank + 1`.
+        """
         if (first := self.begun.get(work)) is not None:
             return rank, first[1], first[2]
         rank += 1
@@ -101,9 +108,9 @@ class LaneQueue:
         return True
 
     async def enter(self, place: Place) -> AIPError | None:
-        """Wait until the call has a slot and the rate limit lets it start. The caller must then call `leave`.
+        """Wait at `place` until the concurrency and rate limits let the call start. The caller must then call `leave`.
 
-        If `give_up` is called meanwhile, return its error instead.
+        Return None, or the error that was passed to `give_up` during the wait.
         """
         if self.try_enter():
             return None
@@ -123,7 +130,7 @@ class LaneQueue:
 
     @contextmanager
     def shown(self, run: str, name: str, was_refused: bool) -> Iterator[None]:
-        """Report a call as waiting, for status displays, while the context is open."""
+        """Count a call of the agent `name` in `run` as waiting while the context is open, for status displays."""
         self._runs[run, name, was_refused] += 1
         try:
             yield
@@ -171,16 +178,19 @@ class LaneQueue:
 
     def adopt(self, share: Share) -> None:
         if self.running <= share.slots <= self._slots // 2 < self._slots:
-            self._hurry()  # Another cell is waiting for the freed slots.
+            self._hurry()  # Report soon: this cell's share was halved, so another cell is waiting for it.
         self._slots = min(share.slots, self._slots_max)
-        # Otherwise this grant was computed before the latest 429, so it is out of date.
+        # If a 429 has paused the queue since the last report, the rate limit in `share` is out of date.
         if self.news.pause_s is None:
             self._starts, self.paused_until = share.starts, self._now() + share.pause_s
         self._admit()
 
 
 class VendorQueues:
-    """The lane queues of one cell. Without `gates`, as in tests, it uses private gates."""
+    """All of one cell's queues for calls to model vendors.
+
+    `gates` sends reports to the orchestrator's limiters. Without it, as in tests, limiters in this process are used.
+    """
 
     def __init__(self, tasks: Tasks, gates: Gates | None = None) -> None:
         self._tasks = tasks
@@ -216,7 +226,8 @@ class VendorQueues:
                 last += [report for report in reports if report.is_last]
                 reports = [report for report in reports if not report.is_last]
                 self._lanes = {report.lane: self._lanes[report.lane] for report in reports}
-                with suppress(AIPError, NotSent, CellLost):  # The orchestrator is restarting.
+                # If the orchestrator is restarting, report again later.
+                with suppress(AIPError, NotSent, CellLost):
                     shares = await self._gates([*last, *reports])
                     for report, share in zip(reports, shares[len(last) :], strict=True):
                         self._lanes[report.lane].adopt(share)

@@ -65,8 +65,8 @@ def _check_home(home: Home) -> None:
     refuse_half_restored(home)
     if (group := group_of(home)) is not None and group.unfinished == RESTORE:
         raise UsageError(
-            f"the restore of {home.root} from its replicas has not ended",
-            hint="wait for `aip up --restore`, or repeat it",
+            f"cannot back up yet: the restore of {home.root} from its replicas has not ended",
+            hint="wait for `aip up --restore` to finish, or run it again if it was interrupted",
         )
 
 

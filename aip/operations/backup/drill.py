@@ -1,11 +1,11 @@
-"""Tests a backup: starts an isolated copy of it, reports its contents, and removes the copy (semantics H8).
+"""Tests a backup: starts an isolated copy of it, reports its contents, and removes the copy (guarantee H8).
 
 The copy is isolated from the outside world as follows:
 
-    effects, models, tools, triggers     all restored work is held, and a kill order refuses every other message
-    receivers, OPA, replicas, backups    the copy has only the settings in `KEPT_SETTINGS`
-    webhooks of messages                 the broker sends none in a drill
-    callers                              no gateway is opened
+- It calls no effects, models, tools or triggers: all restored work is held, and a kill order refuses every other message.
+- It has only the settings in `KEPT_SETTINGS`. So it contacts no configured receiver, OPA server or replica, and makes no backup.
+- Its broker sends no webhooks.
+- It opens no gateway, so nobody can call it.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ def drill(path: Path, by: str, on_progress: Callable[[str], None]) -> Drill:
         try:
             with closing(connect(home, start=True, on_progress=on_progress)) as platform:
                 rows, runs = platform.approvals(all=True, kinds=[RESTORED]), platform.runs()
-                platform.get(platform.shard.standing())  # The shard answers only after reading its journal.
+                # Wait until the store of agents' state has read its journal.
+                platform.get(platform.shard.standing())
                 schedules = len(platform.schedules())
             start_s = time.monotonic() - began_s
         finally:

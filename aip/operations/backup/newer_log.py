@@ -1,4 +1,5 @@
-"""Decides the fate of restored work from what the original platform's audit log records after the backup (semantics H7).
+"""Decides what to do with each restored message and run, from the original platform's audit log after the backup (guarantee
+H7).
 
     what the log shows                                             verdict
     the work has ended, as have the messages that it caused        resolved
@@ -8,8 +9,9 @@
     the work is a repeating timer whose firings have all ended     released, skipping those firings
     anything else, such as an effect by unfinished work            held
 
-An effect counts for each id in its `work`: its own message or run, and those that caused it. The log does not contain the
-results of effects, so work that has performed an effect cannot continue without a person.
+An effect's log entry lists in `work` the message or run that performed it, and those that caused that one. The effect counts
+for all of them. The log does not contain the results of effects, so a message or run that has performed an effect cannot
+continue until a person decides.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ from ...governance.audit_export.verify_export import verify_export
 from ...runtime.guard.restore_note import Action, Restore
 from ...storage.settings import Home
 
-# A message in any other state has work left, or needs a person.
+# The final states of a message. In any other state it is unfinished, or needs a person's decision.
 OVER = frozenset({"done", "cancelled", "refused"})
 STOPPED = frozenset({"cancelled", "refused", "failed", "expired"})
 # A message that was accepted within this time before a backup may be missing from the backup.
@@ -74,10 +76,12 @@ class NewerLog:
     is_complete: bool
     entries: int = 0
     ends_at_s: float = 0.0
-    effects: dict[tuple[str, str], LoggedEffect] = field(default_factory=dict)  # By agent and key.
+    # By agent and idempotency key.
+    effects: dict[tuple[str, str], LoggedEffect] = field(default_factory=dict)
     states: dict[str, str] = field(default_factory=dict)  # The last state of each message and run, by id.
     caused: defaultdict[str, dict[str, float]] = field(default_factory=lambda: defaultdict(dict))
-    claims: dict[str, str] = field(default_factory=dict)  # The work that claimed each outside event.
+    # By event id, the message or run that received the event.
+    claims: dict[str, str] = field(default_factory=dict)
     cancelled_runs: set[str] = field(default_factory=set)
     unsuccessful_runs: set[str] = field(default_factory=set)
     paused_runs: set[str] = field(default_factory=set)
@@ -175,7 +179,10 @@ class NewerLog:
                 self.not_repeated[kind] += 1
 
     def verdict(self, work: str, held: Container[str] = (), *, repeats: bool = False) -> Verdict:
-        """Decide the fate of the message, run or firing with this id. Work in `held` is judged separately."""
+        """Decide whether to release, resolve, cancel or hold the message, run or schedule firing whose id is `work`.
+
+        The ids in `held` get their own verdicts, and do not count as caused by `work`. `repeats` marks a repeating timer.
+        """
         caused, state, effects = (
             self._caused_by(work, held),
             self.states.get(work),
@@ -183,7 +190,7 @@ class NewerLog:
         )
         unfinished = [id for id in caused if self.states.get(id) not in OVER]
         if work.startswith(FIRING) and caused and not unfinished:
-            state = "done"  # A firing is done when the run or message that it started is done.
+            state = "done"  # A schedule's firing is done once the run or message that it started is done.
         is_over = not unfinished and (repeats or state in OVER)
         if caused and not is_over and self.is_complete and all(map(self._may_run_again, (work, *caused))):
             return Verdict("release", "neither it nor the work that it has caused has had an effect")
@@ -223,7 +230,10 @@ class NewerLog:
         return Verdict("release", "it has had no effect after the backup")
 
     def _may_run_again(self, work: str) -> bool:
-        """Return whether work can safely run again: it had no effect, took no part in an event, and was not stopped."""
+        """Return whether the message or run `work` can safely run again.
+
+        It must have performed no effect, must neither be nor have received an outside event, and must not have been stopped.
+        """
         marked = self._effects_of, self.claims, self._claimers
         stopped = self.cancelled_runs, self.paused_runs, self.unsuccessful_runs
         return self.states.get(work) not in STOPPED and not any(work in ids for ids in (*marked, *stopped))
@@ -273,7 +283,7 @@ def verified_entries(source: Path, home: Home, restore: Restore) -> tuple[Iterat
     else:
         raise NotFound(
             f"there is no audit log in {source}",
-            hint="name the original's data directory, a copy of its folder audit/, or an export beside its proof",
+            hint="name the original data directory, a copy of its folder audit/, or an audit export that has its proof file",
         )
     return _after_backup(entries, source, restore), is_home and Home(source).state.is_dir()
 

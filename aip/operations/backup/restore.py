@@ -128,7 +128,10 @@ def _verify(archive: ArchiveReader) -> _Verified:
 
 
 def _is_reserved(path: str) -> bool:
-    """Return whether a path is forbidden in a backup, because AIP does not own it or it describes processes or replicas."""
+    """Return whether a backup may not contain this path.
+
+    That applies to files that AIP did not write, and to its records of running processes and replicas.
+    """
     top, slash, _ = path.partition("/")
     if top == "platform":
         return kind_of(path) is Kind.TRANSIENT
@@ -137,7 +140,9 @@ def _is_reserved(path: str) -> bool:
 
 def _check_home(home: Home) -> None:
     if home.root.exists() and not home.root.is_dir():
-        raise UsageError(f"{home.root} is not a folder", hint="name the data directory with --home")
+        raise UsageError(
+            f"cannot restore into {home.root}: it is not a folder", hint="name the data directory with --home"
+        )
     if find(home) is not None:
         raise UsageError(
             f"a platform is running in {home.root}",
@@ -216,7 +221,7 @@ def _unpack(file: BinaryIO, name: str, found: _Verified, root: Path) -> None:
     for bundle in Home(root).code.glob("*/"):
         make_readable(bundle)
     for folder, changed_s in found.folders.items():
-        # The retention period for a folder of code counts from its modification time.
+        # Restore the modification time, from which the retention period of uploaded agent code is counted.
         os.utime(root / folder, (changed_s, changed_s))
 
 
@@ -261,7 +266,7 @@ def _prepare(home: Home, staged: Home, found: _Verified, report: Report, by: str
             f"bring the keys and secrets that {stores.TO_BRING.at(home)} lists before the first start"
         )
     problems = audit_problems(staged)
-    # The restore record is needed only if the backup contains work, or if a pod is waiting for the record.
+    # The `Restore` record is needed only if the backup may have runs or messages, or if a Kubernetes pod is waiting for it.
     if stores.ORCHESTRATOR.at(staged).is_dir() or IN_POD in os.environ:
         _write_record(
             staged, found.contents, is_held=report.is_held, is_intact=not problems, is_drill=is_drill
@@ -332,7 +337,7 @@ def _move_in(home: Home, staged: Home) -> None:
     with ThreadPoolExecutor(SYNC_THREADS) as threads:
         list(threads.map(_sync, (paths[at : at + SYNC_BATCH] for at in range(0, len(paths), SYNC_BATCH))))
     for folder in {(home.root / path).parent for path in moves} | {home.root.parent}:
-        with suppress(PermissionError):  # The owner may lack access to the data directory's parent.
+        with suppress(PermissionError):  # The user may not be allowed to open the data directory's parent.
             sync_folder(folder)
 
 

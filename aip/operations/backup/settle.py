@@ -1,8 +1,8 @@
-"""Applies the original platform's newer audit log to a restored data directory (`newer_log.py`, semantics H7).
+"""Brings a restored data directory up to date with the original platform's audit log (`newer_log.py`, guarantee H7).
 
-    1  without a platform    kill orders, revoked keys and removed roles, so that they apply from the first start
-    2  on the platform       effects, spending, erasures and schedules
-    3  last                  the held work, and the services that have ended
+1. Before the platform starts, reapply kill orders, key revocations and role removals, so that they apply from the first start.
+2. On the running platform, record the logged effects and spending, and repeat erasures and schedule changes.
+3. Last, resolve, cancel or release the held messages and runs, and end the services that had ended on the original platform.
 
 Each step is idempotent, so an interrupted settlement can be completed by running it again.
 """
@@ -76,7 +76,8 @@ class Settler:
             )
         later, is_home = verified_entries(source, home, restore)
         self._log = NewerLog(restore.taken_at_s, restore.is_traced and (is_complete or is_home))
-        # Only the original data directory has the keys of people who first appeared after the backup.
+        # Decrypt entries with the per-person keys of both data directories. Only the original one has the keys of people who
+        # first appeared after the backup.
         openers = [Disclosure(Vault(PersonKeyFolder(home), os.urandom), log_path(home.audit))]
         openers += [Disclosure.of(Home(source))] if is_home else []
 
@@ -124,7 +125,10 @@ class Settler:
         return result
 
     def settle(self, platform: Platform) -> Settlement:
-        """Perform the steps that need a running platform. Call `restrict` first."""
+        """Apply the log's effects, spending, erasures and schedule changes, then its verdicts on held work.
+
+        Call `restrict` first.
+        """
         self._enter_effects(platform)
         sums = [(ends_s, name, amount) for (ends_s, name), amount in self._log.sums.items()]
         for start in range(0, len(sums), ROWS_AT_ONCE):
@@ -134,7 +138,7 @@ class Settler:
         self._change_schedules(platform)
         verdicts, result = self._verdicts(platform), self._result()
         result.held = {work_of(row): verdict.why for row, verdict in verdicts if verdict.action == "hold"}
-        # Release work last, so that it cannot interact with other work that is about to be resolved or cancelled.
+        # Release last, so that released messages and runs cannot interact with those about to be resolved or cancelled.
         for action in reversed(ACTIONS):
             groups: dict[Verdict, list[ApprovalRow]] = {}
             for row, verdict in verdicts:
@@ -160,9 +164,11 @@ class Settler:
 
     def _verdicts(self, platform: Platform) -> list[tuple[ApprovalRow, Verdict]]:
         rows = platform.approvals(all=True, kinds=[RESTORED])
-        held = {work_of(row): bool(row["name"]) for row in rows}  # Only a repeating timer has a name.
+        # True marks a repeating timer: only it has a name.
+        held = {work_of(row): bool(row["name"]) for row in rows}
         verdicts = {work: self._log.verdict(work, held, repeats=repeats) for work, repeats in held.items()}
-        # If a run does not resume, hold its parent too. The parent would see the child as failed, and might start it again.
+        # If a child run is not released, hold its parent run too. Otherwise the parent would see the child as failed, and might
+        # start it again.
         for row in rows:
             parent = row["requested_by"].removeprefix("run/")
             is_stuck = not row["message"] and verdicts[work_of(row)].action != "release"

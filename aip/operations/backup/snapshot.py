@@ -1,19 +1,19 @@
 """Takes a consistent snapshot of a data directory, without stopping its writers and without writing to it.
 
 No copying order is safe, because journals refer to each other cyclically: an agent sends a message and then checkpoints, and
-the broker marks a message as done after its recipient's checkpoint. So this is a snapshot by double collect (Afek et al.,
-"Atomic Snapshots of Shared Memory", 1993): if no file changed between two checks of all files, they had these contents
-together.
+the broker marks a message as done after its recipient's checkpoint. So this module uses "double collect" (Afek et al., "Atomic
+Snapshots of Shared Memory", 1993): if no file changed between two checks of all files, then all files had these contents at the
+same instant.
 
-    1  walk      Old files are copied at once. Recent ones are *pinned*: a small one is read, and a large one is opened and its
-                 size noted. AIP only appends to large files or replaces them, so a pin outlasts compaction and retention.
-                 Agents change their own files in place, so those are pinned by a copy (`own_files.py`).
-    2  settle    Files that have changed since are pinned anew, until a check finds no change. That is the snapshot's instant.
-    3  drain     The pins are copied. A later copy of a path replaces an earlier one.
+1. Scan. Old files are copied at once. Recent files are *pinned*, that is, captured for a later copy: a small file is read, and a
+   large one is opened and its size noted. AIP only appends to large files or replaces them, so the open file keeps those bytes
+   through compaction and deletion. Agents change their own files in place, so those are pinned by a copy (`own_files.py`).
+2. Repeat. Files that have changed since are pinned again, until a check finds no change. That check is the snapshot's instant.
+3. Copy. The pinned files are written to the backup. A later copy of a path replaces an earlier one.
 
 With inotify(7) a check takes microseconds for a directory of any size, since the kernel queues an event before the writer's
-system call returns. Folders without a watch (all on macOS; beyond the limit on Linux) are compared by stat(2) after the
-instant. That succeeds only if they stay unchanged during the comparison.
+system call returns. Some folders have no inotify watch: all on macOS, and those beyond the limit on Linux. After the snapshot's
+instant they are compared by stat(2) with their last scan, and the check succeeds only if they are still unchanged.
 
 Limit: inotify does not see writers on other machines, as on a network file system, nor writes through mmap(2).
 """
@@ -42,11 +42,12 @@ if TYPE_CHECKING:
 RECENT_S = 60.0  # A file that changed this recently is likely to change again.
 # Small files are read at once, since erasing a key overwrites its file in place.
 SMALL_BYTES_MAX = 16 * 2**10
-PINS_MAX = 4_000  # The maximum number of files held for later copying. Beyond it, the oldest is copied early.
+# The most files that are kept open or in memory to be copied later. Beyond it, the oldest is copied early.
+PINS_MAX = 4_000
 CHUNK_BYTES = 2**20
 LOOK_EVERY_S = 0.05  # Events are read often, since the kernel queues only 16,384.
 SETTLE_WITHIN_S = 300.0
-# The maximum number of pinned files if the open-file limit is unknown. That limit is 256 on macOS.
+# The most files to keep open for later copying if the open-file limit is unknown. That limit is 256 on macOS.
 _PINS_ANYWHERE = 100
 _GONE = (FileNotFoundError, NotADirectoryError)
 _FOLDER = 0  # The change stamp that all folders have (see `_stamp_of`).
@@ -75,7 +76,7 @@ class _Pin:
 
 
 class _Events:
-    """Watches folders with inotify. Uses at most half of the user's watches, since a replicator needs some too."""
+    """Watches folders with inotify. By default it uses half of the user's inotify watches, since replication needs some too."""
 
     def __init__(self, watches_max: int | None) -> None:
         self._inotify: INotify | None = None
@@ -89,7 +90,7 @@ class _Events:
                 self._inotify, self._flags = INotify(), flags
 
     def watch(self, root: str, folder: str, *, is_busy: bool) -> bool:
-        """Watch a folder, and return whether that worked. A busy folder may exceed the watch limit."""
+        """Watch a folder, and return whether that worked. With `is_busy`, it is watched even if `_watches_max` is reached."""
         if self._inotify is None or (len(self._folders) >= self._watches_max and not is_busy):
             return False
         flags = self._flags
@@ -174,7 +175,7 @@ class Snapshot:
         while self._pins:
             self._pins.popitem()[1].file.close()
 
-    # Changes
+    # Detecting changed files
 
     def _look(self) -> None:
         self._looked_at_s = time.monotonic()
@@ -214,7 +215,7 @@ class Snapshot:
                 return _stamp(status)
         return None
 
-    # The walk
+    # Scanning folders
 
     def _refresh(self, path: str) -> None:
         if path and _parent(path) not in self._stamps:
@@ -225,7 +226,7 @@ class Snapshot:
             self._pin(path)
 
     def _scan(self, folder: str, *, is_busy: bool) -> None:
-        # A watched folder keeps its watch.
+        # Treat a folder that is already watched as busy, so that the limit on watches cannot mark it as unwatched.
         is_busy |= folder in self._stamps and folder not in self._unwatched
         try:
             # Watch before listing, so that a file created in between is either listed or reported by an event.
@@ -253,7 +254,10 @@ class Snapshot:
                 self._pin(path)
 
     def _list(self, folder: str) -> list[str]:
-        """Return a folder's wanted paths in reverse order, so that `state/` and the newest runs get their watches first."""
+        """Return the paths to back up in a folder.
+
+        They are in reverse alphabetical order, so that `state/` and the newest runs are watched before inotify watches run out.
+        """
         wanted: set[str] = set()
         with os.scandir(self._root + folder) as entries:
             for entry in entries:
@@ -275,7 +279,7 @@ class Snapshot:
         if (pin := self._pins.pop(path, None)) is not None:
             pin.file.close()
 
-    # Pins
+    # Capturing and copying files
 
     def _pin(self, path: str) -> None:
         self._keep_up()
@@ -309,7 +313,7 @@ class Snapshot:
             self._copy(next(iter(self._pins)))
 
     def _drain(self) -> bool:
-        """Copy all pinned files. Return False if a file was truncated in the meantime."""
+        """Copy all captured files to the sink. Return False if a file was truncated since it was captured."""
         return all([self._copy(path) for path in list(self._pins)])  # noqa: C419 - the list prevents short-circuiting
 
     def _copy(self, path: str) -> bool:

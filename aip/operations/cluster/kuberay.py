@@ -16,7 +16,7 @@ from .spec import ClusterSpec
 KINDS = ("cluster", "service", "job", "secret")
 RAY = "2.61.0"  # Must match the image's Ray version, since the operator's commands depend on it.
 HOME = "/var/lib/aip"
-BROUGHT = "/run/aip"  # The mount point of the keys and secrets for a restore.
+BROUGHT = "/run/aip"  # Where the pod mounts the Secrets with the keys and secrets that a restore needs.
 GATEWAY_PORT = 8000
 GRACE_S = 60  # The time from SIGTERM to SIGKILL.
 # The part of `GRACE_S` in which a worker's agents move to other nodes. The rest is for Ray to shut down.
@@ -198,7 +198,8 @@ _UP = f"until (exec 3<>/dev/tcp/127.0.0.1/{node.PORT}) 2>/dev/null; do sleep 1; 
 _GATEWAY_UP = f" && aip gateway up --host 0.0.0.0 --port {GATEWAY_PORT} --replicas 3"
 
 
-# A Secret's files are read-only and readable by the pod's group, so they are copied into an empty data directory.
+# Copy the mounted keys and secrets into the data directory if it has no state yet. They cannot be used in place, since a
+# Secret's files are read-only and readable by the pod's whole group.
 _BRING = (
     f"for file in {BROUGHT}/*/*; do name=${{file#{BROUGHT}/}}; "
     "case $name in keys/effects.key|keys/issuer.pem|keys/identity.pem) name=platform/${name#*/};; esac; "
@@ -208,7 +209,10 @@ _BRING = (
 
 
 def _start(spec: ClusterSpec, then: str) -> str:
-    """Return the head's start command. With replicas it waits for workers and keys, so it runs in the background."""
+    """Return the command that starts the platform on the head, followed by `then`.
+
+    With replicas, the command must wait for worker nodes and keys, so it runs in the background.
+    """
     if spec.replicas == 1:
         return f"{_UP}{then}"
     up = f"{_UP} --replicas {spec.replicas} --restore-if-lost"

@@ -28,7 +28,7 @@ from .spec import ClusterSpec, Provider
 Json = Mapping[str, Any]
 LINE_CHARS = 110
 OPERATOR = "Deployment"  # The kind by which KubeRay's operator is recognised among the definitions.
-# Prefer the C loader, since each definition is a megabyte.
+# Prefer the faster C loader, since each of KubeRay's CustomResourceDefinitions is a megabyte of YAML.
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
@@ -112,10 +112,12 @@ def _problems(document: Any, known: Mapping[tuple[str, str], Json], gates: Colle
         if is_of_ray and not problems:
             problems = [f"{kind[1]} {problem}" for problem in kuberay_rules.problems(document, gates)]
         if kind not in known and not problems:
-            of_ray = f"kubectl get crd {kind[1].lower()}s.ray.io -o yaml >crd.yaml, then --crd crd.yaml"
+            of_ray = f"fetch it with kubectl get crd {kind[1].lower()}s.ray.io -o yaml >crd.yaml, then pass --crd crd.yaml"
             raise NotFound(
                 f"not checked: there is no schema for a {kind[1]} of {kind[0]}",
-                hint=of_ray if is_of_ray else "kubectl apply --dry-run=server -f FILE",
+                hint=of_ray
+                if is_of_ray
+                else "let the cluster check it: kubectl apply --dry-run=server -f FILE",
             )
         yield from problems
     else:
@@ -131,7 +133,7 @@ def _schema_problems(schema: Json, document: Json, prefix: str) -> Iterator[str]
 
 
 def _ray_stop(document: Json) -> Iterator[str]:
-    """Report start commands that run `ray stop`, which Ray's schema allows and its defaults contain."""
+    """Yield a problem for each list of start commands that would run `ray stop`, as Ray's default commands do."""
     for key in ("head_start_ray_commands", "worker_start_ray_commands"):
         commands = document.get(key)
         if commands is None:
@@ -171,7 +173,8 @@ def _listed(source: str) -> Iterator[Json]:
                 OPERATOR,
             ):
                 raise UsageError(
-                    "this is not a CustomResourceDefinition", hint="kubectl get crd NAME -o yaml"
+                    "this is not a CustomResourceDefinition",
+                    hint="fetch one with: kubectl get crd NAME -o yaml",
                 )
             yield resource
 

@@ -39,12 +39,12 @@ ENDED_KEPT = {
 }
 _LISTENS = f"(exec 3<>/dev/tcp/127.0.0.1/{PORT}) 2>/dev/null"
 _FILES = f"ulimit -n {OPEN_FILES} || true"  # This fails if the hard limit is lower, but Ray still starts.
-# `ray start --block` exits if its raylet fails, but hangs forever if the raylet exits cleanly.
+# A shell loop that waits until the raylet exits. `ray start --block` alone hangs forever if the raylet exits cleanly.
 _UNTIL_RAYLET_ENDS = (
     'until raylet=$(grep -ls "(raylet) . $! " /proc/[0-9]*/stat) || [ ! -d /proc/$! ]; do sleep 1; done; '
     'while [ -e "$raylet" -a -d /proc/$! ]; do sleep 1; done'
 )
-# The folder on each node with the token and certificates, which rsync copies over ssh.
+# The folder on each node for Ray's auth token and TLS certificates. `ray up` copies it there with rsync over ssh.
 SECRETS = "~/.aip/ray"
 REDIS_PASSWORD = "redis_password"  # noqa: S105  # A file in SECRETS, if Redis needs a password.
 
@@ -126,7 +126,10 @@ def head_resources() -> Mapping[str, int]:
 
 
 def worker_resources(slots: int, *, edge: bool = False) -> Mapping[str, int]:
-    """Return a worker's resources. Slots are either all edge or all normal, so only agents that request an edge node use one."""
+    """Return the Ray resources of a worker node that has room for `slots` agents.
+
+    An `edge` node has only `edge_slots`, so only agents that request an edge node run on it.
+    """
     return {"edge_slots" if edge else "agent_slots": slots}
 
 

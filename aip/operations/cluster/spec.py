@@ -18,7 +18,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_valida
 
 from ...errors import UsageError
 
-# The default number of agents per node: four cells of 500, which fit well on one core and in 400 MB.
+# The default number of agents per node. Four cells of 500 agents each fit well on one core and in 400 MB.
 SLOTS = 2_000
 # Follows the naming rules of Kubernetes, which are the strictest of all providers, and leaves room for suffixes.
 NAME = r"^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$"
@@ -128,7 +128,7 @@ class ClusterSpec(_Part):
             raise ValueError("say where AIP is on the nodes: set exactly one of `image` and `environment`")
         if self.tls and self.provider is Provider.KUBERAY:
             raise ValueError(
-                "KubeRay makes certificates itself: use `tlsOptions` and its feature gate RayClusterMTLS"
+                "`tls` is not allowed: KubeRay makes certificates itself: use `tlsOptions` and its feature gate RayClusterMTLS"
             )
         if self.replicas != 1:
             self._check_replicas()
@@ -139,7 +139,7 @@ class ClusterSpec(_Part):
             raise ValueError("replicas must be 1, 3 or 5")
         if self.provider is not Provider.KUBERAY:
             raise ValueError(
-                "with `ray up`, ask for replicas on the head: aip up --address auto --replicas 3"
+                "`replicas` works only with KubeRay; with `ray up`, run this on the head: aip up --address auto --replicas 3"
             )
         if not self.redis:
             raise ValueError(
@@ -165,7 +165,7 @@ class ClusterSpec(_Part):
 
     @property
     def secrets(self) -> str:
-        """The folder on the launching machine with the cluster's token and keys."""
+        """The folder, on the machine that runs `ray up`, that holds Ray's auth token and the TLS keys."""
         return f"{self.folder}/{self.name}"
 
 

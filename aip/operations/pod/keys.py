@@ -50,7 +50,10 @@ class KeySecret:
         return data.get(TOKEN, b"").decode()
 
     async def take_over(self, *, with_files: bool) -> str:
-        """Store and return a new token, then fetch the files, which the former head can no longer change."""
+        """Write a new Ray token to the Secret and return it, which stops the former head's writes.
+
+        With `with_files`, then copy the key files from the Secret to this pod.
+        """
         self._token, self._stored = secrets.token_hex(32), None
         await self._replace(await self._api.get(SECRETS, self._name), TOKEN, self._token.encode())
         await self.fetch(with_files=with_files)

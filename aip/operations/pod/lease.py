@@ -26,11 +26,12 @@ ANNOTATION = "aip.io/head"
 class Notes(msgspec.Struct, frozen=True, omit_defaults=True):
     """The platform state that the head publishes. Other versions read it during a rollout, so fields may only be added."""
 
-    group: str = ""  # The id of the Raft group, once it is founded.
-    writer: str = ""  # The pod whose data directory wrote to the group last, if that is certain.
-    # The remaining fields are reset when the holder's term ends.
+    group: str = ""  # The id of the replicas' Raft group, or "" until the group is created.
+    writer: str = ""  # The pod that last wrote to the replicas as the head, or "" if that is uncertain.
+    # The fields from here on are reset when the head stops holding the Lease.
     term: str = ""  # A random id, which is new each time the Lease is taken.
-    ip: str = ""  # The head's address, set once the Secret has its Ray token.
+    # The head's IP address. It is set only after the head has written its Ray token to the Secret.
+    ip: str = ""
     versions: dict[str, str] = {}
     is_serving: bool = False
     members: tuple[str, ...] = ()  # The nodes whose Raft members vote and have caught up.
@@ -45,7 +46,7 @@ class Lease:
         self._stored: Json = {}
         self._unchanged_since_s: float | None = None
         self._own_term = ""
-        self._first_term: str | None = None  # The term that was seen on the first read.
+        self._first_term: str | None = None  # The `Notes.term` in the Lease when this process first read it.
         # The notes last read or, while this pod holds the Lease, the notes to write next.
         self.notes = Notes()
 
@@ -73,7 +74,8 @@ class Lease:
             if self.is_held and await self._write(self.notes, self._pod):
                 return
             self._read(await self._api.get(LEASES, self._name))
-            # The write conflicted with a change to another field, or an earlier response was lost.
+            # If this pod still holds the Lease, the write failed only because another field had changed, or because the
+            # response to an earlier write was lost. So write again.
             if self.is_held:
                 await self._write(self.notes, self._pod)
             elif may_take and self._is_free():
@@ -104,8 +106,8 @@ class Lease:
         self.notes = notes
 
     def _is_free(self) -> bool:
-        # Kubernetes runs one container per pod name. So if the first read shows this pod as holder, that was a process that has
-        # exited.
+        # The Lease is also free if this pod has held it since before this process started. Kubernetes runs one container per
+        # pod name, so the process that took the Lease has exited.
         if not self.holder or (self.holder == self._pod and self.notes.term == self._first_term):
             return True
         duration_s = self._spec.get("leaseDurationSeconds") or DURATION_S
@@ -113,8 +115,8 @@ class Lease:
 
     async def _take(self) -> None:
         self._own_term = os.urandom(8).hex()
-        # Any pod other than the last writer starts with a restore. That invalidates the last writer's data, even if the restore
-        # fails.
+        # Clear `writer` unless it is this pod. Any other new head first restores from the replicas, which invalidates the
+        # previous head's local data even if the restore fails.
         notes = Notes(self.notes.group, self._pod if self.notes.writer == self._pod else "", self._own_term)
         transitions = self._spec.get("leaseTransitions", -1) + 1
         if await self._write(notes, self._pod, acquireTime=_now(), leaseTransitions=transitions):

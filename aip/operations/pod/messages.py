@@ -21,7 +21,7 @@ class Start(msgspec.Struct, frozen=True):
     ip: str
     token: str
     slots: int
-    is_writer: bool  # Whether this data directory has all the replicas' data, and so needs no restore.
+    is_writer: bool  # Whether this pod was the last head, so that its data is current and needs no restore.
     is_first: bool  # Whether no Raft group is known yet.
 
 

@@ -1,7 +1,7 @@
 """Copies settings and access keys from a mounted Secret into the head's data directory.
 
-A file is copied only when its content changes, so a later edit on the head persists until the Secret changes again. An invalid
-file is never copied, because it would be replicated and prevent every later head from starting.
+A file is copied only when its content in the Secret changes, so an edit of the head's copy persists until then. An invalid file
+is never copied, because it would be replicated and prevent every later head from starting.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class MountedFiles:
         self._refused: set[str] = set()
 
     def copy(self, record: Record | None = None) -> None:
-        """Copy the files that have changed. Projects and access keys need `record`, for their audit entries."""
+        """Copy the files that have changed. The file of projects and access keys is skipped without `record`, which audits it."""
         path = stores.MOUNTED.at(self._home)
         copied = msgspec.json.decode(path.read_bytes(), type=dict[str, str]) if path.exists() else {}
         for name in (*SETTINGS, PurePath(stores.PROJECTS.path).name):

@@ -1,4 +1,4 @@
-"""The Ray node that a pod runs while it is not the head. It lives as long as the head's Ray does."""
+"""The Ray node that a pod runs while it is not the head. The node stops when the Ray head process stops."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ..cluster.node import PORT, SILENCE
 
 # The time for the node's agents to move. Its Raft member never exits, so Ray always waits this long.
 DRAIN_S = 20
-END_S = 5  # The time for Ray to exit after draining.
+END_S = 5  # The extra seconds that Ray gets to exit after `DRAIN_S`.
 
 
 class Node:
@@ -31,7 +31,7 @@ class Node:
         self._scratch = Home.find(folder)
         write_private(self._scratch.root / "token", token.encode())
         options = LaunchOptions(slots_per_node=slots, ray_environment=SILENCE)
-        # Use the head's node number, so that the pod has the same replica folder in both roles.
+        # Use the same node number as the head, 0. The replica's folder is named after it, and must not change with the role.
         environment = {NODE_NUMBER: "0", "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": str(DRAIN_S)}
         self._process, self._node = local_nodes.begin(self._record, options, environment=environment)
 

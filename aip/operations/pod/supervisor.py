@@ -61,7 +61,7 @@ class Pod:
     slots: int
     home: Home
     mounted: Path
-    # If set, only a pod with restored data takes the Lease until a group exists.
+    # If set, the first head must be a pod into which a backup was restored. Other pods do not take the Lease before that.
     awaits_restore: bool = False
 
     def __post_init__(self) -> None:
@@ -98,7 +98,8 @@ class Supervisor:
         self._versions = versions_here()
         self._writing = asyncio.Lock()  # Serialises writes to the Lease.
         self._is_ending = False
-        self._has_joined = False  # Never reset once true, so that a rollout can proceed to the next pod.
+        # Whether this pod forwards requests. It stays true, so that a rollout can proceed.
+        self._has_joined = False
         self._resting_until_s = 0.0
         self._new_until_s = 0.0 if self._has_replica() else time.monotonic() + NEWCOMER_S
         self._standby: asyncio.subprocess.Process | None = None
@@ -156,7 +157,7 @@ class Supervisor:
 
     @property
     def _is_first(self) -> bool:
-        """Whether the pods have no platform yet."""
+        """Whether the Lease has been read and shows that no pod has created the platform's Raft group yet."""
         return self._lease.is_known and not self._lease.notes.group
 
     @property
@@ -188,18 +189,18 @@ class Supervisor:
             await self._attempt("Lease", self._lease.release())
 
     def _note_members(self, own: str, notes: Notes) -> None:
-        """Start forwarding once this pod's Raft member has caught up, or the group is complete without it."""
+        """Start forwarding requests once this pod's replica, on the node `own`, has caught up, or enough other replicas have."""
         is_settled = own in notes.members or len(notes.members) >= REPLICAS
         if own and notes.is_serving and is_settled and not self._has_joined:
             self._has_joined = True
             say(f"ready at port {self._pod.port}")
 
     def _is_of(self, group: str) -> bool:
-        """Return whether the data directory has no Raft group, or belongs to this group."""
+        """Return whether this pod's data directory belongs to the Raft group with the id `group`, or to no Raft group."""
         record = group_of(self._pod.home)
         return record is None or record.group == group
 
-    # The head
+    # Running as the head
 
     async def _head_process(self) -> asyncio.subprocess.Process:
         """Return the standby process for this pod's next term as the head, starting it if needed."""
@@ -208,7 +209,8 @@ class Supervisor:
                 *(sys.executable, "-P", "-m", "aip.operations.pod.head"),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
-                start_new_session=True,  # A restore runs as a child, which must be killed with this process.
+                # Use a process group, so that a restore subprocess is killed with it.
+                start_new_session=True,
             )
         return self._standby
 
@@ -239,7 +241,7 @@ class Supervisor:
             await self._end_head(process)
 
     async def _watch_head(self, reports: asyncio.StreamReader, former_group: str) -> str:
-        """Publish the head's reports until its term must end, and return the reason."""
+        """Publish the head process's status `reports` in the Lease until this pod must stop being the head. Return the reason."""
         deadline_s, has_started = time.monotonic() + STEP_WITHIN_S, False
         while self._lease.is_held and not self._is_ending:
             if time.monotonic() > deadline_s:
@@ -271,7 +273,8 @@ class Supervisor:
         self._lease.note(group=group, writer=self._pod.name, is_serving=True)
         await self._renew()
         say("the platform serves")
-        if former_group in ("", group):  # The restore has set aside an older state of the same platform.
+        # Delete the data that the restore moved aside, unless it is another platform's.
+        if former_group in ("", group):
             await asyncio.to_thread(shutil.rmtree, self._pod.home.root / SET_ASIDE, ignore_errors=True)
 
     async def _end_head(self, process: asyncio.subprocess.Process) -> None:
@@ -289,14 +292,15 @@ class Supervisor:
         finally:
             await _kill(process)
 
-    # A node
+    # Running as a node
 
     def _follows(self, head: Notes) -> bool:
         return self._lease.notes.term == head.term and not self._is_ending
 
     async def _follow(self, head: Notes) -> None:
         if difference := version_difference(head.versions, self._versions):
-            # Ray would reject this node. The rollout must continue until the new version has a majority.
+            # Ray would reject a node of another version. Still forward requests, so that this pod counts as ready and the
+            # rollout continues until the new version has a majority.
             say(f"only forwarding to the head {self._lease.holder}: {difference}")
             while self._follows(head):
                 self._has_joined |= self._lease.notes.is_serving
@@ -342,7 +346,10 @@ async def _kill(process: asyncio.subprocess.Process) -> None:
 
 
 def forget_superseded(home: Home) -> None:
-    """Delete this pod's state as a former head. It is never used again, and would retain data that is erased later."""
+    """Delete the platform state that this pod wrote while it was the head.
+
+    That state is never used again, and later erasures of data would not reach it.
+    """
     if home.is_replicated:
         set_aside(home)
         shutil.rmtree(home.root / SET_ASIDE, ignore_errors=True)
