@@ -152,7 +152,7 @@ class AuditLog(Process):
             await self._sync()
 
     def _keep(self, first: int, flushes: dict[bytes, bytes]) -> None:
-        """Store the messages that the entries refer to. If that fails, the log continues without them."""
+        """Store the per-message records that the audit entries from index `first` on summarise. A failure is only reported."""
         try:
             self._message_records.keep(first, flushes)
         except OSError as error:
@@ -187,7 +187,7 @@ class AuditLog(Process):
                 async with asyncio.timeout(CHECKPOINT_EVERY_S):
                     await self._many_unsigned.wait()
             except TimeoutError:
-                pass  # Few entries arrived within the interval; sign them anyway.
+                pass  # Sign the new entries, however few they are.
             self._many_unsigned.clear()
             if self._writer.size > self._writer.signed:
                 try:
@@ -292,7 +292,7 @@ class AuditLog(Process):
 
     async def closing(self) -> None:
         await self._sign()
-        # The audit feed is flushed later through `_append`, so the log file must stay open.
+        # Do not close the log file: this process still appends its own audit events after this hook.
 
 
 def _catch_up(folder: Path) -> None:

@@ -78,7 +78,7 @@ class PaidCalls:
         self._in_use: set[str] = set()  # Payments of requests in progress.
         self._settling: dict[str, asyncio.Task[Outcome]] = {}
         self._asked: dict[str, _Asked] = {}
-        self._answered: dict[str, asyncio.Event] = {}  # Set when the answer is sent.
+        self._answered: dict[str, asyncio.Event] = {}  # By sale id; set once its answer is sent.
 
     async def close(self) -> None:
         for facilitator in self._facilitators.values():

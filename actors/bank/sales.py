@@ -66,7 +66,7 @@ class Sales:
         self.projects = ProjectStore(bank.site.home)
         self.cell = OnDemandCell(self._client)
         self.stakes = Stakes(bank, books, self.projects)
-        self._running: dict[str, asyncio.Task[Any] | None] = {}  # By buyer, offer and idempotency key.
+        self._running: dict[str, asyncio.Task[Any] | None] = {}  # The task of each sale in progress.
         self._types: dict[tuple[str, str], tuple[str, float]] = {}  # (name, project) -> (type, expiry time)
 
     async def buy(

@@ -73,7 +73,7 @@ class Stakes:
         self._turns: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
         # Schemas are cached by type and capability, since a type's declaration never changes.
         self._schemas: dict[tuple[str, str], UntrustedSchema] = {}
-        self._kept: Counter[tuple[str, str]] = Counter()  # Good answers since the last bad one.
+        self._kept: Counter[tuple[str, str]] = Counter()  # (offer, buyer) -> good answers in a row
 
     @handles(BankClient.stake)
     async def _stake(self, offer: str, usd_micro: int, by: str) -> None:

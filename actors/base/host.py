@@ -59,7 +59,7 @@ class ProcessHost(ABC):
     def exit(self) -> None:
         """End the calling process, as the last step of its `leave`."""
 
-    # The platform
+    # Control of the whole platform, and facts about its nodes
 
     @abstractmethod
     def restart_orchestrator(self) -> None: ...

@@ -73,7 +73,7 @@ GC_THRESHOLDS = 20_000, 2, 10
 ENFORCER_FROZEN_S = 10.0
 # Unauthenticated requests are audited at most this often, so that they cannot fill the log.
 REFUSALS_NOTED_EVERY_S = 1.0
-REASONS_NOTED_MAX = 16  # The maximum number of distinct refusal reasons in one such audit entry.
+REASONS_NOTED_MAX = 16  # The maximum number of distinct reasons in one audit entry about refused requests.
 
 
 class _RayRequest(NamedTuple):

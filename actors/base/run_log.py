@@ -56,7 +56,7 @@ from aip.storage.at_rest.lines import LineWriter, has_sealed, line_opener
 LINE_CHARS_MAX = 8_000
 LOG_BYTES_MAX = 64 * 2**20
 OPEN_FILES_MAX = 64
-# The maximum number of buffered partial lines, two for each agent of a cell. Beyond it, the oldest is written.
+# The limit for buffered partial lines: one on stdout and one on stderr per agent of a cell. Beyond it, the oldest is written.
 PARTIAL_LINES_MAX = 1_000
 # A partial line is buffered this long after its turn ends, since the turn's threads may still print.
 HALF_LINE_S = 0.05
@@ -76,7 +76,7 @@ def begin_new_log(path: Path) -> None:
             return
         folder = os.open(path.parent, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            # Lock the folder, because writers of an encrypted log lock the file itself.
+            # Lock the folder instead of the log file, whose lock the writers of an encrypted log already use.
             fcntl.flock(folder, fcntl.LOCK_EX)
             if path.stat().st_size > LOG_BYTES_MAX // 2:
                 path.replace(path.with_name(OLD_LOG_FILE))
@@ -115,7 +115,7 @@ def remove_lines(
             count += len(lines) - len(kept := [*filter(stays, lines)])
             if len(kept) < len(lines) and not dry_run:
                 write_private(path, b"".join(line for line in kept if line.endswith(b"\n")), replace=True)
-                with path.open("ab", buffering=0) as new:  # Copy the lines appended meanwhile.
+                with path.open("ab", buffering=0) as new:  # Add lines logged during the rewrite.
                     new.write(b"".join(line for line in file if line.endswith(b"\n") and stays(line)))
     return count
 
@@ -129,7 +129,7 @@ class RunLogs:
         self._files: dict[str, LineWriter] = {}
         self._partial_lines: dict[
             tuple[Any, str], tuple[str, float]
-        ] = {}  # (turn, level) -> text, time of its last part
+        ] = {}  # (turn, log level) -> (the text so far, the time of the last write)
         self._lock = threading.RLock()
         # Without a loop, partial lines are written at exit.
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -152,8 +152,8 @@ class RunLogs:
         register_after_fork(self, lambda logs: Finalize(None, logs.flush, exitpriority=0))
 
     def _forked(self) -> None:
-        self._lock = threading.RLock()  # The thread that held the lock does not exist in the child.
-        self._partial_lines.clear()  # The parent process writes them.
+        self._lock = threading.RLock()  # After a fork, no thread would release the inherited lock.
+        self._partial_lines.clear()  # After a fork, only the parent writes the buffered lines.
         self._loop = None
 
     def write(self, level: str, text: str, turn: Any = None) -> bool:
@@ -191,7 +191,7 @@ class RunLogs:
             "text": text[:LINE_CHARS_MAX],
         }
         if owner := next(filter(None, map(conversation_owner, callers)), ""):
-            # A caller is this person's conversation, whose content the line may reveal.
+            # The work is done for this person's private conversation, whose content the log line may reveal.
             entry["owner"] = owner
         elif person:
             entry["person"] = person
@@ -203,7 +203,7 @@ class RunLogs:
                 raise
 
     def _append(self, run: str, line: bytes) -> None:
-        # Otherwise another thread could close the file, and reuse its descriptor for another run.
+        # Without the lock, another thread could close the file mid-write, and reuse its descriptor for another run's log.
         with self._lock:
             file = self._open(run)
             if not file.has_room(LOG_BYTES_MAX // 2):
@@ -351,7 +351,7 @@ def capture(runs: Path, clock: Clock) -> None:
 
 
 def listening(runs: Path, clock: Clock) -> Callable[[], None]:
-    """Send only `ctx.log` and the tracebacks of turns to the runs' logs. Return a function that undoes this."""
+    """Copy `ctx.log` lines and turns' tracebacks, but not printed output, to the runs' logs. Return a function to stop that."""
     handler = RunLogHandler(logs := RunLogs(runs, clock))
     handler.setFormatter(logging.Formatter("%(message)s"))
     loggers = logging.getLogger("aip.agent"), logging.getLogger(FAILURES)

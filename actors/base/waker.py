@@ -19,7 +19,7 @@ class Waker:
 
     def __init__(self, process: Process, cell: Callable[[], Cell]) -> None:
         self._process = process
-        self._cell = cell  # A function that returns the sender's cell, where undelivered messages wait.
+        self._cell = cell  # Returns the cell that buffers this process's undelivered messages.
         self._waking: set[str] = set()
 
     def wake(self, address: str) -> None:

@@ -241,7 +241,7 @@ class BrokerChat:
         target = _turn_of(chat, turn)
         if all(chat.turns[at] is not target for at in chat.branch()):
             project.turns.stop(turn)
-        # A turn has `pauses` if a later turn has overtaken it. The closed stream may then have been opened for that later turn.
+        # Ignore the disconnect if a later turn overtook this one (`pauses`): the reader may have been waiting for that turn.
         elif not target.pauses:
             project.turns.leave(chat, target, stops)
 
@@ -284,8 +284,8 @@ class BrokerChat:
         first = chat_order.blocker(chat, turn) or turn
         is_at_work = turn.state in OPEN and first.state not in WAITS
         behind = log.after(cursor)
-        # Reset an unknown cursor, unless it is merely ahead of the log: after a broker crash, the new attempt produces the same
-        # output again and will reach it.
+        # Restart the reader if its cursor is not in the turn's log. A cursor beyond the end of a running turn's log is kept:
+        # after a broker crash, the new attempt repeats the output and will reach that position.
         if behind is None and not (is_at_work and cursor.position > log.end.position):
             cursor = Cursor()
             events.append({"type": "reset", "cursor": str(cursor)})
@@ -451,19 +451,19 @@ class BrokerChat:
     async def _delete(self, who: Who, conversation: str) -> None:
         project, chat = self._find(who, conversation)
         mark, first = chat.key.rpartition("+")[2], self._store.partitions.first
-        # The conversation is deleted last, so that a retry after a crash still finds it and its timers.
+        # Erase the timers in partition 0 before the conversation, so that a retry after a crash can still find them.
         while first:
             await first.erase_of_chat(who.tenant, mark)
             project, chat = self._find(who, conversation)
             if not (turns := _of_chat(project.messages, mark)):
                 break
-            await project.delivery.erase(turns)  # These turns may have set a new timer, so repeat the loop.
+            await project.delivery.erase(turns)  # Loop again: these turns may have set a new timer.
         ids = _of_chat(project.messages, mark)
         project.delivery.write(project.messages.chats.delete(chat))
         await project.delivery.erase(ids)
         await project.files.erase_released()
         await project.journal.compact()
-        # Erase again: a timer may have been on its way to the first partition when its turn was cancelled.
+        # Erase the timers again: a cancelled turn may have sent one that reached partition 0 only after the first erasure.
         if first:
             await first.erase_of_chat(who.tenant, mark)
 
@@ -537,7 +537,8 @@ def _place(
     place = chat_branches.find(known, sender, user, agent, given, prompt, now) if given else None
     if place is None:
         return None, None
-    # Without a front end (`branch`), a history that diverges starts a new conversation, which the program continues by its id.
+    # A front end sets `branch`, and stays in the conversation if its history diverges. Other clients then get a new
+    # conversation.
     goes_on = branch or (
         place.known == len(given) and not place.reach and (place.is_last or place.repeats(prompt))
     )
@@ -548,7 +549,7 @@ def _place(
 def _give_way(project: ProjectMessages, chat: Chat, *, is_front_end: bool, is_named: bool) -> None:
     """Stop the earlier turns that the user abandoned by sending the newest turn.
 
-    A turn that has told its reader that it waits, such as for an approval, is stopped only if the newest turn replaces it.
+    A turn whose reader was told to wait, such as for an approval, is stopped only if the newest turn is on another branch.
     """
     earlier = chat.open_turns()[:-1]
     on_branch = {chat.turns[at].id for at in chat.branch()} if earlier else ()
@@ -559,7 +560,7 @@ def _give_way(project: ProjectMessages, chat: Chat, *, is_front_end: bool, is_na
                 project.turns.stop(turn.id)
         elif is_left or is_named or turn.has_waited or not is_front_end:
             project.turns.stop(turn.id)
-        # The client may have requested several answers at once, so stop this turn only if it has no reader.
+        # A front end may request alternative answers in parallel, so an earlier one is stopped only if it has no reader.
         else:
             project.turns.leave(chat, turn, stops=True)
 
@@ -574,7 +575,7 @@ def _doubt_of(project: ProjectMessages, turn: Turn) -> dict[str, Any] | None:
 
 
 def _notice_of(project: ProjectMessages, chat: Chat, turn: Turn) -> str:
-    """Return a notice that explains why a turn cannot begin while an earlier turn waits, or ""."""
+    """Return a text for the user if a restore or a waiting earlier turn blocks `turn`, or else ""."""
     earlier = chat_order.blocker(chat, turn) or turn
     if earlier.state == State.HELD and project.messages.get(earlier.id)[1].before:
         return "This conversation was restored from a backup, and goes on when an operator has checked it."

@@ -36,7 +36,7 @@ class BrokerErasure:
             message.id
             for message, progress in project.messages.listed()
             if (message.sender == sender or message.run in of_runs or person_of(message.credential) == person)
-            # Messages to the person's conversations are erased with those.
+            # Skip messages to the person's conversations: they are erased together with the conversations.
             and not is_of(message.recipient, person)
             and (progress.state in ENDED or not message.keep_s)
         ]

@@ -26,7 +26,7 @@ from .store import MessageStore
 
 
 class BrokerExpiry:
-    """Handles retention requests. A conversation is identified by its mark, which is the hash in its agent's key."""
+    """Handles requests to delete expired data. They identify a conversation by a hash (`mark`) from its agent's address."""
 
     def __init__(self, store: MessageStore) -> None:
         self._projects, self._partitions = store.projects, store.partitions
@@ -79,7 +79,7 @@ class BrokerExpiry:
         for project in list(self._projects.values()):
             messages, busy = project.messages, await self._busy_elsewhere(before_s)
             if self._partitions.others and (ids := _ended(messages, left - _busy(messages, before_s))):
-                # Drop these messages even if another partition stores their conversations.
+                # Drop the messages to idle conversations, even if the conversations themselves are stored in another partition.
                 project.delivery.write(*map(messages.forget, ids))
                 await project.journal.compact()
             selected = (chat for chat in _idle(messages, before_s, busy) if _mark(chat) in left)
@@ -91,7 +91,7 @@ class BrokerExpiry:
                 await project.files.erase_released()
                 await project.journal.compact()
             await project.journal.durable()
-        # Report the conversations that are gone, including any deleted before a crash. Those that still exist were used again.
+        # Return the requested conversations that no longer exist, including any that were deleted before a crash.
         keys = (
             key for project in self._projects.values() if left for key in project.messages.chats.agent_keys()
         )
@@ -115,7 +115,7 @@ def _busy(messages: Messages, before_s: float) -> set[str]:
 
 
 def _ended(messages: Messages, marks: set[str]) -> list[str]:
-    """Return the ids of the messages to the agents of these idle conversations."""
+    """Return the ids of the messages to the agents of the conversations whose hashes are in `marks`."""
     return [message.id for message, _ in messages.listed() if _mark_of(message.recipient) in marks]
 
 

@@ -127,7 +127,7 @@ class FailedWork:
                 (result,) = await self._retried(project, [id], message.budget)
                 if isinstance(result, str):
                     return result
-                # Raising makes the event's sender deliver it again. After a permanent error the message stays a dead letter.
+                # Raise a temporary error, so that the event's sender tries again. Otherwise the message stays a dead letter.
                 if result.retryable:
                     raise result
         elif id in messages:
@@ -138,7 +138,7 @@ class FailedWork:
     async def _retried(
         self, project: ProjectMessages, ids: list[str], budget: str, fresh: bool = False
     ) -> list[str | AIPError]:
-        """Resend ended messages in the given order. Return the new id, or the refusal, for each."""
+        """Resend the ended messages `ids` in order. For each, return the id of its retry or the error that refused the retry."""
         messages, answers, plain = project.messages, list[str | AIPError](), list[Message | AIPError]()
         for id in ids:
             try:
@@ -157,7 +157,7 @@ class FailedWork:
     def _again(self, project: ProjectMessages, id: str, budget: str, fresh: bool) -> Message:
         messages = self._store.find(id, project.tenant).messages
         clean_up = messages.clean_up_of(id)
-        # The running clean-up would cancel the resumed work.
+        # Do not resume cancelled work before its clean-up has ended, or the clean-up would cancel the work again.
         if not fresh and clean_up and clean_up[1].state not in ENDED:
             raise UsageError(
                 f"the clean-up of message {id} has not ended: it is {clean_up[1].state}",

@@ -117,5 +117,5 @@ def _chat_of(project: ProjectMessages, sender: str, conversation: str, session: 
     """Return the key of the chat whose files this work may use, or "" outside chats."""
     if chat := project.messages.chats.head(sender, conversation):
         return chat.key
-    # Messages and timers sent by a chat's agent have no conversation id. Their `session` is the chat's key.
+    # Messages and timers sent by a chat's agent have no conversation id, but name the chat in `session`.
     return session if conversation_owner(session) and project.files.holds_any(sender, session) else ""

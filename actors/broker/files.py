@@ -75,9 +75,9 @@ class PeopleFiles:
         return await asyncio.wrap_future(self._disk.submit(work))
 
     async def put(self, sender: str, file: File, is_read: bool) -> None:
-        """Store a file.
+        """Store a file for the person `sender`. `is_read` means that a model will read the file.
 
-        Raise `ChatLimit` at the person's limit, and `Unreadable` if `is_read` and a model cannot read the file.
+        Raise `ChatLimit` at the person's storage limit, and `Unreadable` if `is_read` is set and the file cannot be parsed.
         """
         if is_read and (problem := (await self.view(sender, file)).problem):
             raise documents.Unreadable(problem)
@@ -200,7 +200,7 @@ class PeopleFiles:
             del self._views[key]
 
     async def sweep(self, busy: Callable[[], Iterable[str]], has_ended: Callable[[str], bool] = bool) -> None:
-        """Remove the files that nothing holds any more. `busy` returns the senders whose work still needs their files."""
+        """Remove expired and unreferenced files. `busy` returns the people whose unfinished work still needs their files."""
         if self._clock() < self._swept_at + SWEEP_EVERY_S or not self._root.exists():
             return
         self._swept_at = self._clock()

@@ -68,7 +68,7 @@ class TypeCache:
         self._types: dict[str, TypeRecord] = {}
         self._read_at = float("-inf")  # This stays -inf while the registry has not answered.
         self._reading: asyncio.Future[None] | None = None  # The latest read of the registry.
-        self._has_begun = True  # Whether that read has already sent its request.
+        self._has_begun = True  # Whether the latest registry read has already sent its request.
 
     async def read(self, recipients: Iterable[str]) -> None:
         """Refresh the cache if it is stale or lacks the type of one of these recipients.

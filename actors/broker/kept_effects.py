@@ -56,7 +56,7 @@ class KeptEffects:
         peer = PEER.get()
         if peer is not None and peer.name != EffectsClient.process:
             raise SenderNotAllowed(f"{peer.name} may not queue effects: only the effect gateway may")
-        ids: list[str] = []  # One message id per offer, or "" if its effect need not be queued.
+        ids: list[str] = []  # The message id of each offered effect, or "" if it is not queued.
         offered: dict[str, Message] = {}
         for offer in offers:
             message = self._message(offer)
@@ -138,7 +138,7 @@ class KeptEffects:
             while True:
                 if self._broker.clock() >= message.kept_until:
                     raise NotTaken(
-                        f"not sent: {self._away.get(message.recipient, 'its time in the queue has run out')}"
+                        f"effect not sent: {self._away.get(message.recipient, 'its time in the queue has run out')}"
                     )
                 try:
                     await self._gateway.send_kept((effect, message.credential))
@@ -151,8 +151,8 @@ class KeptEffects:
                     await asyncio.sleep(error.details.get("retry_after_s", LOOK_EVERY_S))
                     continue
                 except Killed as refusal:
-                    # Without `level`, the cell's signing key was revoked. That is permanent: lifting the kill order would not
-                    # help (K10).
+                    # A refusal without `level` means that a kill order revoked the cell's signing key. Do not retry: the key
+                    # stays revoked even after the order is lifted (K10).
                     if "level" not in refusal.details:
                         raise
                     raise PlatformUnavailable("the effect was not sent: a kill order holds it back") from None

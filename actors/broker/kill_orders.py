@@ -48,14 +48,14 @@ class OrderWaits:
             pauses = [
                 order for order in standing.values() if LEVEL_RULES[order.level].waiting is Treatment.WAITS
             ]
-            # A pause order kept the message in a mailbox for the whole attempt, which is not a failure.
+            # If an attempt used up its time while a kill order paused delivery, the timeout does not count as a failure.
             is_held = self._clock() - progress.at >= ATTEMPT_S
             return self._sleep(pauses[0], 0.0) if pauses and is_held else error
         order = standing.get(str(error.details.get("target")))
         is_awaited = message.id in messages.chats or person_waits(message)
         may_wait = not is_awaited or progress.since is not None or bool(progress.answers)
-        # The order was lifted, but the refusing node may not know that yet, so retry. A credential that the order revoked stays
-        # invalid.
+        # The kill order was lifted, but the node that refused the message may not know that yet, so retry. A credential that
+        # the order revoked stays invalid even then.
         if order is None:
             return PlatformUnavailable(error.message, may_last=True) if may_wait else error
         # An order that an agent issued with `ctx.stop` ends the message instead of making it wait.

@@ -65,7 +65,7 @@ class LiveTurns:
         """Return the encoded arguments for a turn's attempt. An agent without a `history` parameter keeps its own history."""
         if "history" not in parameters(manifest):
             return message.payload
-        # The retry of an earlier turn brings its own history.
+        # A message that retries an earlier turn already has the chat history in its payload.
         if "history" in (arguments := codec.decode(message.payload)):
             return message.payload
         if message.cancels:
@@ -77,8 +77,8 @@ class LiveTurns:
     def labels(self, id: str) -> list[tuple[str, str]]:
         """Return the message labels for an attempt at the chat turn `id`.
 
-        `LIVE` holds the number of characters that earlier attempts produced. `REPLACED` lists the earlier turns on other
-        branches, if any. `SHORTENED` is set if the history lacks its oldest turns.
+        The label `LIVE` holds the number of characters that earlier attempts produced. `REPLACED` lists the earlier turns on
+        other branches of the conversation, if any. `SHORTENED` is set if the oldest turns were cut from the history.
         """
         chat, place = self._chats.place(id)
         on_branch = set(chat.branch(place))
@@ -160,7 +160,7 @@ class LiveTurns:
 
     def _give_up(self, id: str) -> None:
         self.stop(id)
-        # Remember the turn as unread, since it may have finished before it was stopped.
+        # The turn may have finished before it could be stopped, so remember that no client has read its answer.
         self._wait(id, stops=False)
 
     def attend(self, id: str) -> None:

@@ -88,7 +88,7 @@ class OutsideEvents:
         return sum(not self._store.guard.holds_back(project.messages.get(id)[0]) for id in ids)
 
     async def follow(self) -> None:
-        """Wake the work that has matching events, whenever an event arrives or a wait begins."""
+        """Wake the messages and runs whose external event has arrived. Check again at each new event or wait, forever."""
         for project in self._store.projects.values():
             project.event_queues.update(
                 queue for queue in project.messages.waiting() if queue.startswith(EVENTS)

@@ -75,7 +75,7 @@ def _retried(parts: list[Any], asked: Asked) -> Asked:
 
 
 B = BrokerClient
-# These requests are routed by person. Their handlers call `Partitions.check`.
+# These requests go to the partition of the person whom they concern. Their handlers verify that with `Partitions.check`.
 BY_PERSON: tuple[Request[..., Any], ...] = (
     *(B.chat_send, B.chat_effect, B.chat_leave, B.chat_turns, B.chat_events, B.chat_resume, B.chat_stop),
     *(B.chat_list, B.chat_show, B.chat_rename, B.chat_rate, B.chat_delete, B.chat_charge),

@@ -144,7 +144,7 @@ class Broker(Process):
     async def _upkeep(self) -> None:
         while True:
             for project in self.store.projects.values():
-                # This resumes delivery after a restart or a full disk.
+                # Start delivery for every queue of messages, in case a restart or a full disk has interrupted it.
                 project.delivery.serve(*project.messages.lines())
                 project.delivery.set_alarm()
                 project.delivery.write(*queues.overdue(project.messages, self.clock(), self.rng))
@@ -194,9 +194,9 @@ class Broker(Process):
 
     @handles(WorkerClient.drain)
     async def _drain(self, step: Step) -> Work:
-        """Drain the broker.
+        """Perform one step of the broker's shutdown, and report no remaining work.
 
-        Deliveries to agents are counted by the agents' cells. A post to a URL is not awaited, since it will be repeated.
+        The agents' cells report the deliveries in progress. A post to a URL is not awaited, since it will be repeated.
         """
         for project in list(self.store.projects.values()):
             project.delivery.hold()
@@ -227,7 +227,7 @@ class Broker(Process):
 
     async def _attempt(self, message: Message, answers: bytes) -> bytes | PartlyRead:
         if type_of(message.recipient) == EFFECTS:
-            async with self.store.joined():  # A connected client cell keeps the platform running.
+            async with self.store.joined():  # Stay connected, or the idle platform may shut down.
                 await self._kept_effects.send(message)
             return b""
         if type_of(message.recipient) == TOPIC or is_url(message.recipient):
@@ -258,7 +258,7 @@ class Broker(Process):
                 labels.append((CANCEL, "1"))
             is_turn = message.id in project.messages.chats
             if is_turn and any(turn.pauses for turn in project.messages.chats.turn(message.id)[0].turns):
-                await project.journal.durable()  # The turn's history depends on the order of these records.
+                await project.journal.durable()  # The chat history depends on the order of turns; persist it.
             if is_turn or (message.cancels and message.cancels.is_turn):
                 await self.store.types.read([message.recipient])
                 payload = project.turns.arguments(
@@ -362,9 +362,9 @@ class Broker(Process):
 
 
 def _as_sent_by(client: str, message: Message, payload: bytes, approved: Sequence[Grant]) -> Grants:
-    """Return the approvals for the call by which `client` delivers a message.
+    """Return the approvals to attach to the call by which `client` delivers `message`.
 
-    The call has another sender and so another digest. An approval of the message is therefore copied to the call's digest.
+    An approval names a digest that covers the sender. The call's sender is `client`, so approvals are copied to its digest.
     """
     original, call = (
         digest(message.run, sender, message.recipient, message.capability, sent)

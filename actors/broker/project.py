@@ -67,7 +67,7 @@ class ProjectMessages:
         self.tenant = "" if name == DEFAULT else name
         self.messages = Messages()
         self.waits = WaitIndex(self.messages)
-        self.event_queues: set[str] = set()  # Queues of external events that may have work to wake.
+        self.event_queues: set[str] = set()  # The event queues to check for waiting messages and runs.
         self.waits.on_event_wait, self._has_event_news = self.look_at, has_event_news
         self.updates = Updates(self.messages, broker.clock)
         # Set at the next change, if any request is waiting for one.
@@ -204,4 +204,4 @@ def has_ended(home: Home, run: str) -> bool:
         view = last_view(home, run)
         return bool(view and view.get("finished_at_s"))
     except NotFound:
-        return True  # The run was removed.
+        return True  # A run that was removed has ended.

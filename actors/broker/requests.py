@@ -145,7 +145,7 @@ class BrokerRequests:
         project = self._store.find(id, tenant, sender)
         project.delivery.cancel(id)
         await project.journal.durable()
-        self._store.write_trail()  # A restore must learn of the cancellation even if the disk is lost now.
+        self._store.write_trail()  # Audit the cancellation now, so that restoring a backup cannot undo it.
         await asyncio.wait([self._broker.task(self._broker.feed.flush(durable=True))], timeout=LOGGED_S_MAX)
         return await self._show(id, tenant)
 

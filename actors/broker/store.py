@@ -82,7 +82,7 @@ class MessageStore:
         )
         project.messages.may_be_durable = self.types.may_be_durable
         project.messages.on_trail = self._has_trail.set
-        # Audit the journal's most recently ended messages, which a crash may have kept from the log.
+        # A crash may have lost the audit entries for the most recently ended messages, so have them written at startup.
         self._has_trail.set()
         return project
 
@@ -203,7 +203,7 @@ class MessageStore:
 
     @asynccontextmanager
     async def joined(self) -> AsyncIterator[ClientCell]:
-        """Yield the client cell and give its placement to the guard."""
+        """Yield the broker's connected client cell, and tell the guard where agents run."""
         async with self.cell as cell:
             self.guard.placement = cell.placement
             yield cell

@@ -42,11 +42,11 @@ class BrokerTriggers:
             record, trigger = find(await store.types.records(is_fresh=True), tenant, service, name)
         person = trigger_id("webhook" if trigger.webhook else "cron", service, name)
         causes = occurrence_of(trigger.webhook, event), event["id"]
-        # `id` identifies the change that the event reports. Older journals used the event's own id (`former_id`), so both are
-        # checked.
+        # Both ids detect duplicates. `id` is derived from the change that the event reports, and `former_id`, which older
+        # journals contain, from the event's own id.
         id, former_id = (hashlib.sha256(f"{name} {cause}".encode()).hexdigest()[:24] for cause in causes)
         if trigger.delivers:
-            # This imports CEL, which most brokers never need.
+            # Imported late: it loads the CEL expression engine, which most brokers never need.
             from aip.orchestration.event_names import name_of
 
             to, capability, arguments = event_queue(name_of(trigger.delivers, event)), "", {"data": event}

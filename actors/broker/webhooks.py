@@ -82,7 +82,7 @@ class WebhookSender:
         self._proxy = Proxy(home, resolve)
         # (project, URL) -> (end of the pause, HTTP status)
         self._paused: dict[tuple[str, str], tuple[float, int]] = {}
-        vault = Vault(str, time.time)  # These requests contain no secrets that a response could echo.
+        vault = Vault(str, time.time)  # A dummy: webhooks have no secrets to redact from responses.
         self._client = lru_cache(64)(
             lambda private: WebClient(
                 WebConfig(private=private, response_bytes_max=0), vault, resolve, self._proxy

@@ -29,7 +29,7 @@ from ..ipc.request import handles
 from .files import WORK, PeopleFiles
 from .store import MessageStore
 
-CACHED_MAX = 256  # The maximum number of step logs cached in memory.
+CACHED_MAX = 256  # The maximum number of workspaces whose change log is cached in memory.
 NO_TURN = "-"
 
 Owner = Callable[[Envelope], tuple[PeopleFiles, str, str]]
@@ -77,7 +77,7 @@ class BrokerWorkspaces:
         if chat is None:
             run = f".{work.run}" if "attempt" in labels else ""
             return _Place(files, sender, f"{WORK}{work.recipient[-HASH_CHARS:]}{run}", [NO_TURN])
-        # If no chat turn has this id, as for a timer, the workspace of the last turn is used.
+        # The id of the chat turn whose workspace to use. If no turn has this id, as for a timer, the last turn is used.
         wanted = labels.get(BEFORE) or labels.get("message")
         place = next((at for at, turn in enumerate(chat.turns) if turn.id == wanted), None)
         branch = [chat.turns[at].id for at in chat.branch(place)]

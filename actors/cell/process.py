@@ -68,10 +68,10 @@ REPORTED_WITHIN_S = 2.0  # The timeout for the final canary report. The supervis
 # The time allowed for final answers and hand-overs: the first frame to another node can take more than a second.
 FLUSH_S = 4.0
 LISTED_MAX = 10_000
-# A cell on a worker node with this many turns batches its requests for this long. Each Ray call costs the control node more
-# than handling the few requests in it.
+# A cell on a worker node that runs `MANY_TURNS` turns batches its requests for `GATHER_S`, since the overhead of a Ray call
+# costs the control node more than a few requests do.
 MANY_TURNS, GATHER_S = 100, 0.05
-# A cell whose threads are all blocked reports at least this load, since another cell would bring further threads.
+# A cell whose threads are all blocked reports at least this load, to encourage starting another cell with more threads.
 BUSY_WITHOUT_THREADS = 0.75
 
 
@@ -93,7 +93,7 @@ def guard_of(process: Process, policy: LocalPolicy, ledger: LedgerClient) -> tup
 
 
 def _holds(condition: str, arguments: Any) -> bool:
-    from aip.orchestration.conditions import holds  # Few agents have a condition that needs this engine.
+    from aip.orchestration.conditions import holds  # Imported late: few agents have conditions.
 
     return holds(condition, arguments)
 
@@ -233,7 +233,7 @@ class CellProcess(Process):
     @handles(CellClient.deliver)
     async def _deliver(self, frame: bytes) -> bytes:
         if not self._takes_frames:
-            # Until the membership arrives, this cell does not know which agents it owns.
+            # Wait for the orchestrator's list of cells, without which this cell does not know which agents it owns.
             await self._joined.wait()
             await self.host.until_deployed()
             self._takes_frames = True
@@ -334,7 +334,7 @@ class CellProcess(Process):
             return ""
         if (digest := Path(code_root).name) not in self._folders:
             if self.site.is_control:
-                # The data directory may have moved since the pool was stored.
+                # Prefer the current data directory to the stored `code_root`, since the directory may have moved.
                 copied, documents = self.site.home.code / digest, None
                 bundle = copied if copied.is_dir() else Path(code_root)
             else:

@@ -49,7 +49,7 @@ class Hold:
         `beat_s` is the time of the loop's last heartbeat.
         """
         if agent != self._holder:
-            # The first agent seen may have blocked the loop since the last heartbeat. For a later agent, count from now.
+            # The first agent found in a stall may have blocked the loop since the last heartbeat. Any other is timed from now.
             self._since_s = now_s if self._holder else beat_s
             self._holder = agent
         return now_s - self._since_s
@@ -99,7 +99,7 @@ class Watchdog:
             now = time.monotonic()
             idle_before_s, idle_s = idle_s, now - time.process_time()
             if idle_s - idle_before_s > PAUSE_S:
-                self.beat()  # The paused loop had no chance to send a heartbeat.
+                self.beat()  # The whole process was suspended, so the loop is not to blame.
             if now - self._beat < self._warn_s / 2:
                 hold.let_go()
                 if named:
@@ -131,7 +131,7 @@ class Watchdog:
 
     def _run_again(self) -> None:
         self._loop_thread = threading.get_ident()
-        with contextlib.suppress(SystemExit, KeyboardInterrupt):  # The next such callback may raise them.
+        with contextlib.suppress(SystemExit, KeyboardInterrupt):  # A callback may end the loop again.
             self._loop.run_forever()
 
     def _blocking_agent(self) -> tuple[str, str]:

@@ -147,7 +147,7 @@ class BankClient(OnDemandClient):
 
     @idempotent
     async def hold_slots(self, run: str, project: str, kind: str, usd_micro: int, seconds: float) -> int:
-        """Durably hold money for a run's slots, unless it already has a hold. Return the amount held. Raises `NoFunds`."""
+        """Durably reserve money for a run's agent slots, once per run. Return the amount reserved. Raises `NoFunds`."""
 
     @idempotent
     async def pay_slots(self, running: list[str]) -> None:

@@ -78,7 +78,7 @@ class Who(NamedTuple):
 
 
 class Origin(TypedDict):
-    """The context of a message: the person it is sent for, the key of the chat whose files it may use, and the call itself.
+    """A message's context: the `person` it is sent for, the `chat` whose files it may use, its `recipient` and `arguments`.
 
     `work` is the idempotency key under which the message is handled.
     """
@@ -103,7 +103,7 @@ class Answer(msgspec.Struct, forbid_unknown_fields=True):
 class ChatNews(TypedDict):
     events: list[TurnEvent]
     told: str  # Identifies the last interrupt or retry that the reader has been told of.
-    # Where to stream further text directly: a cell, a ticket, and the cursor before that text (`delivery/live_text.py`).
+    # Where to stream live text from: (cell, id of the text, cursor at which it begins). See `delivery/live_text.py`.
     passage: tuple[str, str, str] | None
 
 
@@ -206,7 +206,7 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def take_over(self, call: NewMessage, error: ErrorRecord, answers: bytes) -> MessageView:
-        """Turn a call that was interrupted by `error` into a waiting message. Repeating the call returns the same message."""
+        """Continue a call that has to wait, as `error` explains, as a durable message. A repeat returns the same message."""
 
     @idempotent
     async def kept(self) -> dict[str, KeptCount]:
@@ -296,7 +296,10 @@ class BrokerClient(OnDemandClient):
         wait: bool = ...,
         by: str = ...,
     ) -> MessageView:
-        """Answer the questions of a message's agent, by their ids or names. `said` is added to the conversation."""
+        """Answer an agent's questions about message `id`. `answers` is keyed by question id or name.
+
+        `said` holds `aip.Message`s to append to the exchange that is stored with the message.
+        """
 
     @idempotent
     async def has_work_of(self, run: str) -> bool:
@@ -307,9 +310,9 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def end_work_of(self, run: str, since_s: float) -> dict[str, str]:
-        """End the unfinished messages to the service `run` whose agents must clean up after a cancellation.
+        """Cancel those unfinished messages to the service `run` that need a clean-up message when they are cancelled.
 
-        Return the state of each clean-up message, by id, that is unfinished or has failed since `since_s`.
+        Return `{message id: state}` for the clean-up messages that are unfinished, or have failed since `since_s`.
         """
 
     @idempotent
@@ -400,7 +403,7 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
-        """Claim an external event for this wait and return its payload, or None if no event arrived by `until_s`."""
+        """Claim an external event `name` for the waiter with id `wait`. Return its payload, or None if none came by `until_s`."""
 
     @idempotent
     async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
@@ -561,7 +564,7 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def decided(self, id: str, digest: str, tenant: str) -> tuple[bytes, bool]:
-        """Return a person's decision on the request `digest` of a message, and whether the message belongs to a conversation.
+        """Return (the decision on the approval request `digest` of message `id`, whether the message is part of a chat).
 
         The decision is a msgpack-encoded `Decided`, or an encoded None if there is none. Raises `NotFound`.
         """

@@ -14,7 +14,7 @@ class PartitionClient(Client):
 
     @idempotent
     async def holds(self, id: str) -> bool:
-        """Return whether the partition has this message or its clean-up."""
+        """Return whether the partition has the message `id`, or the message that cleans up after its cancellation."""
 
     @idempotent
     async def chat_of(self, tenant: str, sender: str, conversation: str, session: str) -> str:
@@ -40,7 +40,7 @@ class PartitionClient(Client):
 
     @idempotent
     async def erase_of_chat(self, tenant: str, mark: str) -> None:
-        """Cancel the messages and timers of a conversation's agent, and remove them from the disk.
+        """Cancel and erase from disk the messages to a conversation's agent, and the timers that this agent has set.
 
         `mark` is the hash that identifies the conversation.
         """

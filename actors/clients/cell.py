@@ -45,9 +45,9 @@ class CellClient(Client):
 
     @idempotent
     async def passage(self, ticket: str, is_last: bool) -> str:
-        """Return the text that an agent has streamed under `ticket` so far, except the first piece (`LiveText.read`).
+        """Return the text so far of the streamed answer with the id `ticket`, without its first chunk (`LiveText.read`).
 
-        `is_last` also disconnects the text's readers.
+        If `is_last` is set, also disconnect the clients that are streaming this text.
         """
 
     @idempotent

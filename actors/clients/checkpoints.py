@@ -73,7 +73,7 @@ class ShardCheckpoints:
         return self._ends.submit((agent, key, result))
 
     async def _end_all(self, outcomes: list[Outcome]) -> list[None]:
-        # These effects have happened, so wait for disk space: a refused outcome would leave its effect in doubt.
+        # If the disk is full, wait for space: these effects have happened, and would be in doubt without a stored outcome.
         await with_room(lambda: self._end(outcomes))
         if self._soon:
             await asyncio.sleep(OUTCOMES_GATHER_S)
@@ -84,7 +84,7 @@ class NodeCellCheckpoints(ShardCheckpoints):
     """Checkpoints for a cell whose agents have an instance on each of several nodes. They store nothing at the shard."""
 
     async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
-        # Use the lowest incarnation, so that this instance never outranks the agent's instance on the control node.
+        # The highest incarnation number wins, so use the lowest: this instance must never displace the one on the control node.
         return Activated(1)
 
     async def release(self, agent: str, incarnation: int) -> None:

@@ -69,7 +69,7 @@ if TYPE_CHECKING:
 RENEW_EVERY_S = 5.0
 WAKE_AGAIN_S = 1.0  # A wake-up is repeated after this time, since the woken cell may have exited meanwhile.
 ACCEPTED_WITHIN_S = 60.0  # The lifetime of a message's credential. The broker renews it for later attempts.
-ASK_TIMEOUT_S = 10.0  # A killed actor restarts within this time.
+ASK_TIMEOUT_S = 10.0  # The request timeout. It is long enough for a killed actor to restart.
 
 
 class Rights(TypedDict, total=False):
@@ -147,7 +147,7 @@ class ClientCell:
         self.orchestrator = OrchestratorClient(self.peers, timeout_s=ASK_TIMEOUT_S)
         self.registry = RegistryClient(self.peers, timeout_s=ASK_TIMEOUT_S)
         self._tasks: list[asyncio.Task[None]] = []
-        self._waking: dict[str, asyncio.Task[None]] = {}  # By address.
+        self._waking: dict[str, asyncio.Task[None]] = {}  # Pending wake-ups, by agent address.
 
     @cached_property
     def broker(self) -> BrokerClient:

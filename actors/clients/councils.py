@@ -11,7 +11,7 @@ from aip.consensus.council.messages import Number, Signature
 
 from ..ipc.request import Client, Encoded, idempotent
 
-Snapshot = Annotated[bytes, msgspec.Meta()]  # Plain `bytes` would not be validated.
+Snapshot = Annotated[bytes, msgspec.Meta()]  # Replies declared as plain `bytes` skip validation.
 
 
 class Position(msgspec.Struct, frozen=True):

@@ -131,7 +131,7 @@ class StampedEffects:
         key: str,
         until: float,
     ) -> Any:
-        # Start the gateway before making the stamp, which would otherwise go stale.
+        # Start the gateway before signing the request, since the signature's timestamp could expire during the start.
         await self._gateway.start()
         body = codec.encode(request)
         try:
@@ -139,7 +139,7 @@ class StampedEffects:
                 # The timeout covered only the wait for the semaphore. The gateway has its own timeout for the effect.
                 waiting.reschedule(None)
                 self._count += 1
-                # The stamp is made after the wait, so that it is not stale.
+                # The signed stamp contains the time, so create it only after waiting for the semaphore.
                 stamp = stamp_of(
                     cause,
                     cell=self._cell,

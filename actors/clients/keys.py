@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from aip.identity.proof import Signable
 
 ANSWER_WITHIN_S = 60.0
-CHANGE_WITHIN_S = 600.0  # Each unresponsive holder adds a minute to a key change.
+CHANGE_WITHIN_S = 600.0  # A key change takes a minute longer for each key share holder that is down.
 
 
 class KeyRow(TypedDict):
@@ -53,7 +53,7 @@ class KeeperClient(Client):
                 return await super().retrying(carrier, action, timeout_s)
         except TimeoutError:
             hint = "see `aip keys`"
-            raise PlatformUnavailable("the holders have not answered in time", hint=hint) from None
+            raise PlatformUnavailable("the key share holders have not answered in time", hint=hint) from None
 
     @at_most_once
     async def keys(self, action: Encoded, /) -> Encoded:
@@ -71,7 +71,7 @@ class KeeperClient(Client):
 
     @at_most_once
     async def spread(self, holders: int, without: Sequence[str], by: str) -> list[KeyRow]:
-        """Split the platform's issuing key into secret shares, and distribute the shares to `holders` share holders."""
+        """Split the key that signs credentials into secret shares, and distribute them. `holders` is the number of shares."""
 
     @at_most_once
     async def refresh(self, holders: int, without: Sequence[str], by: str) -> list[KeyRow]:

@@ -46,7 +46,7 @@ WAITS = ErrorRecord(
 # The reply code by which a run's ledger grants a reservation, provided that the platform's ledger grants it too. The reply's
 # details contain the plan's `Account`.
 SHARED = "shared"
-# The pause between two polls for waiting reservations. Those that the last poll reported as ready are retried meanwhile.
+# The pause between two polls that ask the ledger which waiting budget reservations can be requested again.
 LISTEN_AGAIN_S = 0.02
 ASK_AGAIN_S = 10.0  # A waiting hold is requested again this often, since a restarted ledger has forgotten it.
 
@@ -54,14 +54,14 @@ ASK_AGAIN_S = 10.0  # A waiting hold is requested again this often, since a rest
 class Reserve(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="r"):
     """A request to reserve the maximum cost of one call. Without a `turn`, it does not wait for budget to become free."""
 
-    name: str  # `cell#generation+number`
+    name: str  # The reservation's id, in the form `CELL#GENERATION+NUMBER`.
     account: str
     amounts: dict[str, int]
     turn: str = ""
     agent: str = ""
     callers: tuple[str, ...] = ()
-    # These fields are only for the platform's ledger. `person` is a pseudonym. `shared` is the plan's account, or None if a
-    # project pays.
+    # Only the platform's ledger reads the next fields. `person` is the caller's pseudonym. `shared` is the plan's account, or
+    # None if a project pays.
     person: str = ""
     shared: Account | None = None
     former: str = ""  # The pseudonym that an earlier version of AIP used for the person.
@@ -111,15 +111,15 @@ class PayerClient(Client):
     async def draw(
         self, account: str, holder: str, spent: Amounts, wanted: Amounts, at_least: Amounts
     ) -> Grant:
-        """Record the spending under a lease, then grant between `at_least` and `wanted` of each unit."""
+        """Charge `spent` to a budget lease, and extend the lease by between `at_least` and `wanted` of each budget unit."""
 
     @idempotent
     async def settle(self, account: str, holder: str, reservation: str, spent: dict[str, int]) -> None:
-        """Close a lease."""
+        """Close the budget lease of `holder` on `account`, and charge the amounts in `spent`."""
 
     @idempotent
     async def holds(self, changes: list[Reserve | Release], /) -> list[ErrorRecord | None]:
-        """Apply the changes in order, in one write. Return a refusal, `WAITS` or None for each."""
+        """Reserve and release budget in order, in one write. For each change, return an error, `WAITS`, or None on success."""
 
     @idempotent
     async def decided_holds(self, account: str, holder: str) -> list[str]:
@@ -135,7 +135,7 @@ class PlatformLedgerClient(Client):
 
     @idempotent
     async def shared_holds(self, changes: Sequence[CellChange], /) -> list[ErrorRecord | None]:
-        """Do the same as `PayerClient.holds`, and also record costs for the spending report."""
+        """Reserve and release budget like `PayerClient.holds`, and also record costs for the spending report."""
 
     @idempotent
     async def decided_shared_holds(self, account: str, holder: str) -> list[str]: ...
@@ -145,7 +145,7 @@ class PlatformLedgerClient(Client):
 
 
 class _Holds:
-    """A cell's holds at one ledger. Changes are batched in order, so that what one hold releases is available to the next."""
+    """A cell's budget reservations at one ledger. Changes are sent in order, so a reservation can use what was just released."""
 
     def __init__(
         self,
@@ -203,10 +203,10 @@ class LedgerClient:
         self.leases = BudgetLeases(holder, runs_low=self._renew_ahead)
         self._holder = holder
         self._peers = peers
-        # Entries stay only while they are in use.
+        # Keyed by account. The references are weak, so that unused entries disappear.
         self._requests: WeakValueDictionary[str, Batcher[Amounts | None, None]] = WeakValueDictionary()
         self._ledgers: WeakValueDictionary[str, _Holds] = WeakValueDictionary()
-        self._ahead: dict[str, asyncio.Task[None]] = {}  # By account.
+        self._ahead: dict[str, asyncio.Task[None]] = {}  # Background lease renewals, by account.
         self._numbers = count(1)
         root = PlatformLedgerClient(peers)
         self._platform = _Holds(root.shared_holds, root.decided_shared_holds, holder, lambda: self.gather_s)
@@ -234,7 +234,7 @@ class LedgerClient:
                 or CURRENT.get() is None
             ):
                 raise
-        # Unlike a lease, a hold waits for other calls to free their reserved budget.
+        # Running calls have reserved the rest of the budget. A lease cannot wait for them to free it, but a reservation can.
         await self.hold(account, amounts, person)
         self.unhold(account, amounts, amounts, person)
 
@@ -257,7 +257,7 @@ class LedgerClient:
         name, turn = f"{self._holder}+{next(self._numbers)}", CURRENT.get()
         caller = ("", "", ()) if turn is None else (turn.envelope.id, turn.agent, turn.envelope.chain)
         hold, is_project = Reserve(name, account, dict(amounts), *caller), account.startswith(PROJECT_PAYS)
-        ledgers: list[_Holds] = []  # The ledgers that may have granted the hold.
+        ledgers: list[_Holds] = []  # The ledgers that may have granted this reservation.
         try:
             answer = None
             if not is_project or account.count("/") > 1:
@@ -336,7 +336,7 @@ class LedgerClient:
         await PayerClient(self._peers, account).split(account, part, dict(limits))
 
     async def fill(self, account: str, need: Mapping[str, int]) -> None:
-        """Renew a lease until it covers this need. Raises `BudgetExceeded`."""
+        """Renew the budget lease on `account` until it covers the amounts in `need`. Raises `BudgetExceeded`."""
         if not self.leases.of(account).covers(need):
             await self._ask(account, need)
 
@@ -362,12 +362,12 @@ class LedgerClient:
 
     async def close(self, account: str) -> None:
         """Report the spending of a turn to the ledger, before the turn is answered."""
-        # Releases are sent in order, so awaiting the latest one at each ledger also covers this turn's releases.
+        # Budget reservations are released in order, so it suffices to await the latest release at each ledger.
         releases = self._released.get((account, False)), self._released.get((account, True))
         if self.leases.find(account) is not None:
             await self._ask(account, None)
         for released in filter(None, releases):
-            # A run that has ended has already charged the hold in full.
+            # Ignore `NotFound`: the run has ended, and has already charged the reservation in full.
             if (failed := await asyncio.shield(released)) and failed.code != NotFound.code:
                 raise from_record(failed)
 

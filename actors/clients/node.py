@@ -91,7 +91,7 @@ class ControlClient(Client):
 
     @idempotent
     async def documents(self, digest: str) -> dict[str, bytes]:
-        """Return those documents of a bundle that are encrypted at rest. Nodes keep them only in memory. Raises `NotFound`."""
+        """Return a code bundle's encrypted document files in plain text, which nodes keep only in memory. Raises `NotFound`."""
 
     @idempotent
     async def secret(self, name: str, public: bytes) -> Encoded:

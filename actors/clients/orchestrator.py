@@ -56,7 +56,7 @@ class SweepReport(msgspec.Struct):
     run_ids: list[str] = []
     kept: dict[str, str] = {}  # Expired runs that are still needed, each with the reason.
     problems: dict[str, str] = {}  # For each kind of data, the error that stopped its removal.
-    # Other files that were older than their retention period.
+    # Expired files that no other field counts.
     files: Amount = msgspec.field(default_factory=Amount)
 
 
@@ -155,7 +155,7 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def load(self, cell: str, agents: int, turns: int = ..., busy: float = ...) -> int:
-        """Record a cell's heartbeat. Return the membership epoch, so that the cell can detect a missed update."""
+        """Record a cell's heartbeat. Return the version of the list of cells, so that the cell can detect a missed update."""
 
     @idempotent
     async def start_cells(self, run: str) -> None:
@@ -215,9 +215,9 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def join(self, name: str, agents: int = ...) -> bytes:
-        """Subscribe a client to membership updates, or renew its lease.
+        """Subscribe the client `name` to changes in the list of cells and agent types, or renew its subscription.
 
-        Return the encoded membership. `agents` is the number of agents that the client may host.
+        Return that list as an encoded `Membership`. `agents` is the number of agents that the client may host.
         """
 
     @idempotent
@@ -226,7 +226,7 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def client_cells(self) -> list[str]:
-        """Return the clients that host their own agents, which are not listed in the membership."""
+        """Return the names of the clients that host their own agents. The platform's list of cells omits them."""
 
     # Runs
 
@@ -335,7 +335,7 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def replace_member(self, member: str) -> None:
-        """Replace this member with a new one. The old member stays until the new one has caught up."""
+        """Replace a member of the Raft group. The old member stays until its replacement has caught up with the log."""
 
     @idempotent
     async def transfer_lead(self, member: str = ...) -> str:

@@ -38,7 +38,7 @@ class ProxyLedgerClient(Client):
 
     @idempotent
     async def change_budgets(self, changes: list[Change], /) -> Changed:
-        """Journal changes in their order. Each hold is granted or refused on its own."""
+        """Journal budget changes in order. Each reservation among them is granted or refused separately."""
 
     @idempotent
     async def budget_used(self, account: str) -> dict[str, int]:
@@ -103,7 +103,7 @@ class SharedBudget:
                         await self._settled.wait()
 
     async def _ask(self, amounts: dict[str, int], waits: bool) -> str:
-        """Request a hold and return its name, or "" if the request is worth retrying."""
+        """Request a budget reservation and return its name, or "" if it was refused for now and is worth retrying."""
         name = next(self._ledger.names)
         try:
             refusal = await self._ledger.submit(Hold(name, self.terms, amounts))

@@ -16,9 +16,9 @@ ASK_AGAIN_S = 1.0
 
 
 class ReadyGate:
-    """Blocks new work while the membership says that the platform is not ready (`root/readiness.py`).
+    """Blocks new work while the orchestrator's last update says that the platform is not ready (`root/readiness.py`).
 
-    Only then does it query the orchestrator.
+    It sends requests to the orchestrator only while work is blocked.
     """
 
     def __init__(self, peers: Peers, membership: Callable[[], Membership]) -> None:
@@ -53,8 +53,7 @@ class ReadyGate:
     async def until_open(self, *, is_known_closed: bool = False) -> None:
         """Wait without a time limit until work may begin.
 
-        A caller sets `is_known_closed` if it knows that the platform is not ready although the membership does not show that
-        yet.
+        Set `is_known_closed` if the platform is known not to be ready although the orchestrator's last update says that it is.
         """
         if not (is_known_closed or self.is_closed):
             return

@@ -19,9 +19,9 @@ CHANGE_EVERY_S = 60.0
 
 
 class Updates(msgspec.Struct, frozen=True):
-    """The revision of the deployed types, and the resources that changed up to update number `last`.
+    """The registry's changes: the `revision` of the deployed agent types, and the agents' resources that have `changed`.
 
-    Each resource is a (project, URI) pair.
+    Each resource is a (project, URI) pair. `last` is the number of the latest resource update.
     """
 
     revision: int
@@ -40,9 +40,9 @@ class RegistryClient(Client):
     async def declare(
         self, name: str, pool: str, manifest: dict[str, Any], in_plans_only: bool = ..., behind: str = ...
     ) -> None:
-        """Register the agent type `name` as the newest version of its agent.
+        """Register the versioned agent type `name`, and make it the newest version of that type.
 
-        If `behind` names another version, that version stays the newest, and this type runs beside it as a canary.
+        If `behind` names another version, that version stays the newest, and `name` runs as a canary.
         """
 
     @idempotent
@@ -89,9 +89,9 @@ class RegistryClient(Client):
         whole: bool,
         reputation: int = ...,
     ) -> tuple[bool, Bounds | None]:
-        """Renew a cell's lease. The first result is False if the registry does not know the cell's agents and needs them all.
+        """Renew a cell's lease. Return (whether the registry knows the cell's agents, the agents' reputation scores).
 
-        The second result has the reputations for the cell's policy, unless the cell already has revision `reputation`.
+        After False, the cell must report all its agents. The scores are None if their revision still equals `reputation`.
         """
 
     @idempotent
@@ -119,7 +119,7 @@ class RegistryClient(Client):
 
     @idempotent
     async def reputations(self, project: str = ..., person: str = ...) -> list[ReputationRow]:
-        """Return the reputation of the newest version of each of a project's types and long-lived agents."""
+        """Return the reputations of a project's agent types and long-lived agents, each in its newest version."""
 
     @idempotent
     async def reputation(self, agent: str, person: str = ...) -> ReputationView: ...

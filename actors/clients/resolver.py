@@ -46,7 +46,7 @@ class RegistryResolver:
         # (capability, person) -> (expiry time, candidate addresses grouped by their reputation evidence)
         self._known: dict[tuple[str, str], tuple[float, dict[Beta, list[str]]]] = {}
         self._plans: dict[str, Names] = {}  # By run.
-        self._models: dict[str, asyncio.Task[list[Any] | AIPError]] = {}  # By run.
+        self._models: dict[str, asyncio.Task[list[Any] | AIPError]] = {}  # Fetches each run's models.
         self._asking: dict[
             str, asyncio.Task[Names | AIPError]
         ] = {}  # The request in flight for each run's agent addresses, which all agents of the cell share.

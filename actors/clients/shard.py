@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from aip.runtime.state.doubt import Doubt
     from aip.runtime.state.version_routing import Upgrade
 
-# (agent, cell, the version of the cell list that the cell has, whether to take the agent over from another cell)
+# A request to start an agent: (agent, cell, version of that cell's list of cells, whether to take it from another cell).
 Activation = tuple[str, str, int, bool]
 # The intent to perform an effect: (agent, incarnation, idempotency key, whether the effect is idempotent, requesting cell).
 Intent = tuple[str, int, str, bool, str]
@@ -65,7 +65,7 @@ class ShardClient(Client):
 
     @at_most_once
     async def begin_soon(self, intents: list[Intent], /) -> list[Granted]:
-        """Do the same as `begin`, but answer before the records are on disk."""
+        """Record the intent to perform effects like `begin`, but reply before the intents are on disk."""
 
     @idempotent
     async def end(self, outcomes: list[Outcome], /) -> None:
@@ -99,7 +99,10 @@ class ShardClient(Client):
 
     @idempotent
     async def enter_logged(self, effects: list[tuple[str, str, bool]]) -> None:
-        """Record effects found in a newer audit log, so that none is repeated. Each is (agent, key, whether it is done)."""
+        """After a restore, record effects that only the audit log knows, so that they are not repeated.
+
+        Each effect is (agent, idempotency key, whether it is done).
+        """
 
     @idempotent
     async def review_effects(self, ended: str) -> None:
@@ -135,9 +138,9 @@ class ShardClient(Client):
 
     @idempotent
     async def erase_work(self, transcripts: list[str], events: list[str], by: str) -> tuple[int, int]:
-        """Remove these finished transcripts from disk, and also the states of agents that a trigger created for a single event.
+        """Remove finished `transcripts` from disk, and the states of the agents that triggers created for single events.
 
-        `events` are the keys of these agents. Returns the numbers of transcripts and agents.
+        `events` holds the keys from those agents' addresses. Return (transcripts removed, agents removed).
         """
 
     @idempotent

@@ -16,7 +16,7 @@ from aip.runtime.transcripts.transcript import State, Work
 from ..ipc.request import idempotent
 from .shard import ShardClient
 
-# The largest first entry to send in the request that opens a transcript, since the reply echoes it.
+# The request that opens a transcript includes the first entry only up to this size, since the reply sends that entry back.
 FIRST_BYTES_MAX = 32 * 2**10
 
 _encode = msgspec.msgpack.Encoder().encode

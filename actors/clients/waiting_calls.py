@@ -51,7 +51,7 @@ async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPE
     work = call.idempotency_key or call.id
     waits.details["idempotency_key"] = work
     if isinstance(waits, ApprovalNeeded) and approval_in(waits) is None:
-        raise waits  # The agent's own code raised this error, so there is no approval to wait for.
+        raise waits  # The error names no approval to wait for: the agent's own code raised it.
     if isinstance(waits, EffectInDoubt) and not doubt_in(waits):
         raise waits
     # The message's key includes the call's content, since several calls may share an idempotency key. It omits the recipient's
@@ -73,7 +73,7 @@ async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPE
     try:
         message = await broker.take_over(handed, to_record(waits), call.answers)
     except AIPError as refusal:
-        # Keep this error: any other might make the caller repeat the effect.
+        # Raise `EffectInDoubt` instead of the broker's refusal, which might make the caller repeat the effect.
         if isinstance(waits, EffectInDoubt):
             raise waits from refusal
         if not isinstance(refusal, NotFound):

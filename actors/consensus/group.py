@@ -46,7 +46,7 @@ ELECTION_S = 0.5
 STARTING_S = 60.0
 START_AGAIN_S = 10.0  # The pause after a failed start.
 SHUN_S = 60.0  # If no member folder could be created on a node, that node gets no member for this long.
-# The pause between attempts to move leadership, since each attempt pauses writes.
+# The key and the length of the pause between attempts to move Raft leadership. Each attempt briefly blocks writes.
 LEAD, LEAD_AGAIN_S = "lead", 60.0
 TRANSFER_WITHIN_S = 10.0
 _EVENTS = {Step.ADD_LEARNER: "added", Step.ADD_VOTER: "promoted", Step.REMOVE: "removed"}
@@ -253,7 +253,7 @@ class ConsensusGroup:
         for step, id in request.change.steps if isinstance(request, Change) else ():
             node = members.get(id) or spare[0]
             self._root.feed.note(f"consensus.member_{_EVENTS[step]}", member_name(id), {"node": node})
-            # Create the member's folder. A lost folder is never recreated under the same id.
+            # Only a newly added member gets a folder: a member that has lost its folder must not return under the same id.
             if step is Step.ADD_LEARNER:
                 self._not_before[node] = time.monotonic() + SHUN_S
                 await on_node(living[node]["NodeID"], self._folders.create, self._record.group, id, node)
@@ -271,7 +271,7 @@ class ConsensusGroup:
                 self._not_before[LEAD] = time.monotonic() + LEAD_AGAIN_S
                 await self._tell(leader.id, Transfer(id))
 
-    # Requests of people
+    # Handlers for operators' commands
 
     async def status(self) -> ConsensusStatus:
         await self._hear_members()

@@ -88,7 +88,7 @@ class MemberProcess(Process):
                 raise PlatformUnavailable(
                     f"{self._folder} belongs to another member, {member_name(store.id)}"
                 )
-            # With two threads, an fsync of the log does not wait for those of a snapshot.
+            # Use two threads, so that syncing the Raft log need not wait for a snapshot to be written.
             threads, transport = ThreadPoolExecutor(2), MemberTransport(self._key)
             self._member = Member(store, transport, self.rng, threads, stopwatch=time.perf_counter)
             self.task(self._run())

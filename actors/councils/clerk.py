@@ -94,7 +94,7 @@ class Clerk:
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _settle(self, client: CouncilClient, item: Item) -> None:
-        """Deliver a question's decision if there is one, and close the question once its gate task stops waiting."""
+        """Send the council's decision, if any, to the run that asked. Close the question once the run no longer waits for it."""
         key = (client.council.name, item.number)
         if key in self._settling:
             return
@@ -129,7 +129,7 @@ class Clerk:
             pending["task"] == question.task for pending in view["gates"]
         )
 
-    # People, at the command line or the gateway
+    # Handlers for requests from the command line or the gateway
 
     @handles(OrchestratorClient.council_show)
     async def _show(self, council: str, tenant: str = "") -> CouncilView:
@@ -155,7 +155,7 @@ class Clerk:
             raise Denied(f"{member[:80]} is not a member of the council {council}", hint=hint)
         await client.read()
         if (item := client.item(number)).state == "open":
-            await self._settle(client, item)  # The question's gate task may have ended since the last poll.
+            await self._settle(client, item)  # Close the question first if its run has stopped waiting.
         await client.vote(number, member, vote)
         if (item := client.item(number)).decision and not item.is_closed:
             self._root.task(self._settle(client, item))

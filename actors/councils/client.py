@@ -61,7 +61,7 @@ class CouncilClient:
         async with self._asking:
             async for _ in self._rounds():
                 if (item := self.agenda.find(question)) is not None:
-                    # The council has finished this question, but the run's older journal does not know.
+                    # A run with an outdated journal may repeat a question that the council has already closed.
                     if item.is_closed:
                         raise Denied(f"question {item.number} is closed already", hint="retry the task")
                     return
@@ -133,7 +133,7 @@ class CouncilClient:
         executed, digest = max(confirmed)
         for member, position in positions.items():
             if executed > self._executed and position.digest == digest:
-                with contextlib.suppress(*NO_ANSWER):  # On failure, another replica has the same agenda.
+                with contextlib.suppress(*NO_ANSWER):  # On failure, try the next replica.
                     state = await self._request(member, lambda replica: replica.agenda.once())
                     if digest_of(state) == digest and executed > self._executed:
                         self.agenda, self._executed = decode(state, Agenda), executed

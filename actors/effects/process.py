@@ -1,11 +1,11 @@
 """The process of the effect gateway, which alone has the connectors, their secrets and their sockets.
 
-`aip.governance.effects.gateway` defines the order of an effect. This module has its ports: the checkpoint shard as the ledger
-of effects, the kill fence, the audit log, effects.yaml, the effects that plans grant, the key that verifies cells, and the OPA
-server of aip.yaml.
+`aip.governance.effects.gateway` defines the steps of an effect. This module connects it to the checkpoint shard (which records
+effects), the kill orders, the audit log, effects.yaml, the effects that plans allow, the key that verifies cells' requests, and
+the OPA server of aip.yaml.
 
-The stamp key is made at the first start, in a folder that only its owner can read. A cell reads it once when it opens, and
-keeps only the key derived for itself. Code in a sandbox cannot read that folder, and so cannot stamp effects.
+That key is created at the first start, in a folder that only its owner can read. A cell reads it once when it opens, and keeps
+only a signing key derived from it. Code in a sandbox cannot read the folder, and so cannot sign requests for effects.
 """
 
 from __future__ import annotations
@@ -102,12 +102,12 @@ class RunGrants:
         check_granted(stamp, grants)
 
     async def _of(self, run: str) -> Granted:
-        version = spec_version(self._home, run)  # An update may revoke a grant.
+        version = spec_version(self._home, run)  # A plan update may withdraw an allowed effect.
         read, future = self._known.get(run, (None, None))
         if future is None or read != version:
             while len(self._known) >= RUNS_KEPT_MAX:
                 del self._known[next(iter(self._known))]
-            # Many agents of a new run ask at once; the plan is read once for all.
+            # Cache the future, so that the many agents of a new run share one read of the plan.
             future = asyncio.ensure_future(asyncio.to_thread(self._read, run))
             self._known[run] = version, future
         try:
@@ -122,8 +122,8 @@ class RunGrants:
         spec = read_spec(self._home, run)
         plan = parse(spec.plan_source, spec.plan_file)
         effects = {name: agent.effects for name, agent in plan.agents.items()}
-        # Include the agent types from before the last update, whose turns may still be running. They get the current plan's
-        # grants.
+        # Agent types from before the last update may still be running turns. They may perform the effects that the current plan
+        # allows.
         before = {name: older[0] for name, older in spec.earlier.items()}
         return granted(before, effects) | granted(spec.types, effects)
 
@@ -259,5 +259,5 @@ def _configuration(path: Path) -> EffectsConfig:
     try:
         return parse_yaml(path.read_bytes())
     except FileNotFoundError:
-        # A platform without connectors: every effect through the gateway is `NotFound`.
+        # Without the file there are no connectors, so every effect through the gateway fails with `NotFound`.
         return EffectsConfig()

@@ -61,11 +61,11 @@ CACHED_MAX = 4_096  # The maximum number of entries in each cache, at about 1 KB
 BOOKS_MAX = 256  # The maximum number of cached rule books that combine a plan's rules with the policy's.
 MODEL = "model-agent"
 OUTSIDE = frozenset({"tool-server", "remote-agent", "offer"})
-KNOWLEDGE, SEARCH = "knowledge", "search_knowledge"  # A search returns external text, and writes nothing.
-# These capabilities read the same documents as a search, so its rules and its trust setting apply to them.
+KNOWLEDGE, SEARCH = "knowledge", "search_knowledge"  # A document search reads external text; it never writes.
+# Rules and trust settings for `search_knowledge` also apply to these capabilities, which read the same documents.
 LIKE_SEARCH = ("list_documents", "open_page")
 READ = "conversation has read untrusted text"
-LOGGED = "rule.logged"  # The kind of an audit entry.
+LOGGED = "rule.logged"  # The audit entry kind for the result of a rule with `mode: log`.
 # The length limits for an approval's question and for the explanation appended to it.
 QUESTION_CHARS, NOTE_CHARS = 200, 197
 ONLY_CALLS = (
@@ -83,7 +83,7 @@ class Findings(NamedTuple):
     writes: bool = False
     failure: str = ""
     by_plan: tuple[Rule, ...] = ()  # The plan's own rules that deny the call or require an approval.
-    # For each rule id, the sum or the argument that explains its verdict.
+    # Pairs of a rule id and a text that explains its verdict, such as the running total or the offending argument.
     notes: tuple[tuple[str, str], ...] = ()
 
 
@@ -91,7 +91,7 @@ NO_FINDINGS = Findings()
 
 
 class Past(NamedTuple):
-    """The circumstances of a recorded call, for a rehearsal."""
+    """The rules' state, the conversation and the time at which a rehearsal evaluates a recorded call."""
 
     memory: Memory
     session: str
@@ -234,7 +234,7 @@ class CallRules:
 
     def judge(self, envelope: Envelope, callee: Callee) -> bool:
         if envelope.recipient == OWN and self._agent(envelope.sender)[1]:
-            return False  # The call that led to this action has already been checked.
+            return False  # This agent only forwards a call to third-party code, and that call was checked.
         concern = self._concern(envelope, callee)
         findings = self.findings(envelope, concern, callee)
         if findings is not NO_FINDINGS and not (callee.is_preview and findings.failure):
@@ -270,12 +270,12 @@ class CallRules:
         failure = next((verdict.failure for _, verdict in enforced if verdict.failure), "")
         holding, book = [rule for rule, verdict in enforced if verdict.holds], self.book_for(envelope)
         allowing = [rule for rule in holding if rule.then == "allow"]
-        # An `allow` rule in a plan exempts a write only from the plan's `untrusted` setting, not from the policy's.
+        # Only the policy's own `allow` rules, not a plan's, exempt a write from the policy's check for untrusted text.
         by_policy = is_exposed and concern.writes and all(rule.plan for rule in allowing)
         for_plan = is_exposed and concern.writes_for_plan and not allowing
         by_plan = [rule for rule in holding if rule.plan and rule.then != "allow"]
         untrusted = _untrusted_by_plan(plan_setting(envelope), book) if for_plan else None
-        # If the policy already guards this write against untrusted text, the plan adds only a denial, not a second approval.
+        # If plan and policy both restrict writes after untrusted text, the plan can add a denial, but no second approval.
         if untrusted and (untrusted.then == "deny" or not (by_policy and book.holds_untrusted)):
             by_plan.append(untrusted)
         unvouched = "; ".join(
@@ -428,9 +428,9 @@ class CallRules:
     def check_correction(
         self, asked: Asked, arguments: Any, credential: str, tenant: str, label: str
     ) -> None:
-        """Raise `Denied` if a rule is certain to deny the corrected call, so that the approver gets the refusal at once.
+        """Raise `Denied` if a rule is certain to deny a call with the `arguments` that its approver has edited.
 
-        `label` identifies the rules of the call's plan.
+        The approver thus gets the refusal at once. `label` identifies the rules of the call's plan.
         """
         from aip.runtime.guard.arguments import with_defaults
 
@@ -500,7 +500,7 @@ def is_knowledge(address: str) -> bool:
 def _needs_of(book: RuleBook) -> Needs | None:
     if not book.rules:
         return None
-    from .rule_needs import Needs  # This imports the engine for conditions.
+    from .rule_needs import Needs  # Imported late: it loads the expression engine.
 
     return Needs(book)
 

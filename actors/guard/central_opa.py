@@ -40,8 +40,7 @@ class CentralOpa:
         open_secret: Callable[[str], str],
         note: Callable[[str, str, Mapping[str, Any]], None],
     ) -> None:
-        # The default, no OPA server, applies only if aip.yaml became invalid after the platform had started, and never named a
-        # server.
+        # `OpaSettings()` means no server. It is the fallback if aip.yaml is invalid and no earlier valid settings were saved.
         self._settings = LiveSettings(home, NAME, OpaSettings(), note)
         self._policy = policy
         self._open_secret = open_secret

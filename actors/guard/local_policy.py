@@ -101,13 +101,13 @@ if TYPE_CHECKING:
 # The interval for polling the policy's version. It matches the heartbeat, to avoid extra wake-ups.
 LOOK_EVERY_S = 0.2
 FIRST_LOOK_EVERY_S = 0.1
-# How long to wait for the first policy. A new data directory may have to compare policy engines first.
+# How long to wait for the first policy. In a new data directory, the policy is first tested on both policy engines.
 FIRST_S = 60.0
 # The policy obligations that need no action here, since the platform always fulfils them.
 MET = frozenset({"isolation", "record_before", "notice"})
 SILENT = frozenset({"smtp", "file"})  # Connectors whose results contain no external text.
 RULED_MAX = 4_096  # The maximum number of cached effect rulings, at about 500 bytes each.
-# The request that spawns an agent. Agents that a person starts do not count as that person's children.
+# The capability that starts an agent. The policy sees it as a `spawn` only if the sender is an agent, not a person.
 BIRTH = "aip.start"
 # The maximum number of credentials whose rights are cached. Each is valid for about an hour.
 RIGHTS_MAX = 10_000
@@ -137,7 +137,7 @@ class Facts(NamedTuple):
     """The values from which a message's policy input is built. Equal values give equal inputs, so they serve as a cache key."""
 
     kind: Kind
-    sender: str  # The address if the rules read it, otherwise only the type. The same holds for `recipient`.
+    sender: str  # The sender's address, or only its type if no rule reads addresses. Likewise `recipient`.
     sender_facts: AgentFacts
     recipient: str
     recipient_facts: AgentFacts
@@ -146,8 +146,7 @@ class Facts(NamedTuple):
     run: str
     tenant: str
     data: str  # The message's data labels, in their wire form.
-    # All labels of the message, or () unless the rules read tags. Labels differ for each attempt, and so would defeat the
-    # cache.
+    # The message's labels, or () if no rule reads `tags`. They differ for each attempt, so including them defeats the cache.
     tags: tuple[tuple[str, str], ...]
     seen: tuple[str, ...]
     isolation: Isolation
@@ -211,7 +210,7 @@ class LocalPolicy:
         self._serve_with(self._serving.reads)
 
     def _serve_with(self, reads: frozenset[tuple[str, ...]]) -> None:
-        """Record which facts the active rules read."""
+        """Set the `_reads_*` flags from `reads`, the paths in the policy input that the active rules use."""
         self._rights = {}
         self._reads_senders = ("subject", "address") in reads
         self._reads_recipients = ("target", "address") in reads
@@ -226,7 +225,7 @@ class LocalPolicy:
         self._reads_descent = ("subject", "depth") in reads or ("subject", "children") in reads
         self._reads_time = ("now_s",) in reads
         self._reads_approved = ("approved",) in reads
-        if self._elsewhere is not None:  # It is not known which facts the server reads, so it receives all.
+        if self._elsewhere is not None:  # An external OPA server may read any fact, so compute them all.
             self._reads_rates = self._reads_budget = self._reads_level = self._reads_reputation = True
             self._reads_known = self._reads_time = self._reads_approved = self._reads_foreign = True
 
@@ -285,7 +284,7 @@ class LocalPolicy:
         bundle, certificate = rollout.load_bundle(
             rollout.folder(self._home), version, rollout.trusted_keys(self._home)
         )
-        # The reference engine needs no test here: a child process tested this version on it at activation.
+        # Load the reference policy engine without a test run: a child process ran the tests when this version was activated.
         if is_reference_only:
             return by_reference_only(bundle)
         # The certificate proves that this version passed its tests, and that both policy engines agreed, when it was activated.
@@ -316,7 +315,7 @@ class LocalPolicy:
         if self._reads_reputation and (sender_facts.reputation or not self._reads_known):
             reputation = self.reputation_of(sender, envelope)
         place = recipient
-        if recipient == OWN:  # An agent's own action happens where the agent runs.
+        if recipient == OWN:  # The agent performs this effect itself, so its own isolation counts.
             kind, place = "effect", sender
         isolation = self._isolation(place)
         rate = (1 if is_counted else self._rates.count(sender, kind, now)) if self._reads_rates else 0
@@ -406,7 +405,7 @@ class LocalPolicy:
             depth=known.depth,
             children=known.children,
         )
-        # For an action that the agent performs itself, the target gets the agent's names, so that rules on those names match.
+        # If the agent performs an effect itself, the agent is also the target, so rules that name the agent must match.
         is_own = known.recipient == OWN
         target = Target(
             address=envelope.recipient,
@@ -448,7 +447,7 @@ class LocalPolicy:
         names = proposal.kind, proposal.connector, f"effects.{proposal.connector}"
         action = action_of(getattr(wish, "__dict__", wish))
         concern = rules.book_for(work).concern(names, action, proposal.kind not in SILENT, True)
-        # A queued effect is being sent. Untrusted text read since it was queued cannot have influenced it.
+        # Only an effect from the broker's queue has `approved` set. Untrusted text read after it was queued cannot affect it.
         if proposal.approved is not None:
             concern = concern._replace(writes=False, writes_for_plan=False, is_source=False)
         ruling = await self._rule(proposal, work, rules.findings(work, concern, Callee(lambda: wish, True)))
@@ -537,7 +536,7 @@ class LocalPolicy:
         """Return the obligations of an allowed effect that are not met here. Raises `ApprovalNeeded`."""
         envelope, left = _work_of(proposal), []
         excluded = self.rules.excluded(envelope, decision)
-        # Handle the approvals that rules demand last, since an approval for another obligation may satisfy them too.
+        # Sort the approvals demanded by rules to the end, since an approval for another obligation may satisfy them too.
         for duty in sorted(decision.obligations, key=is_of_rule) if decision.allow else ():
             if is_met(duty, approved, excluded):
                 continue
@@ -558,7 +557,7 @@ class LocalPolicy:
             kind = duty.get("kind")
             if kind == "label":
                 self.labels.add(envelope, duty["labels"])
-                # Do not cache this pass: equal messages of other sessions must be labelled too.
+                # This keeps the decision out of the cache: an equal message in another conversation must add the labels too.
                 owes_nothing = False
             elif kind == approval.KIND:
                 raise self.unapproved_message(duty, envelope)

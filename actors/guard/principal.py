@@ -42,11 +42,11 @@ from aip.runtime.guard.credential import CredentialInvalid, Credentials
 
 RESERVED = "aip."
 OPEN = frozenset({"aip.start", "aip.describe"})
-PERSONS = frozenset({"run", "client"})  # Senders that act for a person.
+PERSONS = frozenset({"run", "client"})  # The types of senders that represent a person, unlike agents.
 ERASE, ADMIN = "erase", "admin"
 KNOWN_MAX = 100_000  # The maximum number of cached well-formed addresses, each with its project.
 
-# Returns the refusal if a kill order has revoked the credentials of an epoch.
+# A function that returns the error for a message if a kill order has revoked the credentials issued in the given epoch.
 Void = Callable[[Envelope, int], Killed | None]
 
 

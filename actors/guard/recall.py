@@ -62,7 +62,7 @@ AMOUNT_MAX = 10**12  # The largest amount that one call may add to a sum.
 # The maximum size of the arguments, and of the result, stored for an earlier call. A condition on a larger value fails.
 VALUE_BYTES_MAX = 64 * 1024
 KNOWN_MAX = 2_000  # The maximum number of known values remembered from one result.
-UNSEEN = "unseen"  # Marks an earlier call that may have succeeded.
+UNSEEN = "unseen"  # The flag of a remembered call that may have succeeded, but whose result is unknown.
 SHOWN_CHARS_MAX = 80
 _PERIODS = {"day": PER_DAY, "month": PER_MONTH, "ever": ""}
 
@@ -80,7 +80,7 @@ class Call(NamedTuple):
     callee: Callee
     agent: str
     concern: Concern
-    scope: dict[str, Any]  # `args`, `person` and `now`.
+    scope: dict[str, Any]  # The variables that rule conditions can read: `args`, `person` and `now`.
     session: str
 
 
@@ -116,7 +116,7 @@ class CallRecall:
         # Calls that clean up cancelled work are not remembered.
         self._is_clean_up = CANCEL in dict(envelope.labels)
         self._only_logs = all(rule.mode == "log" for rule in rules)
-        self._sums: dict[str, Sum] = {}  # This dict and the next three are keyed by rule id.
+        self._sums: dict[str, Sum] = {}  # This dict, `_demands`, `_lookups` and `_verdicts` are by rule id.
         self._demands: dict[str, list[Demand]] = {}
         self._lookups: dict[str, list[tuple[Listed, Lookup]]] = {}
         self._verdicts: dict[str, Verdict] = {}
@@ -206,7 +206,7 @@ class CallRecall:
         total, is_validated = rule.total, self._call.callee.is_validated
         assert total is not None
         amount = value_strictly(total.of, self.scope, is_validated=is_validated)
-        # A negative amount would lower the sum.
+        # Reject negative amounts too, since they would let a call lower the running total.
         if type(amount) not in (int, float) or not 0 <= amount <= AMOUNT_MAX:
             raise UsageError(f"`{total.of}` is {amount!r:.40}, not a number from 0 to {AMOUNT_MAX:,}")
         group = {"conversation": self._conversation, "person": folded(self._person), "project": ""}
@@ -214,7 +214,7 @@ class CallRecall:
             value = value_strictly(text, self.scope, is_validated=is_validated)
             if not isinstance(value, str | int | float):
                 raise UsageError(
-                    f"cannot group by `{text}`: it is neither text nor a number, so it names no sum"
+                    f"cannot group by `{text}`: it is neither text nor a number, so it names no sum to add the call's amount to"
                 )
             # Normalise the value: the tool may treat `C17 ` as `c17`, so both must count toward the same total.
             group[text] = " ".join(unicodedata.normalize("NFKC", written(value)).casefold().split())
@@ -313,7 +313,7 @@ class CallRecall:
 
     async def succeeded(self, answer: bytes | None) -> None:
         call, items = self._call, Items()
-        # This call only admits a tool that runs later. Keep the reservation for the call that runs the tool.
+        # With `only_admits`, the tool is permitted now but runs later, so its amount stays reserved in the running totals.
         more = [Wait(self._reservation, self._attempt)] if call.callee.only_admits and self._lookups else []
         if self._needs.keeps_result(call.concern, call.envelope.capability):
             results = [codec.decode(answer) if answer else None]
@@ -357,7 +357,7 @@ class CallRecall:
         return encode({name: part for name, part in parts.items() if _fits(part)})
 
     async def _change(self, items: Items, *more: Change, conversation: str = "") -> dict[str, int] | None:
-        """Apply changes to the memory and return the resulting sums, or None if nothing was changed."""
+        """Store `items` and `more` in the rules' state. Return the running totals by key, or None if nothing was changed."""
         remembered = Remember(conversation or self._conversation, pseudonym(self._person), tuple(items))
         if self._is_clean_up or not (changes := [*more, remembered] if items else more):
             return None
@@ -377,9 +377,9 @@ def _wanted(demand: Demand) -> Wanted:
 
 
 def _unvouched(demands: Sequence[Demand], vouched: dict[Wanted, bool]) -> str:
-    """Return why an argument is neither typed by the person nor a known value, or "" if the arguments pass.
+    """Return a text that names an argument value of untrusted origin, or "" if the arguments pass.
 
-    `demands` lists the argument values to check, and `vouched` holds the result of looking up each.
+    `demands` lists the values to check. `vouched` says for each whether the person typed it or a trusted tool returned it.
     """
     if len(demands) > origin.VALUES_MAX:
         return f"it has more than {origin.VALUES_MAX} values to check"

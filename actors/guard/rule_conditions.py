@@ -65,7 +65,7 @@ def _check_rule(rule: Rule, book: RuleBook) -> None:
     for pattern in rule.capability if remembers else ():
         if pattern.startswith(CONNECTORS):
             raise UsageError(
-                f"a rule that depends on earlier calls or prompts cannot judge the connector `{pattern}`",
+                f"invalid rule: it uses earlier calls or prompts, so it cannot judge the connector `{pattern}`",
                 hint="apply the rule to the capability that performs this effect instead",
             )
 
@@ -95,9 +95,9 @@ def failed(rule: Rule, error: AIPError) -> Verdict:
 def _applies(rule: Rule, scope: Mapping[str, Any], is_validated: bool) -> bool:
     """Return whether a rule applies, ignoring letter case in the person's e-mail address.
 
-    The conditions are also evaluated with the address as the rule spells it. If the results differ, the one that differs from
-    the result for an unrelated spelling wins, since it comes from a match. Spellings that occur in the call's arguments are
-    tried too, but can only make a rule stricter.
+    Each condition is evaluated with the person's own spelling and with the rule's. If the two results differ, one spelling
+    matched, and its result wins; a third, unrelated spelling shows which one that is. Spellings that occur in the call's
+    arguments are tried too, but can only make a rule stricter.
     """
     from aip.orchestration.strict_conditions import holds_strictly
 

@@ -26,14 +26,14 @@ class Listed(NamedTuple):
 
     root: str
     tool: str
-    # Pairs of (path in an earlier call, path in the current scope). If there are any, only calls with equal values count.
+    # Pairs of (field of an earlier call, field of the current call). The rule reads only earlier calls in which they are equal.
     joins: tuple[tuple[Path, Path], ...]
 
 
 class RuleNeeds(NamedTuple):
     remembers: bool
     lists: tuple[Listed, ...]
-    digest: str  # The digest of everything in the rule that its verdict depends on.
+    digest: str  # A hash of the parts of the rule that affect its verdict.
 
 
 class Needs:

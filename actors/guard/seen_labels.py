@@ -53,9 +53,9 @@ class SeenLabels:
         self.add_to(target, self.store.seen(source))
 
     def pass_on_common(self, sources: Iterable[str], target: str) -> None:
-        """Give the session `target` the data labels that all `sources` have in common.
+        """Give the conversation `target` the data labels that all conversations in `sources` have in common.
 
-        Use this for a text that each of the sources contains. A greeting that many sessions contain then passes on no secret
-        label.
+        Use this when `target` receives a text that occurs in each source. A common text, such as a greeting, then does not make
+        `target` secret just because one source is.
         """
         self.add_to(target, sorted(set.intersection(*(set(self.store.seen(source)) for source in sources))))

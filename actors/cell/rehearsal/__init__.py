@@ -2,4 +2,4 @@
 
 from .confinement import Confinement, Rehearser
 
-__all__ = ["Confinement", "Rehearser"]  # Stored runs name `aip.actors.cell.rehearsal:Rehearser`.
+__all__ = ["Confinement", "Rehearser"]  # Stored runs import `Rehearser` from this package.

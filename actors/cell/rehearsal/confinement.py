@@ -227,7 +227,7 @@ class Confinement:
 
     def __call__(self, envelope: Envelope) -> RehearsalPlayer:
         if (player := self.players.get(envelope.recipient)) is None:
-            raise AgentLost("a rehearsed turn has moved to another cell")
+            raise AgentLost("the rehearsal cannot continue: a rehearsed turn has moved to another cell")
         player.turn = self.cell.host.turns[envelope.id]
         return player
 
@@ -252,7 +252,7 @@ class Confinement:
         return Past(NoMemory(), "", recorded.transcript.attempts[0].at_s)
 
     def log(self, id: str) -> Log | None:
-        """Return a recorded turn's transcript: from its own file if the turn has ended there, or else from the journal."""
+        """Return a recorded turn's transcript. Read it from its file if that is complete, or else from the shard's journal."""
         with self._reading:
             log = self.reader.log(id, is_filed=True)
         return log if log and lifetime.has_ended(log) else transcript_reader(self.process.site.home).log(id)
@@ -299,7 +299,7 @@ class _Resolver(RegistryResolver):
         return self.addresses[name]
 
     async def send(self, message: NewMessage) -> str:
-        return ""  # The request is ignored instead of refused, since many agents set a timer when they start.
+        return ""  # Drop the message without an error, since many agents set a timer when they start.
 
     async def store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None:
         """Do nothing, since the recorded turn has already stored its attachments."""
@@ -424,7 +424,7 @@ async def _play(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Co
     if why := recorded.missing():
         raise NotReplayed(why)
     envelope = _message(here, turn, recorded)
-    # Start with the data labels seen up to the first model call. Later steps add their labels when they are answered.
+    # Start with the data labels that the recorded turn had at its first model call. Replayed steps add the later labels.
     seen = {
         label for step in recorded.models[:1] or recorded.steps if step.ended for label in step.ended.labels
     }

@@ -131,7 +131,7 @@ class RehearsalPlayer(Player):
             raise
 
     async def _answer(self, asked: Asked, check: Callable[[], None]) -> bytes | None:
-        """Return the recorded answer for a step, or None if the step must run live."""
+        """Return the recorded result for the step `asked`, or None if the step must really be executed."""
         check()
         version, recorded = self._version, self._recorded
         if asked.kind == "step":
@@ -177,18 +177,18 @@ class RehearsalPlayer(Player):
         then = calls[match].verdict if match else Verdict()
         refusal, recall = await self._refusal(asked, terms) if asked.target else (None, None)
         is_as_recorded = bool(match and recall and recall.has_rules) and not self._version.has_own_policy
-        # The same rules already checked this call when it was recorded, with their full history.
+        # Do not refuse the call: the same rules checked it when it was recorded, and knew all earlier calls then.
         if is_as_recorded:
             refusal = None
         now = verdict_of([to_record(refusal)] if refusal else [])
         if is_as_recorded or (refusal is None and not (asked.target and then.capability == asked.capability)):
-            # Keep the recorded verdict: it came from a check inside the tool or its effect, which a rehearsal does not run.
+            # Keep the recorded verdict (`then`). It may come from a check in the tool or its effect, which a rehearsal skips.
             now = then
         error = match and match.ended and match.ended.error
         if now.name not in (then.name, "refused") and (
             then.name == "refused" or (error and error.code == ApprovalDenied.code)
         ):
-            match = None  # The recorded call was never performed.
+            match = None  # The recorded call was denied, so it has no result to replay.
         is_live = self._version.is_live(asked.target, asked.capability)
         is_approximate &= match is not None and not is_live
         self.course.calls.append(

@@ -39,7 +39,7 @@ Timed = tuple[float, Change]
 
 
 class NoMemory(LocalMemory):
-    """A rule memory that treats every call as the first, and only collects the requested changes in a list."""
+    """A stub for the state of policy rules. It remembers no earlier calls, and only appends requested changes to a list."""
 
     def __init__(self, at_s: float = 0.0, changes: list[Timed] | None = None) -> None:
         super().__init__(lambda: at_s)
@@ -69,7 +69,7 @@ class RuleHistory:
         today: Callable[[str, str], tuple[str, Terms]],
         of_plan: tuple[tuple[str, str], ...] = (),
     ) -> None:
-        self._of_plan = of_plan  # The labels by which the rehearsed plan's own rules are found.
+        self._of_plan = of_plan  # The message labels that select the rules of the rehearsed plan.
         self._rules, self._credentials, self._reader, self._log, self._today = (
             rules,
             credentials,
@@ -77,7 +77,7 @@ class RuleHistory:
             log,
             today,
         )
-        # By run: (transcript id, time, change).
+        # Run id -> the changes that its turns made to the rules' state, each as (transcript id, time, change).
         self._changes: dict[str, list[tuple[str, float, Change]]] = {}
         self._reading = asyncio.Lock()
 
@@ -135,7 +135,7 @@ class RuleHistory:
         if not begun.target:
             return
         given, terms = codec.decode(begun.request), self._today(begun.target, begun.capability)[1]
-        # A plain function tool has no schema.
+        # A call from an agent to itself that has no schema is a call of a plain function tool.
         is_function = begun.target == work.agent and terms.schema is None
         key = f"{work.id} {begun.number}"
         call = self._envelope(work, begun.target, begun.capability, given, key, (("sender", work.agent),))
@@ -170,5 +170,5 @@ class RuleHistory:
 
 
 def _session(work: Work) -> str:
-    """Return the session key of the work. All tasks of a run count as one conversation."""
+    """Return the id of the conversation that policy rules assign `work` to. All tasks of a run count as one conversation."""
     return work.run if "attempt" in work.labels else f"{unversioned(work.agent)} {work.person}"

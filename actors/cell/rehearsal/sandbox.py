@@ -39,7 +39,7 @@ class SharedSandbox:
             try:
                 await self._sandbox.load(entry, config, address, playback.IMPORT_S)
             except asyncio.CancelledError:
-                # Otherwise a late answer from the sandbox would be mistaken for the next agent's answer.
+                # Close the sandbox, or its late reply to the cancelled load would be mistaken for a reply to the next agent.
                 await self.close()
                 raise
             return self._sandbox
@@ -51,7 +51,7 @@ class SharedSandbox:
 
 class Rehearsed(Sandboxed):
     shared: ClassVar[SharedSandbox]
-    _is_trusted = True  # `host_calls.py` reads this flag.
+    _is_trusted = True  # Lets the agent make the restricted sandbox calls in `host_calls.py`.
 
     async def on_stop(self, ctx: Context) -> None:
         if self._sandbox.alive:
@@ -59,7 +59,7 @@ class Rehearsed(Sandboxed):
 
     async def _open(self, ctx: Context) -> Sandbox:
         sandbox = await self.shared.with_agent(ctx.agent, self.config.entry, self.config.config)
-        # A no-op finalizer: the shared sandbox must outlive this agent.
+        # Use a finalizer that does nothing (`int()`), since the shared sandbox must outlive this agent.
         self._last_will = weakref.finalize(self, int)
         await sandbox.turn(ctx, "start")
         return sandbox
