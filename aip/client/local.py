@@ -185,7 +185,7 @@ class Platform(LocalConnection, PlatformAPI):
 
     def __init__(self, home: Home, record: PlatformRecord | None) -> None:
         super().__init__(home, record)
-        # True if this client's runs are subject to project quotas. A gateway sets it, because it submits runs for other people.
+        # True if project quotas apply to this client's runs. A gateway sets this flag, since it submits runs for other people.
         self.is_bound = False
         self.watches_updates = True  # False under `aip dev`, which must always run the code being edited.
 
@@ -289,7 +289,7 @@ class Platform(LocalConnection, PlatformAPI):
     def card(self, address: str) -> SignedCard:
         from aip.actors.serving.issuer import issuer_of
 
-        return cast("SignedCard", issuer_of(self.home).card(address))  # The card is signed as JSON.
+        return cast("SignedCard", issuer_of(self.home).card(address))  # The issuer returns plain JSON.
 
     def types(self, *, schemas: bool = False) -> list[TypeRow]:
         return self.get(self.registry.types(schemas=schemas))
@@ -402,7 +402,7 @@ class Platform(LocalConnection, PlatformAPI):
 
     @property
     def _run_list(self) -> RunList:
-        """Pages and counts runs without reading them all. Other modules get this through `stored_runs.listing.run_list`."""
+        """The index that lists runs by page and counts them. Other modules get it through `stored_runs.listing.run_list`."""
         return self._runs._run_list
 
     run = forwarded(PlatformAPI.run, "_runs")
@@ -587,12 +587,12 @@ class Platform(LocalConnection, PlatformAPI):
         return caller
 
     def _prepared(self, call: Call) -> tuple[Call, Callable[[Any], Any]]:
-        # This call first deploys its class, which may take minutes and is exempt from the timeout.
+        # If the call must first deploy its agent class, restart its timeout afterwards: deploying may take minutes.
         if call.deploys:
             call, convert = super()._prepared(call)
             return replace(call, began_s=time.monotonic()), convert
         with time_limit(call.remaining_s + GRACE_S):
-            self._await_takeover(of_draining=True)  # Draining cells refuse new calls.
+            self._await_takeover(of_draining=True)  # A platform that is shutting down refuses new calls.
             return super()._prepared(call)
 
     def _address(self, target: str) -> str:
@@ -729,14 +729,14 @@ class Platform(LocalConnection, PlatformAPI):
     # Money and councils ---------------------------------------------------------------------------------------------
 
     def transfer(self, source: str, target: str, usd_micro: int, purpose: str = "", id: str = "") -> Receipt:
-        """Move money between accounts of the bank, durably, and return the payer's balance.
+        """Durably move money between two projects' accounts in the platform's ledger, and return the payer's balance.
 
         Args:
             source: The project that pays.
             target: The project that is paid.
             usd_micro: The amount in millionths of a dollar.
-            purpose: A text that both statements show.
-            id: An id of your own. The same id is the same payment, so keep it in a retry.
+            purpose: A text that appears in both projects' account statements.
+            id: An idempotency key. Pass the same `id` in a retry, so that the payment is made only once.
         """
 
         async def pay() -> Receipt:
@@ -796,7 +796,7 @@ class Platform(LocalConnection, PlatformAPI):
         state: Literal["now", "before"] = "now",
         project: str = "",
     ) -> list[UpgradeRow]:
-        """Upgrade the agents that belong to no run to the current code in a folder.
+        """Move deployed agents to the current code in `folder`. Agents that belong to a run are not upgraded.
 
         Returns one row per class, with the class (`agent`), its older versions (`from`), the new version (`to`) and `share`.
         The row also counts the agents that moved (`moved`), that already had a state in the new version (`kept`), and that will
@@ -804,11 +804,11 @@ class Platform(LocalConnection, PlatformAPI):
 
         Args:
             folder: The folder with the new code, or the URL of a repository whose current signed release is used.
-            entry: `module:Class`; by default every class there.
+            entry: The class to upgrade, as `module:Class`; by default every agent class in `folder`.
             drain: Wait until the agents that are in a turn have moved too.
             share: The percentage of the agents that move, as a canary. By default 100, or 10 with `watch_s`.
             watch_s: For how many seconds to compare the canary's turns with the old version's. Afterwards all agents move to
-                the new version, or the upgrade is rolled back. `trial` reports the outcome.
+                the new version, or the upgrade is rolled back. The method `trial` reports the outcome.
             back: Roll back the last upgrade.
             state: After a rollback the agents keep their state (`now`), or get the one from `before` the upgrade.
             project: Upgrade the agents of this project instead of the platform owner's.

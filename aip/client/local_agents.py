@@ -177,13 +177,13 @@ class LocalAgents:
                 f"the platform in {self._home.root} was started, but has ended again before it could be joined"
             )
         check_client_version(record)
-        # Name the owner explicitly, so that the audit log records the name.
+        # Call as the platform's owner by name, so that the audit log shows who made each call.
         self._person = Claims(credentials_of(self._home).owner, (OWNER_ROLE,))
         cell = await join_cell(self._home, record, "client-mcp")
         self._cell, self._record = cell, None
         for spec, manifests in self._pools:
             await cell.orchestrator.declare_pool(spec, manifests)
-        self._record = record  # Set this last, so that after a refusal the next call repeats the entire join.
+        self._record = record  # Set last: if a step above raises, the next call joins again.
         return cell
 
     async def _leave(self) -> None:

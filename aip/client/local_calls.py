@@ -74,7 +74,7 @@ class Caller:
         if self._cell is not None and self._cell.peers.has_platform_ended():
             await self._cell.end_lost_calls(has_ended(self._platform.home))
         elif self._cell is not None:
-            for task in self._waiting:  # Cancel pending calls while the cell can still notify their agents.
+            for task in self._waiting:  # Cancel calls while the called agents can still be notified.
                 task.cancel()
             await asyncio.gather(*self._waiting, return_exceptions=True)
         if self._cell is not None:

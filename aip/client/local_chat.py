@@ -52,7 +52,7 @@ def _waited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[An
 
 
 class LocalChat(ChatAPI):
-    """The conversations of one person. `client` returns that person's chat client, and `shown` filters each view and event."""
+    """One person's conversations. `client` returns their `ChatClient`; `shown` removes what they must not see from a result."""
 
     def __init__(
         self,

@@ -33,7 +33,8 @@ T = TypeVar("T")
 ANSWER_TIMEOUT_S = 120.0
 # How long a closing client may take to send its last audit entries to a frozen platform.
 LEAVE_TIMEOUT_S = 15.0
-TAKEOVER_S = 60.0  # Long enough for one worker to drain and the next worker to start.
+# The time for an application worker that hosts the platform to stop, and for the next one to take over.
+TAKEOVER_S = 60.0
 TAKEOVER_LOOK_S = 0.05
 
 _record_path = lru_cache(record_path)
@@ -97,7 +98,7 @@ else:
                 return self
             client._await_takeover()
             parts = client._current().parts
-            # If two threads get here, `setdefault` makes both return the first value.
+            # If two threads compute the property at once, `setdefault` makes both return the value that was stored first.
             if self.attrname not in parts:
                 parts.setdefault(self.attrname, self.func(client))
             return parts[self.attrname]
@@ -259,7 +260,7 @@ class LocalConnection:
                 request.close()
                 raise PlatformUnavailable("this client is closed", hint="open another with `aip.connect()`")
             context = copy_context()
-            # Detach the request from the current cell, since a client that an agent uses outlives that cell.
+            # If an agent uses this client, the agent's cell must not own the request's sockets: the client outlives that cell.
             context.run(OWNER.set, None)
             return context.run(asyncio.run_coroutine_threadsafe, request, self._loop)
 
@@ -280,6 +281,6 @@ async def next_part(parts: AsyncGenerator[T, None]) -> list[T]:
 
 
 async def close_parts(parts: AsyncGenerator[Any, None]) -> None:
-    # The generator is still running if its reader has just been cancelled.
+    # `aclose` raises `RuntimeError` if the generator is still running, as it is just after its reader was cancelled.
     with contextlib.suppress(RuntimeError):
         await parts.aclose()

@@ -46,7 +46,7 @@ WAITING = frozenset({"held", "paused", "serving"})
 
 
 class StoredRuns(TaskReader):
-    """Reads runs from the files in a data directory. `follow` is ignored, because no run advances without a platform."""
+    """Reads runs from the files in a data directory. Methods ignore their `follow` argument, since no platform is running."""
 
     def __init__(self, home: Home) -> None:
         self._home = home
@@ -131,7 +131,7 @@ class LiveRuns(StoredRuns):
             return view
         from aip.actors.records.run_spec import ownership
 
-        # Skip this extra request for most runs: the view reports node slots only if the run needs a specific kind of node.
+        # Ask the orchestrator about node capacity only if the run needs a special kind of node. Most runs do not.
         kinds = ownership(self._home, run_id).demand.kinds
         slots = self._get(self._orchestrator.slots_of(run_id)) if kinds else None
         return {**view, "slots": slots} if slots else view
@@ -197,7 +197,7 @@ class LiveRuns(StoredRuns):
                     if not is_asleep:
                         yield last
                     version, waiting_since, is_asleep = -1, now, True
-                    # Keep the platform from stopping as idle while a program waits.
+                    # Restart the platform's idle timer, so that the platform does not stop while this client waits.
                     self._get(self._orchestrator.expect())
                     yield from self._pause(CHANGES_PAUSE_S)
                     continue
@@ -218,7 +218,7 @@ class LiveRuns(StoredRuns):
             yield from self._pause(0.0)
 
     def views(self, run_id: str) -> Iterator[RunView | None]:
-        # Changes are detected by the view's version while the run has a process, and otherwise by its file's write time.
+        # Detect changes by the view's version while the run has a process, and otherwise by the stored view's mtime.
         version, written = -1, -1
         while True:
             view = self._live(run_id, version, LEAVE_S)
@@ -265,7 +265,7 @@ class LiveRuns(StoredRuns):
     def act(
         self, run_id: str, verb: str, by: str, *, current_code: bool = False, **details: Unpack[_Details]
     ) -> None:
-        """Send a person's action to the run's process, starting that process first if necessary."""
+        """Send the action `verb` of the person `by` to the run's process, starting that process first if necessary."""
         from aip.actors.clients.run import AWAKE_S, RunClient
         from aip.actors.ipc.peers import NotOpen
 
@@ -294,7 +294,7 @@ class LiveRuns(StoredRuns):
         self._revive(run_id, verb, usd_micro)
         if fresh is not None:
             self._get(self._orchestrator.recode(fresh, by))
-            # Revive again, because `recode` replaces the run's process.
+            # Switching to the new code replaces the run's process, so make sure again that one is running.
             self._revive(run_id, verb, usd_micro)
         act, deadline = (
             RunClient(self._platform.peers, run_id, timeout_s=AWAKE_S).act,
@@ -305,7 +305,7 @@ class LiveRuns(StoredRuns):
                 self._get(act(verb, by, **details))
                 return
             except PlatformUnavailable as error:
-                # Retry if the run's process has exited as idle since `_revive`, or is restarting.
+                # Retry if the run's process is restarting, or has just exited for being idle.
                 is_away = isinstance(error, NotOpen) or isinstance(error.__cause__, NotSent | CellLost)
                 if not is_away or time.monotonic() > deadline:
                     raise
@@ -322,5 +322,5 @@ class LiveRuns(StoredRuns):
                 return self._get(self._orchestrator.revive(run_id, verb, is_bound, usd_micro))
             except RunQueued:
                 if is_bound or time.monotonic() > deadline:
-                    raise  # A gateway (`is_bound`) must not block a thread here; its own client can retry.
+                    raise  # A gateway must not block a thread on a queued run. Its caller can retry.
             time.sleep(1.0)

@@ -80,7 +80,7 @@ class Mentioned:
 
     def _is_open(self, log: Log) -> bool:
         if log.state != "succeeded" and (message := log.work.labels.get("message")):
-            with suppress(NotFound):  # The log covers one attempt, and its message may still be retried.
+            with suppress(NotFound):  # This attempt has not succeeded, but its message may still be retried.
                 return self._platform.message(message)["state"] not in ENDED
         return not lifetime.has_ended(log)
 
@@ -121,9 +121,9 @@ class Mentioned:
                 yield f"lines of others in the log of {run} that name them ({count})", erase
 
     def erase(self, by: str) -> Counter[str]:
-        """Erase the matching records, except those of unfinished work, and return the number erased of each kind.
+        """Erase the data that mentions the person, except in unfinished work. Return the count per kind, such as "messages".
 
-        Messages are erased after the transcripts and agents that are found through them, so that a retry can finish the job.
+        Messages go last: transcripts and agents are found through them, so an interrupted erasure can still be repeated.
         """
         platform, erased = self._platform, Counter[str]()
         work = [*(item for _, item in self._messages), *self._transcripts]
@@ -193,7 +193,7 @@ def in_audit_log(
         if (personal := vault.opened(entry, PERSONAL)) and mentions.are_in(personal["values"]):
             counts[personal["of"]] += 1
     for index, line in cut:
-        # A line without a newline may have been in the middle of being written. Report it only if a second read is the same.
+        # An audit line without a newline may be a write in progress. Report it only if a second read shows no change.
         if line in lines(log, max(0, index - 1)):
             yield (
                 f"the audit entry {index}, which is cut off, was not searched and may name them",

@@ -66,7 +66,7 @@ class Monitor:
 
     def agent(self, address: str) -> AgentView:
         full = address
-        with suppress(NotFound):  # A client's own agent has no deployed type.
+        with suppress(NotFound):  # An agent that a client process hosts has no deployed version to look up.
             full = self._platform._full(address)
         # An upgrade may have moved the agent to a newer version, which changes its address.
         full = self._get(self._platform.shard.successor(full)) or full
@@ -85,7 +85,7 @@ class Monitor:
 
         pools = self._get(self._orchestrator.membership()).pools
         members = [cell.cell_id for pool in pools.values() for cell in pool]
-        # Skip the members that are not cells, but runs that serve calls.
+        # The pools also list the processes of runs that serve calls. Keep only the cells.
         cells = [name for name in members if name.startswith("cell-")]
         for name in (*cells, *self._get(self._orchestrator.client_cells())):
             with suppress(PlatformUnavailable):

@@ -71,7 +71,7 @@ AGAIN_S = 20.0
 PAUSE_S = 0.5
 EVENTS = "text/event-stream"
 CUT_OFF = "it has closed the stream before its end"
-# One part of a streamed answer has up to 8 MiB, and JSON may escape one byte as six.
+# The size limit of one event in a streamed answer: up to 8 MiB of data, where JSON may escape one byte as six.
 PART_BYTES_MAX = 64 * 2**20
 # The size of one batch of messages. A gateway accepts 8 MiB unless its owner sets another limit.
 PORTION_BYTES = 2**20
@@ -443,7 +443,7 @@ class RemotePlatform(PlatformAPI):
 
     def _submit(self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool) -> str:
         body = {**_with_folder(plan_path, inputs), "rank_by": rank_by, **({"update": True} if update else {})}
-        key = key or ("" if update else secrets.token_hex(16))  # An update is safe to repeat.
+        key = key or ("" if update else secrets.token_hex(16))  # An update needs no idempotency key.
         headers = {"Idempotency-Key": key} if key else {}
         answer = self._post("/runs", body, again=True, timeout=SUBMIT, headers=headers)
         self._warn(answer.get("warnings", ()))

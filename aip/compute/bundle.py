@@ -46,7 +46,7 @@ IGNORE_FILE = ".aipignore"
 # that no run or second submission has used yet.
 ORIGIN_FILE = ".aip-origin"
 SKIPPED = frozenset({"__pycache__", "node_modules", "build", "dist"})
-_BUILT = ("build", "dist")  # These folders are not skipped inside `knowledge` and `skills` folders.
+_BUILT = ("build", "dist")  # Build output, which is bundled only inside `knowledge` and `skills` folders.
 FILES_MAX = 20_000
 # The maximum number of files to scan, including those of a `knowledge` folder that is read in place.
 LOOKED_AT_MAX = 120_000
@@ -73,9 +73,10 @@ _OF_HOME = (
 )
 _REPLICA = re.compile(r"replica-[0-9a-f]{16}")
 _RECOVERY_SHARE = b"AIP RECOVERY SHARE"
-# The bytes read to recognise a key share's file, whose marker follows the names of up to 16 people.
+# How much of a file is searched for `_RECOVERY_SHARE`. In a recovery key share, up to 16 people's names precede that marker.
 _HEAD_BYTES = 4_096
-_KEY_BYTES_MAX = 1_024  # An encrypted Ed25519 key takes 350 bytes.
+# Larger files are not checked for being a signing key. An encrypted Ed25519 key takes 350 bytes.
+_KEY_BYTES_MAX = 1_024
 
 _without_keys: SizedCache[str, bool] = SizedCache(SEARCHED_BYTES_MAX)
 
@@ -83,7 +84,7 @@ _without_keys: SizedCache[str, bool] = SizedCache(SEARCHED_BYTES_MAX)
 class _BundleFiles(NamedTuple):
     files: list[Path]
     in_place: list[Path]  # The `knowledge` folders that do not fit into the bundle.
-    passed: list[Path]  # The links, and the folders skipped because of their names.
+    passed: list[Path]  # The paths left out of the bundle: symbolic links, and folders named in `SKIPPED`.
 
 
 class Origin(NamedTuple):
@@ -193,7 +194,7 @@ def _choose(folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool) -
         from .knowledge import served_folders
 
         folders = served_folders(root, [*sizes])
-        for path, patterns in passed:  # `sized` appends to this list during the loop.
+        for path, patterns in passed:  # This list grows during the loop, as `sized` finds more skipped paths.
             above = set(path.relative_to(root).parents)
             is_served = not above.isdisjoint(folders) and above.isdisjoint(in_place)
             if is_served and path.name in _BUILT and _is_entered(path, home):
@@ -273,7 +274,7 @@ def _warn_of_keys(folder: Path, files: list[Path], digest: str) -> None:
 def warn_once(message: str) -> None:
     import logging
 
-    # This prints to stderr unless the program has configured logging.
+    # If the program has not configured logging, Python prints this warning to stderr.
     logging.getLogger("aip.bundle").warning(message)
 
 
@@ -297,7 +298,7 @@ def _walk(
             continue
         if entry.is_symlink() or (
             entry.name in SKIPPED and not os.path.exists(path / "__init__.py")
-        ):  # A package such as `shop.build` is code, so it is kept.
+        ):  # A folder named `build` that is a Python package is not skipped.
             if entry.name != "__pycache__":
                 passed.append((path, patterns))
         elif entry.is_dir():
@@ -352,7 +353,7 @@ def pack(
     If `is_whole` is set, a `knowledge` folder that does not fit is an error, instead of being read in place.
     """
     root = folder.resolve()
-    # The sender of an upload has already chosen its files, and neither its ignore patterns nor its git repository are trusted.
+    # For an upload, apply no ignore patterns: its sender has already chosen the files, and the patterns are untrusted.
     files, in_place, _ = _choose(
         root, limits, "" if is_upload else IGNORE_FILE, is_whole=is_whole or is_upload
     )
@@ -390,7 +391,7 @@ def pack(
             try:
                 fresh.rename(place)
             except OSError:
-                # The rename also fails if another process packed the same code first, which is fine.
+                # The failure is harmless if the bundle exists by now, because another process stored the same code first.
                 if not renewed(place):
                     raise
         finally:
@@ -404,7 +405,7 @@ def _documents_apart(root: Path, files: list[Path], place: Path) -> dict[str, by
 
     if sealed_home_of(place) is None:
         return {}
-    from .knowledge import is_sealing, split  # Imported here because most data directories are not encrypted.
+    from .knowledge import is_sealing, split  # Import late: only encrypted data directories need this.
 
     chosen = split(root, files).documents if is_sealing(place) else ()
     return {path.as_posix(): (root / path).read_bytes() for path in chosen}
@@ -438,7 +439,7 @@ def removed_if_refused(home: Home, digest: str) -> Iterator[None]:
     """If the block's submission fails, remove the bundle that it has just packed, unless another submission uses it too."""
     try:
         yield
-    except Undelivered:  # The platform may have accepted the run.
+    except Undelivered:  # No answer came, so the platform may have accepted the run: keep the bundle.
         raise
     except AIPError:
         from ..storage.at_rest import held

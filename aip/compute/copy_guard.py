@@ -93,8 +93,8 @@ class CopyGuard:
             if not name:
                 return plain_connect(database, *args, **kwargs)
             if not uri:
-                # Disable the statement cache: an effect may use this connection later, and SQLite authorizes a cached statement
-                # only once.
+                # Disable the statement cache. SQLite calls the authorizer only when it compiles a statement, so a cached write
+                # could later run unchecked inside an effect.
                 uncached: dict[str, Any] = {"cached_statements": 0} if len(args) < _URI_PLACE else {}
                 connection = plain_connect(database, *args, **{**kwargs, **uncached})
                 connection.set_authorizer(functools.partial(self._authorize, name))
@@ -107,7 +107,7 @@ class CopyGuard:
         sqlite3.connect = sqlite3.dbapi2.connect = connect
 
     def _check(self, event: str, arguments: tuple[Any, ...], is_log: bool) -> None:
-        # A warning here would re-enter the log handler in the middle of its rotation.
+        # Ignore the renames and removals of log rotation: logging a warning about them would re-enter the rotating handler.
         if is_log and event != "open":
             return
         for path_at, folder_at in _CHANGED[event]:
@@ -150,7 +150,7 @@ class CopyGuard:
             if not os.path.exists(path):
                 self._warn_of_write(name)
             return name, ""
-        # Other plans share the working folder, so a database there does not belong to this project.
+        # Open only a database inside the copy of the code. One in the shared working folder may belong to another plan.
         if not (os.path.exists(path) and os.path.realpath(path).startswith(self._copy + os.sep)):
             raise sqlite3.OperationalError(self._refusal(name))
         return (
@@ -166,8 +166,8 @@ class CopyGuard:
         elif self._cwd and real.startswith(os.path.join(self._cwd, "")):
             name = os.path.relpath(real, self._cwd)
             is_relative = not os.path.isabs(path) and os.getcwd() == self._cwd
-            # Absolute paths are checked too, since libraries such as SQLAlchemy make relative paths absolute. Exempt are a
-            # shared working folder such as /tmp, and subfolders that the project lacks, where Ray and AIP keep their own files.
+            # Check absolute paths too, since libraries such as SQLAlchemy make relative paths absolute. But skip them in a
+            # shared working folder such as /tmp, and in subfolders that the project lacks, where Ray and AIP keep files.
             if not is_relative and (
                 self._is_cwd_shared or (os.sep in name and not self._is_in_project(name))
             ):

@@ -20,7 +20,7 @@ from ..runtime.turns.frameworks import watch_imports
 class ImportedCode:
     """The code that an embedding application has imported from `folder`.
 
-    `bundle` is the stored copy of the code. It identifies the version, and it runs if the data directory is later used on Ray.
+    `bundle` is the stored copy of that code. It identifies the version, and a platform on Ray would run the agents from it.
     """
 
     folder: Path
@@ -45,7 +45,8 @@ class ImportedCode:
         return agent_of(getattr(module, attribute))
 
     def _module(self, name: str) -> ModuleType:
-        if name in sys.modules:  # The module that opens the platform may still hold its import lock.
+        # Avoid `import_module`, which would block if the module `name` is starting the platform during its own import.
+        if name in sys.modules:
             return sys.modules[name]
         try:
             return importlib.import_module(name)

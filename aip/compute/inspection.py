@@ -109,7 +109,7 @@ def _is_capability(member: ast.stmt) -> bool:
 
 def _inspected(folder: Path, entries: Sequence[str], setup: Setup | None) -> dict[str, dict[str, Any]]:
     if len(folder.name) == _DIGEST_CHARS:
-        # Imported only for a bundle, so that `aip plan check` stays fast.
+        # Import this module late, and only for stored bundles, so that `aip plan check` starts fast.
         from .working_copy import working_copy
 
         with working_copy(folder) as complete:
@@ -199,11 +199,13 @@ def _manifest(folder: Path, entry: str, setup: Setup) -> Mapping[str, Any]:
     from ..runtime.turns.agent_type import AgentType
 
     if entry.count(":") != 1:
-        raise UsageError(f"use: {entry!r} is not module:Class", hint="for example `use: agents:Greeter`")
+        raise UsageError(
+            f"invalid `use`: {entry!r} is not module:Class", hint="for example `use: agents:Greeter`"
+        )
     option = "--clean-env " if setup.is_clean else ""
     command = f"aip plan check {option}{shlex.quote(setup.plan_file)}" if setup.plan_file else ""
     kind = AgentType(entry, entry, str(folder), reproduction=command).load()
-    # Validate a wrapped framework agent here, not when its class is imported, so that a deployed agent keeps loading.
+    # Check an agent of another framework here instead of at import, so that a failing check cannot break a deployed agent.
     if (check := getattr(kind, "check_framework_agent", None)) is not None:
         check()
     return manifest(kind)

@@ -137,14 +137,14 @@ def _folders_in(module: Path, setting: str) -> list[Path]:
                 ]
                 texts.sort(key=lambda part: (part.lineno, part.col_offset))
                 if any(parts := [str(part.value) for part in texts]):
-                    # Joining the strings also handles `HERE / "docs" / "staff"`.
+                    # Treat the expression's string literals as path components, so `HERE / "docs" / "staff"` gives docs/staff.
                     folders.append(Path(*parts))
     return folders
 
 
 @contextlib.contextmanager
 def running_in_place(bundle: Path) -> Iterator[None]:
-    """Keep documents from being moved out of a bundle while code runs from it, by a shared lock on `DIGEST.use`."""
+    """Hold a shared lock while code runs from `bundle`, so that its documents are not moved into encrypted storage meanwhile."""
     with contextlib.ExitStack() as stack:
         with held(bundle):
             fcntl.flock(stack.enter_context(_use_file(bundle).open("ab")), fcntl.LOCK_SH)
@@ -204,7 +204,7 @@ def seal_all_documents(home: Home) -> Split:
 
 
 def seal_known_documents(bundle: Path) -> Split:
-    """Run `seal_documents`, including the folders that the bundle's inspected classes name."""
+    """Encrypt a bundle's `knowledge` documents, including those in folders that its agents' cached manifests name."""
     return seal_documents(bundle, _of_classes(bundle))
 
 

@@ -68,7 +68,7 @@ def working_copy(bundle: Path, documents: Mapping[str, bytes] | None = None) -> 
 
             with contextlib.ExitStack() as in_place:
                 in_place.enter_context(running_in_place(bundle))
-                # Check again, since another plan may have encrypted documents meanwhile.
+                # Check again under the lock, since another submission may have encrypted the bundle's documents meanwhile.
                 if not (documents := documents_of(bundle)):
                     stack.push(in_place.pop_all())
         if not documents:

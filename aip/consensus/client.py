@@ -36,7 +36,7 @@ LEFT_OUT_S = 0.5
 LEARN_COMMIT_S = 0.5
 READ_WITHIN_S = 30.0  # The timeout of large reads: the file table can have tens of megabytes.
 
-Span = tuple[File, File]  # The prefix of a file that is already stored locally, and the complete file.
+Span = tuple[File, File]  # A file to fetch: (the prefix that is already stored locally, the complete file).
 
 
 class NotFetched(AIPError):
@@ -148,7 +148,7 @@ async def fetch(
 
 
 def _parts(spans: Iterable[Span]) -> Iterator[list[tuple[int, int, int]]]:
-    """Split the spans into byte ranges, one list per request: many small files, or one part of a large file."""
+    """Yield the (blob number, offset, size) ranges to fetch, as one list per request. A large file takes several requests."""
     ranges: list[tuple[int, int, int]] = []
     room_bytes = PART_BYTES_MAX
     for begun, whole in spans:

@@ -42,7 +42,7 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
     blob: int = 0
     size_bytes: int = 0
     checksum: int = EMPTY
-    # The source file's change stamp. If it is the same at startup, the writer need not read the file.
+    # A hash of the source file's inode and ctime. If it is unchanged at startup, the file need not be read again.
     stamp: int = 0
 
 
@@ -89,12 +89,12 @@ class FileTable(msgspec.Struct, array_like=True):
         """Apply a claim and return its term. Raises `Superseded` if the claim is stale."""
         if claim.token != self.token:
             if self.token not in claim.after:
-                raise Superseded("the replicas have newer state than this data directory")
+                raise Superseded("this data directory is out of date: its replicas have newer state")
             self.token, self.term, self.batches, self.staged = claim.token, self.term + 1, 0, {}
         return self.term
 
     def is_new(self, batch: Batch) -> bool:
-        """Return False if the batch was already applied. Raises `Superseded` if its term is over."""
+        """Return False if the batch was already applied. Raises `Superseded` if another writer has taken over."""
         if batch.term < self.term:
             raise Superseded("write refused: another data directory has taken over the replicas")
         return (batch.term, batch.number) > (self.term, self.batches)
@@ -132,7 +132,7 @@ class FileTable(msgspec.Struct, array_like=True):
         self.staged = {}
 
     def blobs(self) -> dict[int, File]:
-        """Return the blobs in use by number, with sizes that include staged bytes."""
+        """Map the number of each blob in use to its file. Sizes include appended bytes that are not yet visible to readers."""
         return {file.blob: file for file in (*self.files.values(), *self.staged.values()) if file is not None}
 
 

@@ -53,7 +53,7 @@ class Storage(Protocol):
         """Return the entries from `begin` up to, but excluding, `end`. Raises `Compacted`."""
 
     def snapshot(self) -> Snapshot | None:
-        """Return the newest snapshot, or None while it is being created."""
+        """Return the newest snapshot, or None if the storage is still preparing one."""
 
 
 def size_bytes(entries: Sequence[Entry]) -> int:

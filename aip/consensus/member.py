@@ -52,12 +52,12 @@ from .requests import (
 )
 
 TICK_S = 0.25
-# Elections begin after 1.5 to 3 s. This timeout detects unresponsive nodes; a process exit is reported at once with `Ended`.
+# An election starts after 1.5 to 3 s without word from the leader. If the leader's process exits, one starts at once instead.
 OPTIONS = Options(election_ticks=6, writes_later=True, forwards_proposals=False, sent_bytes_max=4 * 2**20)
 TURN_S = 0.04  # After the leader exits, members start elections this far apart, to avoid a split vote.
 TURNS = 5
-# A follower that the majority does not need gets its entries in batches, after this delay. Batching saves requests, whose cost
-# depends little on the number of entries.
+# The delay before entries are sent to a follower that is not needed for a majority. The entries are batched meanwhile, since a
+# request costs about the same however many it carries.
 SPARE_AFTER_S = 0.02
 # The timeout of a snapshot install. A retry skips the files that have already arrived.
 INSTALL_WITHIN_S = 60.0
@@ -101,7 +101,7 @@ class Member:
         self._outboxes: defaultdict[int, list[Message]] = defaultdict(list)
         self._sending: set[int] = set()  # The members with a `Deliver` in flight.
         self._round_trip_s: dict[int, float] = {}  # The latest `Deliver` round trip per member.
-        # The members whose queued messages will be sent in the response to their `Deliver`.
+        # The members whose `Deliver` request is being handled. Messages queued for them are sent in the response.
         self._answering: list[int] = []
         # Responses that wait for an fsync, each with the index of the journal record that must be durable first.
         self._promises: deque[tuple[int, Sequence[Message]]] = deque()
@@ -109,7 +109,7 @@ class Member:
         self._promises_sent.set()
         self._must_sync = 0  # The index of the last journal record with an entry or a vote.
         self._sync_s = 0.0
-        self._proposals: dict[int, tuple[bytes, asyncio.Future[bytes]]] = {}  # Keyed by log index.
+        self._proposals: dict[int, tuple[bytes, asyncio.Future[bytes]]] = {}  # Pending entries by log index.
         self._reads: dict[bytes, asyncio.Future[bytes]] = {}
         self._reads_asked = 0
         self._confirmed_reads: deque[tuple[int, bytes]] = deque()
@@ -209,7 +209,7 @@ class Member:
 
     async def _read(self) -> bytes:
         if self.raft.role is not Role.LEADER:
-            raise self._not_now("does not lead")
+            raise self._not_now("is not the Raft leader")
         self._reads_asked += 1
         context = b"%d" % self._reads_asked
         answer: asyncio.Future[bytes] = self._loop.create_future()
@@ -224,7 +224,7 @@ class Member:
         first_term = term = self.raft.term
         for turn, candidate in enumerate(others * TURNS):
             with self._core() as raft:
-                # Repeat this on every round, because the old leader's last message may arrive late.
+                # Forget the dead leader again in each round, since a late message from it makes this member follow it again.
                 if raft.leader == ended and raft.term == first_term:
                     raft.forget_leader()
                 if raft.leader == NOBODY and candidate == self.id and raft.term == term:
@@ -240,14 +240,14 @@ class Member:
     def _core(self) -> Iterator[Raft]:
         """Yield the Raft core, and process its pending output when the block ends."""
         if self._failed.done():
-            raise self._not_now("has ended")
+            raise self._not_now("has stopped, and accepts no more requests")
         try:
             yield self.raft
             while self.raft.has_ready:
                 self._carry_out()
         except Exception as error:
             self._failed.set_exception(error)
-            raise self._not_now("has failed") from error
+            raise self._not_now("has failed with an error, and is stopping") from error
 
     def _carry_out(self) -> None:
         ready = self.raft.ready()
@@ -316,7 +316,7 @@ class Member:
                         outcome = encode(table.claim(request))
                     case Batch():
                         table.write(request, self.store.write_blob)
-        except (Superseded, OutOfStep, UsageError) as refusal:  # Every member refuses the same entries.
+        except (Superseded, OutOfStep, UsageError) as refusal:  # Every member refuses this entry too.
             outcome = refusal
         self.store.applied = entry.index
         self._arrived.clear()
@@ -330,7 +330,7 @@ class Member:
             if step is Step.ADD_LEARNER and id <= table.last_member:
                 raise UsageError(f"cannot add the member {member_name(id)}: its id has been used before")
             if step is Step.ADD_VOTER and id not in before.learners:
-                raise UsageError(f"{member_name(id)} is not a learner")
+                raise UsageError(f"cannot promote {member_name(id)} to voter: it is not a learner")
         if len(before.changed(change).voters) < min(VOTERS_MIN, len(before.voters)):
             raise UsageError(f"a group must keep at least {VOTERS_MIN} voters")
         members = self.raft.apply_change(change)
@@ -394,7 +394,8 @@ class Member:
         try:
             with self._core():
                 self._step(request.messages)
-            with suppress(TimeoutError):  # If the disk is slow, the responses are sent in a separate call.
+            # After a slow fsync, the Raft replies go out in a later request instead.
+            with suppress(TimeoutError):
                 async with asyncio.timeout(TICK_S):
                     await self._promises_sent.wait()
         finally:
@@ -405,7 +406,7 @@ class Member:
 
     async def _send_snapshot(self, message: Message) -> None:
         is_there = False
-        with suppress(*UNANSWERED, NotFetched):  # On failure, the core retries after the next heartbeat.
+        with suppress(*UNANSWERED, NotFetched):  # If sending fails, Raft retries after the next heartbeat.
             await request_to(self._transport, message.to, Install(message), INSTALL_WITHIN_S)
             is_there = True
         with self._core() as raft:
@@ -414,7 +415,7 @@ class Member:
     async def _install(self, message: Message) -> None:
         """Fetch and sync the blobs of a snapshot before passing the snapshot to the Raft core."""
         if self._blobs_held.locked() or message.snapshot is None:
-            raise self._not_now("is busy with another snapshot")
+            raise self._not_now("cannot install the snapshot: it is busy with another snapshot")
         async with self._blobs_held:
             if message.snapshot.index > self.raft.log.committed:
                 try:
@@ -432,14 +433,14 @@ class Member:
         def check_unchanged() -> None:
             # Abort the snapshot install if log entries were applied meanwhile, since they write to the same blobs.
             if store.applied != applied:
-                raise self._not_now("is catching up from the log")
+                raise self._not_now("aborted the snapshot install: it is catching up from the log")
 
         def write(blob: int, offset: int, data: bytes) -> None:
             check_unchanged()
             store.write_blob(blob, offset, data)
 
         def on_whole(file: File) -> None:
-            # Remember only published files for a retry: staged ones may differ in the next snapshot.
+            # Let a retried install reuse only finished files. Files still being written may differ in the next snapshot.
             if file in visible:
                 self._arrived[file.blob] = file
 

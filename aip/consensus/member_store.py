@@ -106,7 +106,7 @@ def create(storage: Storage, id: int, node: str) -> None:
     journal = Journal(storage)
     try:
         if journal.newest_snapshot() is None:
-            # The journal needs a record before a snapshot.
+            # A journal cannot store a snapshot while it is empty, so append one record first.
             journal.append(RECORD, encode((stored.hard, None)))
             journal.compact(encode(stored))
     finally:
@@ -122,7 +122,7 @@ class MemberStore:
         self.blobs = blobs
         newest = self.journal.newest_snapshot()
         if newest is None:
-            raise LogBroken("the folder of this member is empty")
+            raise LogBroken("cannot load this Raft member's state: its folder is empty")
         stored = msgspec.msgpack.decode(newest.state, type=_Stored)
         self.id, self._hard = stored.id, stored.hard
         self._begin_with(stored.snapshot)

@@ -22,7 +22,7 @@ class Claims:
 
     kind: str  # SEV_SNP or TDX.
     image: Mapping[str, str]  # Measurements by the name of their register.
-    data: str  # The 64 bytes that the guest chose.
+    data: str  # The 64 bytes that the guest put into the signed evidence, such as a challenge's hash.
     debug: bool  # True if the host can read and change the guest's memory.
     firmware: Mapping[str, int] = field(default_factory=dict)  # SEV-SNP: security versions by component.
     tcb: str = ""  # TDX: Intel's verdict on the firmware, such as `UpToDate`.

@@ -83,7 +83,7 @@ def save(evidence: Evidence, folder: Path) -> None:
 
 
 def read(path: Path) -> Evidence:
-    """Read stored evidence from a folder, or from a file with only the report. Raises `NotFound` or `NotAttested`."""
+    """Read attestation evidence from a folder, or from a file with just the signed report. Raises `NotFound`, `NotAttested`."""
     if path.is_dir():
         return Evidence(_content(path / REPORT), _content(path / CERTIFICATES, b""))
     return Evidence(_content(path))

@@ -37,7 +37,7 @@ def _hex(digits: int) -> Callable[[Any], str]:
     def check(value: Any) -> str:
         # A register that was never extended is all zeros, which YAML parses as a number.
         if isinstance(value, int):
-            raise ValueError("put it in quotes, because YAML takes these digits for a number")
+            raise ValueError("YAML reads this hexadecimal value as a number: put it in quotes")
         if not isinstance(value, str) or not re.fullmatch(r"[0-9a-fA-F]*", value):
             raise ValueError(f"not hexadecimal: write {digits} hexadecimal digits")
         if len(value) != digits:
@@ -94,7 +94,7 @@ class TdxImage(Section):
     rtmr3: Measurement | None = None
 
 
-# All of Intel's TCB statuses except `Revoked`.
+# Intel's ratings of a machine's firmware (TCB statuses) that rules may allow: all except `Revoked`.
 Verdict = Literal[
     "UpToDate",
     "SWHardeningNeeded",
@@ -147,7 +147,7 @@ def verify(evidence: Evidence, rules: Rules, at_s: float, data: bytes | None = N
         claims = _verify_tdx(evidence, rules, at_s)
     if data is not None and data.hex().ljust(len(claims.data), "0") != claims.data:
         raise NotAttested(
-            "the evidence covers other data: it was made for another challenge, or for another key",
+            "the attestation evidence covers other data than expected: it was made for another challenge or another node's key",
             hint="evidence cannot be used twice: ask the machine for new evidence",
             data=claims.data,
         )

@@ -206,7 +206,7 @@ def _issuer(
                 continue
             return issuer
     raise NotAttested(
-        f"the certificate that has issued {_name(certificate)} is missing", hint=_certificate_hint(report)
+        f"the issuer's certificate for {_name(certificate)} is missing", hint=_certificate_hint(report)
     )
 
 

@@ -13,7 +13,7 @@ from ...errors import Unavailable
 from .claims import TDX, Claims, NotAttested, refuse_debug
 
 REGISTERS = ("mr_td", "rtmr0", "rtmr1", "rtmr2", "rtmr3")
-DEBUG = 0xFF  # Any bit in the lowest byte of the attributes gives the host access to the guest.
+DEBUG = 0xFF  # The debug bits of a TDX guest's attributes. If any is set, the host can access the guest.
 # The TEE type of TDX, which follows the version and the key type in a quote's header.
 TEE_TYPE = b"\x81\0\0\0"
 
@@ -80,6 +80,7 @@ def _library() -> Any:
         import dcap_qvl  # type: ignore[import-untyped]
     except ImportError:
         raise Unavailable(
-            "quotes of TDX need dcap-qvl", hint="pip install 'agent-infrastructure-platform[tee]'"
+            "cannot read Intel TDX quotes: the package dcap-qvl is not installed",
+            hint="pip install 'agent-infrastructure-platform[tee]'",
         ) from None
     return dcap_qvl

@@ -73,7 +73,7 @@ class LaunchSpec(msgspec.Struct, frozen=True):
     """The launcher's instructions, which its trusted parent sends as one line of JSON on standard input."""
 
     features: list[str]  # `HostFeature` values to enforce.
-    user: str  # TRANSIENT or NAMESPACE.
+    user: str  # How the agent is isolated: by a temporary uid (TRANSIENT) or a user namespace (NAMESPACE).
     uid: int  # The agent's uid: a temporary uid on the host, or its uid inside its user namespace.
     machine: str
     landlock_abi: int
@@ -232,7 +232,7 @@ def bind(source: str, target: str) -> None:
 def identity(spec: LaunchSpec) -> None:
     """Drop groups and capabilities, and switch to a uid that owns nothing. In a user namespace, `enter` has mapped the uid."""
     if sys.platform != "linux":
-        raise OSError("Linux only")
+        raise OSError("a process can be confined on Linux only")
     if spec.user == TRANSIENT:
         os.setgroups([])
         os.setresgid(spec.uid, spec.uid, spec.uid)
@@ -261,7 +261,7 @@ def limit(spec: LaunchSpec) -> None:
 def set_limits(given: Mapping[int, int]) -> None:
     """Set these resource limits, and the limits that apply to all confined processes."""
     if sys.platform != "linux":
-        raise OSError("Linux only")
+        raise OSError("a process can be confined on Linux only")
     wanted = {
         **given,
         resource.RLIMIT_CORE: 0,
@@ -337,7 +337,7 @@ def restrict(
 
 def _allow(ruleset: int, rights: int, path: str) -> None:
     if sys.platform != "linux":
-        raise OSError("Linux only")
+        raise OSError("a process can be confined on Linux only")
     place = os.open(path, os.O_PATH | os.O_CLOEXEC)
     try:
         kernel.landlock_beneath(ruleset, rights if os.path.isdir(path) else rights & _FILE_ONLY, place)

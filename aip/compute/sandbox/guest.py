@@ -105,11 +105,11 @@ async def _run(descriptor: int, playback: Playback | None) -> None:
     keep_enabled(FAILURES, logging.ERROR)
     sys.stdout, sys.stderr = _Output(guest, "stdout", sys.stdout), _Output(guest, "stderr", sys.stderr)
     inherit(_CURRENT, processes=False)
-    catch_programs(_CURRENT)  # An agent can start programs only if it runs in an image.
+    catch_programs(_CURRENT)  # Capture the output of subprocesses, which exist only in containers.
     contain(asyncio.get_running_loop(), lambda: None if _CURRENT.get() is None else CODE)
     if playback is not None:
         guest.play_back(playback)
-    # Disable log files: a sandbox cannot write beside its code, and its log goes to the run's log.
+    # Discard writes to log files, since the code's folder is read-only here. Log lines still reach the run's log.
     with without_log_files():
         await guest.serve()
 
@@ -261,7 +261,7 @@ class Guest:
             failed = to_record(cancelled(turn.agent) if is_unwound else Cancelled("the turn was ended"))
             if code is not None and code.has_other_tasks:
                 with contextlib.suppress(asyncio.CancelledError):
-                    # The `finally` blocks of those tasks may also change the agent's attributes.
+                    # Let the agent's other asyncio tasks run their `finally` blocks, which may change its attributes.
                     await code.settle()
         except BaseException as error:  # noqa: BLE001 - any exception of an agent goes to its caller
             raised, failed = error, _record(error, turn.keys.rules.hint_for(error) if code else "")
@@ -340,7 +340,7 @@ class Guest:
             for name in spec.file_parameters:
                 await load_files(turn, arguments.get(name))
         except UserError as error:
-            # The arguments are invalid and the method never ran, so the outcome is known.
+            # Invalid arguments mean that the method never ran, so do not report its effect's outcome as unknown.
             if spec.terms.effect:
                 error.details[UNKNOWN] = False
             raise
@@ -373,8 +373,7 @@ class Guest:
                 promised = promise(part)
                 await turn.room.acquire()
                 self.send(wire.Part(turn.number, data := codec.encode(promised)))
-                # Wait until the flow-control window is empty, which means that the parent has forwarded this part of the
-                # stream.
+                # If this part needs an acknowledgement, wait until the parent has forwarded all parts sent so far.
                 if needs_receipt(data):
                     for _ in range(STREAM_WINDOW):
                         await turn.room.acquire()
@@ -509,7 +508,7 @@ def _record(error: BaseException, hint: str = "") -> ErrorRecord:
 
 
 def _returned(convert: Callable[[Any], Any], result: Any) -> Any:
-    """Return `convert(result)`. If that fails, mark the outcome as unknown, since the agent's code has already run (E4)."""
+    """Return `convert(result)`. If that fails, the error says that the call may have had effects, as the agent has run (E4)."""
     try:
         return convert(result)
     except Exception as error:  # noqa: BLE001 - also one of the author's validators
@@ -572,7 +571,7 @@ class GuestTurn:
         self.code: Branches | None = None
         self.stopped: Literal["", "waiting", "cut"] = ""
         self.instance = guest.agent_at(about.agent)
-        # Only replayed code gets `find`, with which a team's leader looks up its members.
+        # Only trusted code in a rehearsal may use the `find` host call, which looks up the members of an agent's team.
         if guest.is_playback:
             self.find = functools.partial(self._host_call, "find")
         self._began = time.monotonic()
@@ -714,7 +713,7 @@ class GuestTurn:
         return GuestTurn(self._guest, self._begin, part, keys=self.keys)
 
     def only(self, capabilities: Sequence[str]) -> GuestTurn:
-        condition(MAY, capabilities)  # Reject an invalid name early. The parent enforces the restriction.
+        condition(MAY, capabilities)  # This only validates the names. The parent enforces the restriction.
         return GuestTurn(self._guest, self._begin, self.part, (*self.narrowed, capabilities), self.keys)
 
     async def store_file(self, name: str, data: bytes, is_read: bool) -> None:
@@ -801,7 +800,7 @@ class _Output(OutputStream):
         turn = _CURRENT.get()
         if turn is not None and printed_record() is not None:
             return len(text)
-        # A process that the agent forks in an image must not write to the agent's socket.
+        # Forward output only from the original process. A forked child must not write to the socket that it inherited.
         if turn is not None and os.getpid() == self._pid:
             self._guest.printed(turn, self._stream, text)
         return self._beneath.write(text)  # This write blocks, which slows down an agent that prints nonstop.

@@ -10,7 +10,7 @@
     sleep        name, duration_s                                ctx.sleep
     event        step, name, timeout_s                           ctx.wait_for_event
     timer        name, delay_s                                   a timer of asyncio in durable work
-    drain                                                        waits for the asyncio tasks of failed durable work to end
+    drain                                                        after a durable turn fails, waits for its asyncio tasks to end
     ask_caller   asked                                           ctx.question, ctx.sample, ctx.roots
     spawn        kind, key                                       ctx.spawn
     kill         target, reason                                  ctx.kill
@@ -35,9 +35,9 @@
     add_tasks    tasks                                           ctx.add_tasks
     note         kind, detail, person, personal                  ctx.note
 
-Arguments are type-checked and bounded here; values follow the rules of any message. If a verb raises, the exception is the
-call's response. When a turn ends, its remaining calls are cancelled, and budget that is reserved but not settled counts as
-spent.
+Arguments are type-checked and bounded here, and agents' values have the same limits as in any message. If a verb raises, the
+exception is the call's response. When a turn ends, its remaining calls are cancelled, and budget that is reserved but not
+settled counts as spent.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ from .limits import (
 from .remote_code import ORIGIN, RemoteCode
 
 REASON_CHARS_MAX = 2_000  # The same limit as in a kill order.
-Text = Annotated[str, Meta(max_length=1_024)]  # The type of addresses, capability names and keys.
+Text = Annotated[str, Meta(max_length=1_024)]  # A string argument of a host call, such as an agent's address.
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 Amounts = Annotated[dict[Text, Annotated[int, Meta(ge=0, le=2**53)]], Meta(max_length=64)]
 Values = dict[str, Any]
@@ -284,7 +284,7 @@ class HostCalls:
 
     def noted(self, note: bytes) -> None:
         if (write := getattr(turn_of(self._contexts[0]), "note_state", None)) is not None:
-            # A failed write can be ignored here: the agent's next step raises the same error.
+            # A failure to record the agent's state can be ignored here: the agent's next step raises the same error.
             with suppress(AIPError):
                 write(note)
 
@@ -294,7 +294,7 @@ class HostCalls:
         """Start serving a host call. Raises `BrokenFrame` if the child exceeds a limit that its own code normally enforces."""
         is_timer = (
             call.verb == "timer" and len(self._timers) < 2 * TIMERS_MAX
-        )  # Allow twice the limit, because cancelled timers are removed with a short delay.
+        )  # Allow twice the child's timer limit, because cancelled timers stay in this set for a moment.
         if call.number in self._tasks or (
             not is_timer and len(self._tasks) - len(self._timers) >= HOST_CALLS_MAX
         ):
@@ -345,7 +345,7 @@ class HostCalls:
                 future.exception()  # Retrieve the exception, or asyncio would log it as never retrieved.
 
     async def close(self) -> None:
-        """End the turn: cancel its host calls and settle its reservations. An interrupted effect stays recorded as begun."""
+        """Cancel the turn's host calls and settle its budget reservations. An interrupted effect stays recorded as begun."""
         self.code.close()
         for task in list(self._tasks.values()):
             task.cancel()
@@ -356,7 +356,7 @@ class HostCalls:
 
     def trusted_error(self, record: ErrorRecord) -> AIPError:
         if (asking := self._asking.get(record.code)) is not None:
-            # Use the parent's own copy of this error: an approver may see it, and the child could have altered its text.
+            # For an error that suspends the work, use the parent's copy: an approver may read it, and the child could alter it.
             return from_record(asking)
         return trusted_error(record, self._given)
 
@@ -445,7 +445,7 @@ class HostCalls:
         args, timer = _read(call, _Sleep), getattr(turn_of(ctx), "timer", None)
         if timer is None or not args.name.startswith(("sleep ", "timeout ")):
             raise UsageError(
-                f"cannot set the timer {args.name!r}: the name is invalid, or this turn is not durable"
+                f"cannot set the timer {args.name!r}: its name must begin with 'sleep' or 'timeout', and the turn must be durable"
             )
         await timer(self.code.origin(), args.name, args.duration_s)
 
@@ -497,8 +497,8 @@ class HostCalls:
 
         return action
 
-    # The next two methods call the turn directly. `ctx.effect` would generate a key for an effect that has none, and the child
-    # has already done that.
+    # `_effect` and `_ask_effect` bypass `ctx.effect`, which would generate a missing idempotency key. The sandboxed process has
+    # already generated that key.
 
     async def _effect(self, ctx: Context, call: wire.HostCall) -> Any:
         args = _read(call, _Effect)
@@ -603,9 +603,9 @@ def _trusted(ctx: Context, call: wire.HostCall) -> Any:
 
 @contextmanager
 def _as_called(ctx: Context, given: _Call | _CallOwn) -> Iterator[None]:
-    """During the block, mark the call as a model's tool call if the child says that it is one.
+    """During the block, mark the call `given` as a model's tool call, if the sandboxed process says that it is one.
 
-    Trusted code may send other arguments than the ones recorded for such a call. The child may not, so none are registered.
+    For such a call, trusted code may register arguments to send in place of the recorded ones. Sandboxed code may not.
     """
     calls = turn_of(ctx).keys.model_calls
     if given.for_model and given.key:

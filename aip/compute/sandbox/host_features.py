@@ -67,7 +67,8 @@ class HostFeatures:
     """The sandbox features that a machine has. `why` holds the kernel's error for each missing feature."""
 
     has: frozenset[HostFeature]
-    user: str = ""  # TRANSIENT, NAMESPACE, or "" for neither.
+    # How users can be isolated: by a temporary uid (TRANSIENT), a user namespace (NAMESPACE), or not at all ("").
+    user: str = ""
     uids: tuple[int, int] = (0, 0)  # The first and last uid of the range from which transient uids are drawn.
     landlock_abi: int = 0
     machine: str = ""

@@ -79,7 +79,7 @@ def main() -> None:
 def _waited(pid: int) -> Event:
     """Wait for the child to exit, and kill it first if the parent closes this process's input."""
     if sys.platform != "linux":
-        raise OSError("Linux only")
+        raise OSError("sandboxes can run on Linux only")
     child = kernel.pidfd_open(pid)
     both = select.poll()
     both.register(child, select.POLLIN)
@@ -152,7 +152,7 @@ def _tied(_: LaunchSpec) -> None:
 _STEPS: tuple[tuple[str, HostFeature | None, Callable[[LaunchSpec], None]], ...] = (
     ("root", HostFeature.MOUNTS, confinement.root),
     ("identity", HostFeature.USER, confinement.identity),
-    # This step must follow the last change of credentials, which clears the parent-death signal.
+    # Ask to die with the launcher only after the uid has changed, because the kernel forgets that request on such a change.
     ("tied", None, _tied),
     ("privileges", HostFeature.NO_NEW_PRIVS, lambda _: kernel.no_new_privs()),
     ("limits", HostFeature.LIMITS, confinement.limit),

@@ -16,13 +16,13 @@ FRAME_BYTES_MAX = DEFAULT_LIMITS.checkpoint_bytes_max + 64 * 2**10
 HOST_CALLS_MAX = 128
 # The total size of the arguments of all pending host calls. A call beyond this limit gets an error.
 HOST_CALL_BYTES_MAX = 64 * MIB
-# The maximum number of concurrent effects. They are counted separately, so that slots remain for the host calls of an effect's
-# action.
+# The maximum number of concurrent effects. It is below `HOST_CALLS_MAX`, so that the code running inside the effects can still
+# make host calls.
 EFFECTS_MAX = 16
 # The maximum number of concurrent `call_own` calls and steps, during which the agent's code makes further host calls.
 NESTING_MAX = 64
-# The maximum number of timers in durable work, counted separately from other host calls. The child's own event loop fires any
-# further timers.
+# The maximum number of asyncio timers of a durable turn that the parent runs, in addition to other host calls. Any further
+# timers run in the sandbox's own event loop.
 TIMERS_MAX = 1_024
 PARTS_MAX = 256  # The maximum number of budgets that one turn may split off, as in a cell.
 FRAMES_PER_S = 2_000  # A child that exceeds this rate, averaged over one second, is read more slowly.
@@ -66,8 +66,8 @@ class SandboxLimits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     # The total CPU time of the process. Turns have deadlines, but this also covers work between turns.
     cpu_s: int = 3_600
     files: int = 64  # The maximum number of open files.
-    # The thread limit allows `limits.threads_max` synchronous capabilities, as in a cell, plus as many threads that the agent
-    # starts itself.
+    # The maximum number of threads: half for synchronous capabilities (as many as a cell runs by default), and half for threads
+    # that the agent starts itself.
     threads: int = 32
     tmp_bytes: int = 64 * MIB  # The size of /tmp, which is in memory.
     tmp_files: int = 4_096

@@ -29,7 +29,8 @@ from .host_features import TRANSIENT, Demand, HostFeature, HostFeatureMissing, H
 from .limits import MIB, SandboxLimits
 
 DATA_BYTES_MAX = 2**30  # The size limit of a data folder that is copied into the sandbox.
-IMPORT_S = 180.0  # The import timeout is long because several versions import their frameworks at once.
+# The import timeout. It is long because several versions of the agents' code may be loading at the same time.
+IMPORT_S = 180.0
 # The limits are high because one process runs all of a cell's turns, and numeric libraries map far more memory than they use.
 LIMITS = SandboxLimits(
     memory_bytes=256 * 2**30,
@@ -85,7 +86,7 @@ def _can_be_shown(path: str) -> bool:
 def _import_path() -> Iterator[str]:
     yield from sys.path
     for name, module in list(sys.modules.items()):
-        # Add the paths of setuptools' editable finders, which a sandbox does not install.
+        # Add the folders of editable installs (`pip install -e`), since their import hooks do not run in a sandbox.
         if name.startswith("__editable__"):
             yield from map(os.path.dirname, getattr(module, "MAPPING", {}).values())
 

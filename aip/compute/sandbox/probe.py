@@ -81,7 +81,7 @@ def main() -> None:
     uids = _uids()
     user = TRANSIENT if os.geteuid() == 0 and uids[0] else NAMESPACE
     if user == TRANSIENT and _tried(lambda: _user(user)):
-        user = NAMESPACE  # This root user cannot change uids, as in a container without that capability.
+        user = NAMESPACE  # Fall back to a user namespace if root cannot change uids, as in some containers.
     failed = {
         feature.value: why
         for feature in HostFeature
@@ -123,7 +123,7 @@ def _user(user: str) -> None:
     confinement.enter(spec)
     confinement.identity(spec)
     if (os.getuid(), os.getgid()) != (spec.uid, spec.uid):
-        raise OSError("the uid did not change")
+        raise OSError("switching to the sandbox's user failed: the uid did not change")
 
 
 def _mounts(user: str) -> None:
@@ -131,7 +131,7 @@ def _mounts(user: str) -> None:
     confinement.enter(spec)
     confinement.root(spec)
     if set(os.listdir("/")) != {"code", "dev", "tmp"}:
-        raise OSError("the old root is still visible")
+        raise OSError("the host's root directory is still visible inside the sandbox")
 
 
 def _entered(feature: HostFeature) -> Callable[[str], None]:
@@ -161,7 +161,7 @@ def _seccomp(user: str) -> None:
         os.setpriority(os.PRIO_PROCESS, 0, 19)
     except PermissionError:
         return
-    raise OSError("the filter did not take effect")
+    raise OSError("the seccomp filter did not take effect")
 
 
 def _landlock(user: str) -> None:

@@ -15,13 +15,13 @@ from ...runtime.transcripts.transcript import Origin
 
 ORIGIN: ContextVar[Origin | None] = ContextVar(
     "aip_origin", default=None
-)  # Where in the agent's code the host call that this task serves was made.
+)  # The place in the agent's code that made the host call being served.
 
 
 class RemoteCode:
-    """Implements `Code` for durable code that runs in a sandboxed child.
+    """The step recorder's proxy (a `Code`) for a durable turn that runs in a sandboxed child process.
 
-    A child that lies about its branches disturbs only its own replay, because the guard still checks each step.
+    A child that misreports its asyncio tasks disturbs only its own replay, because the guard still checks each step.
     """
 
     is_remote = has_begun = True
@@ -29,11 +29,11 @@ class RemoteCode:
     def __init__(self, ask_child: Callable[[bool], Awaitable[None]], unwind: Callable[[float], None]) -> None:
         # Maps a step's serial number to the position of its outcome in the recorded history, until the child gets that outcome.
         self.places: dict[int, float] = {}
-        # The number of nested functions that are still replaying. `Act` and `Answer` frames carry it.
+        # The number of step functions that are still replaying an earlier attempt. The child is told this number.
         self.behind = 0
         self._ask_child, self._unwind = ask_child, unwind
         self._answer: asyncio.Future[Sequence[int]] | None = None
-        # Allow one `Settle` at a time, since a response does not identify its request.
+        # Send the child one `Settle` request at a time, since a `Settled` reply does not say which request it answers.
         self._settling = asyncio.Lock()
         self._is_closed = False
 
@@ -43,9 +43,9 @@ class RemoteCode:
     async def ask(
         self, origin: Origin, send: Send, action: Action | None = None, kind: str = "", is_part: bool = False
     ) -> Any:
-        """Perform a durable step by calling `send`.
+        """Perform a durable step by calling `send(origin, action)`, and return its result.
 
-        The result stays encoded, since only the child has the classes to decode it.
+        The result stays encoded, since only the sandboxed process has the classes to decode it.
         """
         return await send(origin, action)
 
@@ -53,7 +53,7 @@ class RemoteCode:
         self.places[origin.serial] = place
 
     def performs(self) -> None:
-        """Do nothing. The recorder calls this before it performs a step, which the child learns from the `Act` frame."""
+        """Do nothing: the sandboxed process learns from the `Act` frame that a step's function is about to run."""
 
     def cancel(self, place: float) -> None:
         self._unwind(place)
@@ -67,7 +67,7 @@ class RemoteCode:
         await _let_host_calls_run()
         if not self._is_closed:
             self._answer = asyncio.get_running_loop().create_future()
-            with contextlib.suppress(AIPError):  # The turn detects a lost child by itself.
+            with contextlib.suppress(AIPError):  # If the child has died, its turn reports that failure.
                 await self._ask_child(inspects)
                 working = await self._answer
             await _let_host_calls_run()

@@ -258,7 +258,7 @@ class Sandbox:
     async def _serve(self) -> None:
         """Read frames from the child until the socket closes or a frame is invalid."""
         loop = asyncio.get_running_loop()
-        allowance = TokenBucket(per_s=1.0, burst=1.0, now=loop.time())  # See `wire.cost_s`.
+        allowance = TokenBucket(per_s=1.0, burst=1.0, now=loop.time())  # The child's rate limit.
         broken: wire.BrokenFrame | None = None
         try:
             while True:

@@ -36,8 +36,8 @@ from typing import Any
 # System calls by number -------------------------------------------------------------------------------------------------
 
 
-# `name=x86_64/aarch64`, with `-` where an architecture has none. Source: `asm/unistd_64.h` and `asm-generic/unistd.h` of Linux
-# 6.1; the numbers of a system call never change.
+# The tables below list system calls as `name=X86_64_NUMBER/AARCH64_NUMBER`, with `-` where an architecture lacks the call.
+# Source: `asm/unistd_64.h` and `asm-generic/unistd.h` of Linux 6.1; the numbers never change.
 X86_64 = "x86_64"
 AARCH64 = "aarch64"
 MACHINES = (X86_64, AARCH64)
@@ -102,8 +102,8 @@ flistxattr=196/13 removexattr=197/14 lremovexattr=198/15 fremovexattr=199/16 tee
 readahead=187/213 sched_rr_get_interval=148/127 sched_getattr=315/275 sched_setattr=314/274 set_mempolicy=238/237
 mbind=237/235 ioprio_get=252/31 ioprio_set=251/30 capget=125/90
 """
-# These calls use the host's disks, or memory that is not charged to any process. They are therefore allowed only in containers,
-# which have a control group.
+# These system calls use the host's disks, or memory that no per-process limit counts. They are allowed only in containers,
+# whose control group accounts for that use.
 _WITH_A_CGROUP = """
 memfd_create sync syncfs shmget shmat shmdt shmctl semget semop semctl semtimedop msgget msgsnd msgrcv msgctl mq_open
 mq_unlink mq_timedsend mq_timedreceive mq_notify mq_getsetattr
@@ -187,7 +187,7 @@ def compiled_for_programs(machine: str) -> list[Instruction]:
     }
     answers = (
         (allowed(machine) | _numbers(_PROGRAMS, machine), ALLOW),
-        (_numbers(_SETS_ATTRIBUTES, machine), UNSUPPORTED),  # Extended attributes would not be stored.
+        (_numbers(_SETS_ATTRIBUTES, machine), UNSUPPORTED),  # Workspaces store no extended attributes.
         (fatal(machine), REFUSE),
     )
     return _program(machine, judged, answers, UNKNOWN)

@@ -72,11 +72,13 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     is_durable: bool = False
     state: StateRecords | None = None
     now_s: float = 0.0  # The platform's time.
-    is_older: bool = False  # See `Recorder.is_older`.
+    # True if the work began in a release that did not record the steps inside agent frameworks.
+    is_older: bool = False
     refuses_ungoverned: bool = False
     repeated_tools: tuple[str, ...] | None = None
-    ran_methods_in_place: bool = False  # See `Recorder.ran_methods_in_place`.
-    is_explicit: bool = False  # See `TurnKeys.is_explicit`.
+    # True if the work began in a release that did not record guarded method calls.
+    ran_methods_in_place: bool = False
+    is_explicit: bool = False  # True if the turn follows the rules of the plan format `aip/v2`.
     for_model: bool = False  # See `Envelope.for_model`.
 
 
@@ -93,18 +95,18 @@ class Begin(Frame, frozen=True):
 
 class Cancel(Frame, frozen=True):
     turn: int
-    is_waiting: bool = False  # True if the turn is only suspended, and resumes in a later attempt.
+    is_waiting: bool = False  # True if the turn is suspended, not ended, and resumes in a later attempt.
 
 
 class Unwind(Frame, frozen=True):
-    """Cancel the agent's asyncio tasks in a durable turn, while the parent finishes the steps in progress (`Branches.cancel`)."""
+    """Tells the child to cancel a durable turn's asyncio tasks. The parent still finishes the steps that are in progress."""
 
     turn: int
     place: float
 
 
 class Noted(Frame, frozen=True):
-    """Carries a snapshot of the agent's attributes, which the parent adds to the turn's records."""
+    """Carries the state of the agent's attributes to the parent, which records it with the durable turn's steps."""
 
     turn: Number
     note: bytes
@@ -132,10 +134,10 @@ class More(Frame, frozen=True):
 
 
 class Act(Frame, frozen=True):
-    """Tells the child to run a host call's action. For an effect, the intent is already on disk."""
+    """Tells the child to run the function that it passed with a host call. An effect is already journaled as begun."""
 
     call: int
-    behind: int = 0  # See `Code.behind`.
+    behind: int = 0  # The number of step functions that are still replaying an earlier attempt.
 
 
 class Settle(Frame, frozen=True):
@@ -158,7 +160,7 @@ class Answer(Frame, frozen=True):
     error: ErrorRecord | None = None
     last: bool = True
     place: float = 0  # For a durable step, the position of its outcome in the recorded history.
-    behind: int | None = None  # In the last response: how many nested functions are still replaying.
+    behind: int | None = None  # The number of step functions still replaying; set only if `last` is true.
 
 
 class Loaded(Frame, frozen=True):
@@ -179,7 +181,7 @@ class HostCall(Frame, frozen=True):
     verb: Name
     arguments: bytes
     only: Annotated[list[Narrowed], Meta(max_length=CONDITIONS_MAX)] = []
-    # `scope` and `single` together describe the call's `Scope` for idempotency keys (`turn_keys.py`).
+    # The name of the part of the turn (`turn_keys.Scope`) that made this call. `single` is true if it makes no other call.
     scope: Annotated[str, Meta(max_length=1_024)] = ""
     single: bool = False
     origin: Origin | None = None  # Set if the call is a step of durable work.

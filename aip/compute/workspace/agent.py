@@ -153,7 +153,7 @@ class Workspace(Agent):
     async def _stored(self, ctx: Context) -> Stored:
         turn = cell_turn(ctx)
         if not turn.envelope.chain:
-            raise Denied("only agents call a workspace", hint="ask an agent that has `workspace: true`")
+            raise Denied("only agents may call a workspace", hint="call an agent that has `workspace: true`")
         work, skills = msgspec.structs.replace(turn.envelope, payload=b""), await self._skills(ctx)
         self._last = Stored(turn.cell.services.files.workspaces, work, self._limits, self._last, skills)
         return self._last
@@ -172,7 +172,7 @@ class Workspace(Agent):
             result, changes = await step(stored)
             if await stored.commit(key, changes, result):
                 return result
-        raise AgentLost("other calls kept changing this workspace")
+        raise AgentLost("cannot save this call's changes: other calls kept changing this workspace")
 
     async def _skills(self, ctx: Context) -> Skills:
         """Return the files of the configured skills, which are cached per process.
@@ -239,7 +239,7 @@ async def _written(stored: Stored, place: bytes, data: bytes) -> Changes:
 async def _attached(stored: Stored, files: list[File]) -> tuple[list[str], Changes]:
     """Add files to /attachments. Return the names of the files that were left out, and the changes to the tree.
 
-    If names collide, the first file keeps the name. Attachments from earlier calls come last.
+    If names collide, later files get a suffix such as " (2)". `files` take precedence over existing attachments.
     """
     before = {path: entry for path, entry in stored.tree.entries.items() if path.startswith(ATTACHMENTS)}
     by_source = {entry.source: entry for entry in before.values()}

@@ -172,7 +172,7 @@ async def _paid(ctx: Context, keeper: Keeper, run: Run) -> Ended:
 
 
 async def _store_chunks(keeper: Keeper, stored: Stored, changes: Changes) -> None:
-    """Store those chunks of the changed files that the tree lacks, so that a moved or copied file is not sent again."""
+    """Store the changed files' content. Chunks that the workspace already has, as for a moved file, are not sent again."""
     digests = (
         {digest for entry in stored.tree.entries.values() for digest in entry.chunks} if changes else set()
     )

@@ -16,7 +16,7 @@ from ...runtime.envelope import Envelope
 # In a rehearsal, the message label with this name holds the id of the recorded chat turn that is being rerun. The workspace
 # then starts with the files that it had before that turn.
 BEFORE = "aip.workspace_before"
-BATCH_BYTES = 16 * 2**20  # A request or response ends with the first object that takes it over this size.
+BATCH_BYTES = 16 * 2**20  # Stored objects are sent in batches, each of which ends once it reaches this size.
 BATCH_OBJECTS_MAX = 256
 
 
@@ -50,7 +50,7 @@ class StepLog:
         return last, self._by_key.get(key, "")
 
     def admits(self, branch: Sequence[str], key: str, base: str) -> bool:
-        """Return whether a step may be appended: `key` must be new, and `base` still the latest record in `branch`."""
+        """Return whether a step may be appended: its idempotency `key` is new, and `base` is still the latest step's digest."""
         return self.open(branch, key) == (base, "")
 
 
@@ -62,9 +62,9 @@ class Earlier(Protocol):
 
 
 class MemoryWorkspaces:
-    """In-memory `Workspaces` for tests and rehearsals.
+    """An in-memory store of workspace files, for tests and rehearsals.
 
-    Each workspace starts from its state in `earlier`, and only the latest `kept_max` workspaces are kept.
+    Each workspace starts with the files that `earlier` has for it. Only the `kept_max` most recently used workspaces are kept.
     """
 
     def __init__(self, earlier: Earlier, kept_max: int | None = None) -> None:

@@ -120,7 +120,7 @@ class Stored:
         """Append a step to the log. Returns False if another step was appended first, in which case this step must be redone."""
         tree, parts = self.tree.changed(changes)
         if tree.digests == self.tree.digests:
-            return True  # A step without changes needs no record, since repeating it changes nothing.
+            return True  # A tool call that changed no file is not logged, since it is safe to repeat.
         record = msgspec.msgpack.encode(Record(tuple(map(bytes.fromhex, tree.digests)), result))
         await self.add([*parts, record])
         if is_added := await self._send(key):

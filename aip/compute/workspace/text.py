@@ -9,7 +9,7 @@ from ... import documents
 from ...models.input.model_tools import PICTURE_MIMES, mime_of
 from .tree import WrongCall
 
-# The length limit of one result. It is below the length at which tool results are cut for a model.
+# The length limit of a tool's result. It is low enough that the result reaches a model without being truncated.
 CHARS_MAX = 16_000
 PICTURE_BYTES_MAX = 3_750_000  # The lowest image size limit among model vendors.
 

@@ -36,9 +36,9 @@ class WrongCall(UsageError):
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """The record of one step: the resulting tree, and the call's result.
+    """The record of one tool call that changed a workspace: the resulting file tree, and the call's result.
 
-    The tree is stored as one digest for each of its parts. An empty part has an empty digest.
+    `parts` has the digest of each hash bucket of the tree's entries, or empty bytes for an empty bucket.
     """
 
     parts: tuple[bytes, ...]
@@ -82,11 +82,11 @@ class Tree:
 
     @cached_property
     def used(self) -> tuple[int, int]:
-        """The total size and the number of the entries that commands can change."""
+        """The total bytes and the entry count of the tree's writable folders."""
         return used_by(entry for path, entry in self.entries.items() if not path.startswith(READ_ONLY))
 
     def missing(self, digests: Sequence[str]) -> list[str]:
-        """Return the digests of another tree's parts that this tree lacks."""
+        """Given the `digests` of another tree's parts (hash buckets of entries), return those that this tree lacks."""
         return [new for new, old in zip(digests, self.digests, strict=True) if new and new != old]
 
     def loaded(self, digests: Sequence[str], objects: Mapping[str, bytes]) -> Tree:

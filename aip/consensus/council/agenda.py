@@ -1,10 +1,10 @@
 """The state machine that a council replicates: numbered questions, and the votes on them.
 
-    ask     by the clerk    adds a question under the next number
-    vote    by a member     is counted once, and only while the question is neither decided nor closed
-    close   by the clerk    ends the question, because its approval gate got the decision or expired, or the run ended
+    `ask`, from the platform, adds a question under the next number.
+    `vote`, from a member, is counted once, and only while the question is neither decided nor closed.
+    `close`, from the platform, ends a question once its approval is decided or has expired, or its run has ended.
 
-A request changes the agenda once at most, so a repeated or replayed one is harmless.
+Each of these requests changes the state at most once, so a repeated or replayed request is harmless.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ class Council(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True
         if size not in SIZES:
             raise ValueError(f"a council has 4 or 7 members, not {size}")
         if len(set(self.projects)) < size or len({member.key for member in self.members}) < size:
-            raise ValueError("a member is named twice")
+            raise ValueError("a council member is named twice, or two members have the same key")
         if not self.faulty_max < self.needed <= size:
             raise ValueError(
                 f"a council of {size} members must require {self.faulty_max + 1} to {size} votes, not {self.needed}"

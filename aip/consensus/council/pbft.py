@@ -171,7 +171,7 @@ class Replica:
     def _broadcast(self, message: Message) -> None:
         self._outbox += [(member, message) for member in self.council.projects if member != self.name]
 
-    # Checks
+    # Validation of received messages
 
     def _check(self, message: Message, kind: Kind) -> None:
         """Validate a received message, standalone or nested in another, and remember it."""

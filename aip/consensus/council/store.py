@@ -118,7 +118,10 @@ class CouncilStore:
         path, hint = self._key_path(council.name, holder), "restore it from a backup"
         try:
             if is_exposed(path):
-                raise Denied(f"others can read the private key {path}", hint=f"chmod 600 {path}")
+                raise Denied(
+                    f"insecure permissions: others can read the private key {path}",
+                    hint=f"make it private: chmod 600 {path}",
+                )
             key = Ed25519PrivateKey.from_private_bytes(bytes.fromhex(read_file(path).decode()))
         except (OSError, ValueError):
             raise Corrupt(f"the private key {path} is missing or damaged", hint=hint) from None

@@ -1,4 +1,4 @@
-"""The client with which a cell starts the launcher of workspace commands, and talks to the keeper of each folder."""
+"""A cell's client for the *keeper* processes, each of which holds one workspace's folder and runs shell commands in it."""
 
 from __future__ import annotations
 
@@ -61,14 +61,14 @@ def require_commands(features: HostFeatures) -> None:
 
 
 class Launcher:
-    """Forks keepers from a launcher process, which is started on first use, and again after it is closed or exits."""
+    """Forks the processes that hold workspace folders. Their parent, the launcher, is started whenever it is not running."""
 
     def __init__(self) -> None:
         self._socket: socket.socket | None = None
         self._process: subprocess.Popen[bytes] | None = None
 
     def fork(self) -> socket.socket:
-        """Fork a new keeper process and return a socket to it."""
+        """Fork a process that will hold one workspace's folder, and return a socket to it."""
         if self._socket is None or self._process is None or self._process.poll() is not None:
             self.close()
             self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -106,14 +106,14 @@ class Keeper:
         self._socket = talk
         self.room = size_bytes, entries_max
         self.entries: dict[bytes, Entry] = {}
-        # Use a finalizer, because an agent that a newer instance has replaced is dropped without `on_stop`.
+        # Close the socket on garbage collection too, since a replaced agent is dropped without a call to `on_stop`.
         self.close = weakref.finalize(self, talk.close)
 
     @classmethod
     async def open(
         cls, launcher: Launcher, features: HostFeatures, size_bytes: int, entries_max: int
     ) -> Keeper:
-        """Start a keeper with an empty folder of the given capacity. Raises `HostFeatureMissing`."""
+        """Start a process that holds an empty workspace folder of the given capacity. Raises `HostFeatureMissing`."""
         require_commands(features)
         view, environment = _view_and_environment()
         launch = launch_spec(features, SandboxLimits(), "", -1, random.Random(os.urandom(16)), (view, []))

@@ -1,7 +1,7 @@
-"""Runs one command in its keeper process, enforces the command's limits, and kills all of its processes afterwards.
+"""Runs one shell command of a workspace, enforces the command's limits, and kills all of its processes afterwards.
 
-Most users cannot use control groups. The kernel therefore limits each process, and the keeper sums the memory and threads of
-all processes ten times a second.
+Most users cannot use control groups. The kernel therefore limits each process, and the command's parent (the *keeper*) sums the
+memory and threads of all processes ten times a second.
 """
 
 from __future__ import annotations
@@ -50,12 +50,12 @@ class Output:
 
 
 class Usage:
-    """Measures the resource usage of the keeper's descendants. `proc` is an open descriptor of the host's /proc."""
+    """Measures the resource usage of this process's descendants. `proc` is an open descriptor of the host's /proc."""
 
     def __init__(self, proc: int) -> None:
         self._proc = proc
         self._keeper = os.readlink("self", dir_fd=proc)
-        # Maps a process id to whether the process descends from the keeper.
+        # Caches, by process id, whether each process descends from this one.
         self._known: dict[str, bool] = {}
 
     def passed(self, run: Run) -> Limit:
@@ -72,7 +72,7 @@ class Usage:
         chain = []
         while pid not in self._known and pid not in ("0", self._keeper):
             if (parent := self._status(pid).get(b"PPid")) is None or pid in chain:
-                return False  # An ancestor has just exited. The next check finds its children's new parent.
+                return False  # The process or an ancestor has just exited; the next check tries again.
             chain.append(pid)
             pid = str(parent)
         is_descendant = self._known.get(pid, pid == self._keeper)
@@ -91,9 +91,9 @@ class Usage:
 
 
 def run_command(spec: Open, run: Run, calls: bytes, proc: int, cell: int) -> Ended:
-    """Run a command and return its result. The keeper process exits if the socket `cell` closes in the meantime."""
+    """Run a command and return its result. This process exits if the socket `cell` closes in the meantime."""
     if sys.platform != "linux":
-        raise OSError("Linux only")
+        raise OSError("workspace commands can run on Linux only")
     reader, writer = os.pipe()
     # The command must own the pipe in order to open /dev/stdout.
     os.fchown(writer, spec.launch.uid, spec.launch.uid)
@@ -112,7 +112,7 @@ def run_command(spec: Open, run: Run, calls: bytes, proc: int, cell: int) -> End
 
 
 def _become_shell(spec: Open, run: Run, calls: bytes, output: int, failed: int) -> NoReturn:
-    """Confine this process and replace it with the shell. The keeper's other descriptors close on exec."""
+    """Confine this forked process and replace it with the shell. An error is written to the descriptor `failed`."""
     try:
         # A program that reads input gets end of file instead of blocking.
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
@@ -128,9 +128,9 @@ def _become_shell(spec: Open, run: Run, calls: bytes, output: int, failed: int) 
 
 
 def _watch(run: Run, pid: int, pipe: int, output: Output, usage: Usage, cell: int) -> Limit:
-    """Read the output until the shell exits or a limit is exceeded, and return the exceeded limit or ""."""
+    """Read the command's output until the shell exits or exceeds a limit. Return that limit's name, or "" after an exit."""
     if sys.platform != "linux":
-        raise OSError("Linux only")
+        raise OSError("workspace commands can run on Linux only")
     shell, events, now = kernel.pidfd_open(pid), select.poll(), time.monotonic()
     ends_at, looks_at = now + run.time_s, now + LOOK_EVERY_S
     for descriptor in (shell, pipe, cell):

@@ -1,4 +1,4 @@
-"""Writes entries into the keeper's folder, which is its current directory, and finds the entries that a command has changed.
+"""Writes files into a workspace's in-memory folder (the current directory), and finds the files that a command has changed.
 
 A file is rehashed unless its inode, size and three timestamps are unchanged. The access time is included because a write
 through `mmap` changes no other timestamp in tmpfs. A timestamp from the current tick of the kernel's clock proves nothing,
@@ -28,7 +28,7 @@ class TooLarge(Exception):
 
 
 class Folder:
-    """The keeper's folder. `covered` lists the paths hidden under mounts, which are neither written nor read."""
+    """A workspace's in-memory folder. `covered` lists the paths hidden under mounts, which are neither written nor read."""
 
     def __init__(self, spec: Open, covered: Collection[bytes]) -> None:
         self._spec = spec
@@ -78,7 +78,7 @@ class Folder:
         return [next(_chunks(path, number)) for path, number in request.chunks]
 
     def stamp(self) -> None:
-        """Record the timestamps of the files that were written or hashed. Call this before running a command."""
+        """Record the timestamps of newly written or hashed files before a command runs, so that `scan` detects changes."""
         now_ns = time.clock_gettime_ns(_COARSE_CLOCK)
         for path in self._unstamped:
             status = os.lstat(path)

@@ -1,4 +1,4 @@
-"""The launcher process, which receives sockets on its standard input and forks a keeper for each, and the keeper's main loop."""
+"""The launcher process. For each socket received on its stdin, it forks a *keeper*, which runs one workspace's commands."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def main() -> None:
     signal.signal(
         signal.SIGINT, signal.SIG_DFL
     )  # PID 1 of a namespace receives only signals that it has a handler for, so remove Python's handler.
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # The kernel then reaps the keepers.
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # With SIGCHLD ignored, the kernel reaps exited children.
     kernel.adopt_orphans()
     calls = seccomp.packed(seccomp.compiled_for_programs(kernel.machine()))
     requests = socket.socket(fileno=0)
@@ -52,7 +52,7 @@ def _become_keeper(cell: socket.socket, calls: bytes) -> NoReturn:
         )  # If the machine runs out of memory, the kernel kills commands first.
         proc = os.open("/proc", os.O_RDONLY | os.O_DIRECTORY)
         confinement.enter(spec.launch)
-        if os.fork() == 0:  # Only a child enters the new PID namespace.
+        if os.fork() == 0:  # Fork again, since only child processes enter a new PID namespace.
             folder = Folder(spec, root.build(spec))
             kernel.not_dumpable()
             cell.sendall(frame(""))

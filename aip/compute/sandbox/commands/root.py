@@ -1,7 +1,7 @@
 """Builds the file system that a command sees, and confines the command. `../confinement.py` explains each step.
 
-    /workspace, /tmp         writable parts of the keeper's folder; only these are stored
-    /attachments, /skills    read-only parts of the keeper's folder
+    /workspace, /tmp         writable parts of the workspace's in-memory folder; only these are stored
+    /attachments, /skills    read-only parts of that folder
     /usr, Python, packages   the host's directories, read-only and under the same paths
     /dev                     devices without state, and an empty /dev/shm
     /proc                    the command's own processes; empty if a container hides parts of the host's /proc
@@ -81,7 +81,7 @@ def build(spec: Open) -> set[bytes]:
     confinement.begin_root()
     os.mkdir(_FOLDER)
     options = f"size={spec.size_bytes},nr_inodes={spec.entries_max},mode=0700"
-    # `folder.py` relies on access times being updated on every access.
+    # Mount with strictatime, because `folder.py` uses access times to detect writes through `mmap`.
     kernel.mount("aip", _FOLDER, "tmpfs", QUIET | kernel.MS_STRICTATIME, options)
     for name in map(os.fsdecode, (*WRITABLE, *READ_ONLY)):
         os.mkdir(f"{_FOLDER}/{name}")
@@ -171,7 +171,7 @@ def confine(spec: Open, run: Run, calls: bytes) -> None:
     )
     if (
         HostFeature.LANDLOCK in launch.features and launch.landlock_abi > 1
-    ):  # Landlock ABI 1 always forbids moving files between folders.
+    ):  # Skip Landlock at ABI 1, which would forbid moving files between folders.
         writable = (WORKSPACE, TMP, SHARED)
         confinement.restrict(launch.landlock_abi, ["/"], confinement.DEVICES, writable, runs_programs=True)
     kernel.filter_calls(calls)

@@ -1,4 +1,4 @@
-"""The messages between a cell and a keeper process. Each is length-prefixed MessagePack."""
+"""The messages, in length-prefixed MessagePack, between a cell and the process that runs a workspace's commands (the keeper)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
     size_bytes: int = 0
     chunks: tuple[str, ...] = ()  # The SHA-256 of each chunk of a file's content.
     target: bytes = b""  # A symbolic link's target.
-    source: str = ""  # For an attachment, the SHA-256 in its link.
+    source: str = ""  # For an attachment, the SHA-256 of the attached file.
 
     @property
     def used_bytes(self) -> int:
@@ -35,7 +35,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Open(msgspec.Struct, frozen=True):
-    """The first request to a keeper. The response is "", or the reason why the keeper could not be confined."""
+    """The first request, which sets up a workspace's empty folder. The response is "", or the reason why confinement failed."""
 
     launch: LaunchSpec
     environment: dict[str, str]
@@ -79,7 +79,7 @@ class Ended(msgspec.Struct):
     limit: Limit = ""  # The exceeded limit. If set, no changes are reported and the folder is unusable.
     left_running: int = 0  # The number of processes that were killed after the shell exited.
     changes: dict[bytes, Entry | None] = {}
-    # These two fields report what a restore would lose: pipes and sockets are not stored, and hard links become copies.
+    # The paths of pipes and sockets, which are not stored. `has_hard_links` reports hard links, which are stored as copies.
     special: list[bytes] = []
     has_hard_links: bool = False
 

@@ -48,7 +48,7 @@ _FILTERED = "2"  # SECCOMP_MODE_FILTER
 
 def main() -> None:
     if sys.platform != "linux":
-        raise OSError("Linux only")
+        raise OSError("containers can run on Linux only")
     spec = msgspec.json.decode(sys.stdin.buffer.readline(SPEC_BYTES_MAX), type=ContainerSpec)
     os.nice(NICE)
     reports, reporter = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -95,7 +95,7 @@ def _start_pause(spec: ContainerSpec) -> subprocess.Popen[bytes]:
 
 def _start_podman(spec: ContainerSpec, first: int) -> subprocess.Popen[bytes]:
     if sys.platform != "linux":
-        raise OSError("Linux only")
+        raise OSError("containers can run on Linux only")
     filter_ = os.memfd_create("profile")
     os.write(filter_, container_profile(machine()))
     command = run_command(
@@ -115,7 +115,7 @@ def _start_podman(spec: ContainerSpec, first: int) -> subprocess.Popen[bytes]:
 
 
 class _Container:
-    """A handle on one container, which is killed by closing the input of its pause process."""
+    """A handle on one container. Closing `lifeline`, the input of the container's PID 1, kills the container."""
 
     def __init__(self, lifeline: IO[bytes]) -> None:
         self._lifeline = lifeline
@@ -138,7 +138,7 @@ def _follow(
 ) -> Event:
     """Report `ready`, then wait until the container exits or is stopped, and return the final event."""
     if sys.platform != "linux":
-        raise OSError("Linux only")
+        raise OSError("containers can run on Linux only")
     over = pidfd_open(podman.pid)
     waiting = select.poll()
     for descriptor in (0, over, reports.fileno()):
@@ -176,7 +176,7 @@ def _read_status(reports: socket.socket, container: _Container, limits: SandboxL
     Return a `gone` event if the process exited without a message.
     """
     if sys.platform != "linux":
-        raise OSError("Linux only")
+        raise OSError("containers can run on Linux only")
     data, about, _, _ = reports.recvmsg(STATUS_BYTES_MAX, socket.CMSG_SPACE(_CREDENTIALS.size))
     if not data:
         return Event("gone")

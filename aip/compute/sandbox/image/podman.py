@@ -92,7 +92,8 @@ def run_command(
 ) -> list[str]:
     """Return the `podman run` command for an agent's container.
 
-    `monitor` is the id of the monitor process, and `pause` is the pid of the first process in the container's namespace.
+    `monitor` identifies the supervising process, `pause` is the host pid of the container's PID 1, and `profile` is the path of
+    the seccomp profile.
     """
     limits = spec.limits
     files = min(IMAGE_FILES_MAX, files_hard_max)
@@ -119,7 +120,7 @@ def run_command(
         "--uts=private",
         "--hostname=agent",
         "--cgroupns=private",
-        # Files.
+        # The file system is read-only, except for /tmp and /dev/shm.
         "--read-only",
         "--read-only-tmpfs=false",  # Otherwise /run and /var/tmp are writable without a size limit.
         "--image-volume=ignore",  # Otherwise an image's VOLUME is an unlimited folder on the host's disk.
@@ -130,7 +131,7 @@ def run_command(
         "--http-proxy=false",  # Otherwise the container gets the host's proxy URL, including its password.
         f"--env=HOME={TMP}",
         f"--env=TMPDIR={TMP}",
-        # Resources.
+        # Limit memory, processes, CPU and open files.
         f"--memory={limits.memory_bytes}",
         # This limits memory plus swap, so the same value disables swap.
         f"--memory-swap={limits.memory_bytes}",
