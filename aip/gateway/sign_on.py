@@ -115,7 +115,7 @@ async def finish(request: Request) -> Response:
 def _client(request: Request, issuer: str) -> tuple[KeySet, ConsoleClient]:
     keys: KeySet | None = request.app.state.tokens.of_console.get(issuer)
     if keys is None or keys.issuer.console is None:
-        raise NotFound("this issuer has no `console` in gateway.yaml", hint="reload the page")
+        raise NotFound("cannot sign on: this issuer has no `console` in gateway.yaml", hint="reload the page")
     return keys, keys.issuer.console
 
 
@@ -138,7 +138,7 @@ async def _claims(request: Request, keys: KeySet, client: ConsoleClient, body: S
     if client.client_secret:
         try:
             password = await asyncio.to_thread(resolve, client.client_secret, service_of(request).home)
-        except NotFound as error:  # Hide its text, which contains paths, from the anonymous caller.
+        except NotFound as error:  # Its message contains paths, which an anonymous caller must not see.
             raise PlatformUnavailable(
                 f"the client secret is not set: the gateway lacks {client.client_secret}", hint=error.hint
             ) from None

@@ -69,7 +69,7 @@ ACCEPTED = 'sig1=("@method" "@target-uri" "@authority" "content-digest");created
 
 # Fetches the document at a URL. The second argument lists the allowed private address ranges.
 Fetch = Callable[[str, Sequence[str]], Awaitable[Json]]
-# Records a signature by its name and time, and raises `ProofRefused` if it was used before.
+# Records a request signature as used, given its digest and creation time. Raises `ProofRefused` if it was used before.
 Once = Callable[[str, float], Awaitable[None]]
 Give = Callable[[AccessKey], Awaitable[None]]  # Stores an issued key.
 
@@ -218,7 +218,7 @@ class SignatureMiddleware:
             lasts_s=KEY_S,
             scopes=self._scopes,
             may=rule.may,
-            # Access keys with a `presentation` are deleted once they expire, so set a random one.
+            # This value is a dummy: an access key is deleted on expiry if its `presentation` field is set.
             presentation=secrets.token_hex(16),
         )
         await self._give(key)

@@ -1,4 +1,4 @@
-"""HTTP routes for transcripts and rehearsals, limited to what the caller may read (`Viewer`)."""
+"""HTTP routes for transcripts and rehearsals (tests on recorded conversations), limited to what the caller may read."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ def _viewer(request: Request) -> Viewer:
 
 
 def _counts(caller: Caller, plan: str) -> bool:
-    """Return whether the caller's rehearsals of `plan` may include conversations that the caller may not read.
+    """Return whether the caller may test new code for `plan` on recorded conversations that the caller may not read.
 
-    The rehearsed code sees those conversations, so this needs a deploy key and a grant to the project.
+    The tested code sees those conversations, so the caller needs a deploy key, and the project the permission `rehearse:PLAN`.
     """
     return caller.deploys and caller.project.allows(f"rehearse:{plan}")
 

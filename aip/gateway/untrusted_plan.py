@@ -49,7 +49,7 @@ def violations(plan: Plan, project: Project, *, has_code: bool) -> list[Problem]
         place = agent.position
         for message, hint in _refused(agent, project, has_code):
             problems.append(Problem("plan.guest", place.file, place.line, place.column, message, hint))
-    # A plan with schedules or triggers is a service, which has at least one agent. So the loop above has set `place`.
+    # `place` is always set here, since a plan with schedules or triggers has at least one agent.
     if feature := ("schedules" if plan.schedules else plan.triggers and "triggers"):
         problems.append(
             Problem("plan.guest", place.file, 1, 1, f"{feature} need a deploy key", "leave them out")

@@ -73,7 +73,7 @@ class BlockIndex:
         row = self._execute(f"SELECT * FROM blocks ORDER BY n {order} LIMIT 1").fetchone()  # noqa: S608
         return None if row is None else Block(*row)
 
-    # Changes
+    # Methods that change the index
 
     def add(self, block: Block, terms: Iterable[int], names: Iterable[tuple[str, str]]) -> None:
         self._execute("INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?, ?)", block)
@@ -95,7 +95,7 @@ class BlockIndex:
         for table in TABLES:
             self._execute(f"DELETE FROM {table} WHERE n < ?", (n,))  # noqa: S608
 
-    # Look-ups
+    # Methods that read the index
 
     def begun(self) -> Iterator[bytes]:
         """Yield the `effect.begun` lines of effects that have not ended."""
@@ -113,13 +113,13 @@ class BlockIndex:
             "SELECT blocks.* FROM postings CROSS JOIN blocks USING (n) WHERE term = ? AND postings.latest BETWEEN ? AND ?"
             " AND earliest < ? ORDER BY postings.latest DESC, postings.n DESC"
         )
-        # A block that starts before `until` ends before `until + span`. The factor 2 allows for rounding errors.
+        # A block that starts before `until` ends before `until` plus the longest block's `span`. Doubling allows for rounding.
         latest = until + 2 * (span or 0.0)
         streams = [map(Block._make, self._execute(statement, (key, since, latest, until))) for key in terms]
         merged = heapq.merge(*streams, key=lambda block: (block.latest, block.n), reverse=True)
         return (block for block, _ in groupby(merged))
 
     def has(self, block: Block, terms: Sequence[int]) -> bool:
-        """Return whether the block contains any of `terms`."""
+        """Return whether any entry in the block has one of the hashed search `terms`."""
         statement = "SELECT 1 FROM postings WHERE term = ? AND latest = ? AND n = ?"
         return any(self._execute(statement, (key, block.latest, block.n)).fetchone() for key in terms)

@@ -25,7 +25,7 @@ SUFFIX = ".gz"
 VERSION = 1
 # Reading an entry decompresses one or two blocks. Larger blocks compress hardly better.
 BLOCK_BYTES = 64 * 2**10
-BLOCK_BYTES_MAX = 64 * 2**20  # The largest block size, which is reached by a segment of a terabyte.
+BLOCK_BYTES_MAX = 64 * 2**20  # A reader refuses larger blocks. Only a segment of a terabyte would need them.
 BLOCKS_MAX = 16_000  # The table of blocks is a gzip extra field, which holds at most 64 KiB.
 
 _GZIP = 31  # The zlib `wbits` value that selects the gzip header and checksum.
@@ -49,7 +49,7 @@ def compress(plain: Path) -> None:
         sizes = [0] * -(-size_bytes // block_bytes)
         file.write(_first_member(size_bytes, block_bytes, sizes))
         for number in range(len(sizes)):
-            # `Z_FILTERED` skips short matches, which cost more than they save inside hashes.
+            # The log is full of hex hashes, in which short repeats are not worth encoding. `Z_FILTERED` ignores them.
             deflater = zlib.compressobj(wbits=_GZIP, strategy=zlib.Z_FILTERED)
             sizes[number] = file.write(deflater.compress(source.read(block_bytes)) + deflater.flush())
         file.seek(0)

@@ -24,8 +24,8 @@ FACTS = frozenset(
     fence from holder id key kind member person personal persons policy primary project revision role root rows rules run sender
     approvals rule opa_decision opa_policy spelled state step task tasks tenant to transaction work""".split()  # noqa: SIM905
 )
-# Entries of these kinds are stored unencrypted. They cover the platform's health and operators' actions, and never contain
-# message data. `PREFIX` marks the events that agents write, whose content is the agent author's responsibility.
+# Entries whose kind has one of these prefixes are stored unencrypted. The platform's own contain no message data. The events
+# that agents write begin with `PREFIX`, and the agent's author is responsible for their content.
 WITHOUT_CONTENT = (
     PREFIX,
     *"""agent.announced agent.blocked_loop artifacts. audit. backup. cell.killed cell.not_adopted clock. code. consensus.
@@ -33,7 +33,7 @@ WITHOUT_CONTENT = (
     process.ended process.killed process.start project. retention. role. settings. site. slots. speaker.
     supervisor. upgrade.""".split(),  # noqa: SIM905
 )
-# The fields that hold an effect's idempotency key. They are masked, since a tool call's key contains a digest of its arguments.
+# The fields that hold an effect's idempotency key. Digests in it are hidden, since they could reveal a tool call's arguments.
 KEYS = ("key", "asked")
 
 
@@ -55,7 +55,8 @@ def split(
             facts[name], content[name] = masked, value
     if kind == "rule.logged" and "then" in content:
         facts["then"] = content.pop("then")
-    if kind.startswith("ungoverned."):  # These fields hold only a model or tool name and text written by AIP.
+    # Here `what` and `why` hold only a model or tool name and text written by AIP, so they stay readable.
+    if kind.startswith("ungoverned."):
         facts |= {name: content.pop(name) for name in ("what", "why") if name in content}
     if isinstance(names := facts.get("approvals"), list):
         facts["approvals"], content["approvals"] = [mask(str(approval)) for approval in names], names
@@ -68,9 +69,9 @@ def split(
 
 
 def has_plain_content(kind: str, detail: Mapping[str, Any]) -> bool:
-    """Return whether a stored detail has unencrypted content, as written by AIP versions that did not encrypt it.
+    """Return whether an entry's `detail` has readable fields that `split` would encrypt, as older AIP versions wrote them.
 
-    The masked values that `split` leaves among the facts do not count as content.
+    Values whose digests `split` has already hidden do not count.
     """
     return CONTENT not in detail and bool(split(kind, detail)[1])
 
@@ -89,7 +90,8 @@ def holder_of(kind: str, subject: str, facts: Mapping[str, Any], submitter: Call
     for address in () if person else (subject, *(str(facts.get(name, "")) for name in AGENT_FIELDS)):
         if address.startswith("client/user:"):
             return holder(name_of_key(address.removeprefix("client/")))
-        if 0 < len(name := conversation_owner(address)) <= NAME_CHARS_MAX:  # A longer name is a hash.
+        # Longer names were hashed, so skip them.
+        if 0 < len(name := conversation_owner(address)) <= NAME_CHARS_MAX:
             return holder(name_of_key(name))
     person = person or submitter(run_said(str(facts.get("run") or ""), kind, subject))
     return holder(person) if person else ANYBODY

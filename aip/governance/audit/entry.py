@@ -28,7 +28,8 @@ GENESIS = "0" * 64
 LINE_BYTES_MAX = 1 << 20
 # The maximum number of producers whose last event number is remembered. The least recently active is forgotten first.
 PRODUCERS_MAX = 4_096
-PRODUCERS_BYTES_MAX = LINE_BYTES_MAX // 4  # The size limit of the producer table in a segment's first line.
+# The space for the producers' next event numbers in a segment's first line.
+PRODUCERS_BYTES_MAX = LINE_BYTES_MAX // 4
 GAP = "audit.gap"
 SEGMENT = "audit.segment"
 DROPPED = "audit.dropped"
@@ -38,7 +39,7 @@ OWN_NUMBER = -1  # The `number` field of entries that the log writes itself.
 
 _HASH_MEMBER = b',"hash":"'
 _HASH_MEMBER_BYTES = len(_HASH_MEMBER) + 64 + 1
-# The minimum number of bytes from an entry's hash to the end of its line. A backward search for the `hash` member skips them.
+# The minimum number of bytes from an entry's hash value to the end of its line. The search for `"hash":` starts before them.
 _BEHIND_HASH_BYTES = len(
     f'{GENESIS}","index":0,"kind":"","number":0,"previous":"{GENESIS}","producer":"","subject":""}}'
 )
@@ -125,7 +126,7 @@ class AuditChain:
         """
         producers: dict[str, int] = {}
         room = PRODUCERS_BYTES_MAX
-        # Not all producers may fit in the line, so start with the most recently active one.
+        # The line may not have room for all producers' event numbers, so the most recently active producers come first.
         for producer, expected in reversed(self._producers.items()):
             room -= len(producer.encode()) + 30
             if room > 0:
@@ -163,7 +164,7 @@ class AuditChain:
         return self._line("audit", OWN_NUMBER, at, kind, subject, detail)
 
     def mark(self, producer: str) -> tuple[int, str, str, int | None]:
-        """Return a snapshot of the chain's position, which `back` can restore.
+        """Return the chain's position for `back` to restore: (next index, last hash, `producer`, its next event number).
 
         The snapshot is valid only while no producer other than `producer` adds events.
         """
@@ -189,7 +190,7 @@ class AuditChain:
 
     def _expect(self, producer: str, next_number: int) -> None:
         self._producers.pop(producer, None)
-        self._producers[producer] = next_number  # The dict stays ordered by each producer's latest event.
+        self._producers[producer] = next_number  # Reinserting keeps the most recently active producer last.
         if len(self._producers) > PRODUCERS_MAX:
             del self._producers[next(iter(self._producers))]
 
@@ -200,7 +201,7 @@ class AuditChain:
             encoded = canonical(detail)
         except NotCanonical:
             encoded = canonical(make_canonical(detail))
-        # The other members of the entry need far fewer than 8,000 bytes.
+        # Leave 8,000 bytes of the line for the entry's fields other than `detail`, which is far more than they need.
         if len(encoded) > LINE_BYTES_MAX - 8_000:
             encoded = canonical({"cut_bytes": len(encoded), "sha256": hashlib.sha256(encoded).hexdigest()})
         before = b'{"at":%s,"detail":%s' % (_moment(at).encode(), encoded)
@@ -217,7 +218,7 @@ def _moment(at: float) -> str:
     try:
         return number(round(at, 6))
     except NotCanonical:
-        return "0"  # A broken clock may return NaN.
+        return "0"  # The time is NaN or infinite, as a broken clock may return.
 
 
 def _short(text: str) -> str:

@@ -14,7 +14,7 @@ from ...runtime.turns.audit_note import PREFIX
 
 Entry = Mapping[str, Any]
 
-# Entries of these kinds have the run as their subject, unless their detail names a run.
+# If an entry's kind has one of these prefixes and its detail has no `run` field, its subject is the run that it belongs to.
 RUN_KINDS = ("run.", "gate.", "messages")
 # Fields of a detail that hold addresses of agents.
 AGENT_FIELDS = ("sender", "recipient", "agent", "target")
@@ -101,7 +101,7 @@ def revision_of(entry: Entry) -> str:
 
 
 def person_of(entry: Entry) -> str:
-    """Return the person who acted, or for whom an agent acted. `person` is ignored in events written by agents."""
+    """Return the person who acted, or for whom an agent acted. In events that agents write, the field `person` is ignored."""
     is_note = str(entry["kind"]).startswith(PREFIX)
     return text_of(entry, "by") or ("" if is_note else text_of(entry, "person"))
 

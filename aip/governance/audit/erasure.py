@@ -58,7 +58,8 @@ KEY_ID_BYTES = 16
 CONTENT_BYTES_MAX = 2**19
 _ERASED_KIND = f'"kind":"{ERASED}"'.encode()
 _SEALED = b'"sealed":'
-TICK_NS = 50_000_000  # File systems stamp changes with a clock that ticks every 4 to 10 ms.
+# File timestamps this close may be equal: the file system's clock ticks every 4 to 10 ms.
+TICK_NS = 50_000_000
 
 
 class Vault:
@@ -90,7 +91,7 @@ class Vault:
             plain = canonical({"cut_bytes": len(plain)})
         try:
             return self._with(note, CONTENT, person, plain)
-        # If the disk is too full to store a new key, the facts must still be logged.
+        # If the disk is too full to store a new encryption key, the event is still logged, without `content`.
         except OSError as error:
             return msgspec.structs.replace(note, detail={**note.detail, CONTENT: {"refused": error.strerror}})
 
@@ -226,7 +227,7 @@ class PersonKeyFolder:
             return None
         try:
             key_id, _, key = opened(self._home, path, data).decode("ascii").strip("\0\n").partition(" ")
-            # A file without an id was overwritten by a process that died before deleting it, so the key is destroyed.
+            # An empty `key_id` means an erased key: the erasing process overwrote the file, but died before deleting it.
             return (key_id, bytes.fromhex(key)) if key_id else None
         except ValueError:
             raise Corrupt(f"{path} holds no key", hint="restore it from a backup") from None
@@ -265,7 +266,7 @@ class Disclosure:
         try:
             values: Any = self._vault.opened(entry, member)
         except HomeKeyNeeded:
-            values = None  # The data directory's key is missing, but the rest of the log stays readable.
+            values = None  # Without the data directory's key, show the values encrypted rather than fail.
         rest = {name: value for name, value in entry["detail"].items() if name != member}
         if values is None:
             values = "erased" if self._is_erased(str(sealed.get("key"))) else sealed

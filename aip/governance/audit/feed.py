@@ -29,7 +29,7 @@ FLUSH_EVERY_S = 0.2  # An admitted message is reported to the log within this ti
 # The maximum number of unsent events per process (about 15 MB). Further events are dropped while the log is down.
 NOTES_MAX = 50_000
 ADMISSIONS_MAX = 20_000  # The maximum number of admitted messages in one `flush` entry.
-# The size limit for unsent records of admitted messages (about two full flushes). Further records are dropped.
+# The size limit for per-message audit records not yet sent to the log (enough for about 40,000). Further ones are dropped.
 RECORDS_BYTES_MAX = 12 * 2**20
 BATCH_MAX = 2_000
 # The maximum number of calls in one `messages` entry. A log line holds 1 MiB, and a row takes about 300 bytes.
@@ -58,7 +58,7 @@ class AuditFeed:
         self._admitted: list[Envelope] = []
         self._settled: list[tuple[Envelope, float, float, str]] = []
         self._notes: list[Note] = []
-        # Maps the number of each unsent `flush` event to the Merkle root and the encoded records of its messages.
+        # For each unsent summary of admitted messages (`flush` event), by event number: (Merkle root, encoded message records).
         self._flushes: dict[int, tuple[bytes, bytes]] = {}
         self._flushes_bytes = 0
         self._sending = asyncio.Lock()
@@ -142,7 +142,7 @@ class AuditFeed:
         waiting, self._waiting = self._waiting, []
         for number, until, confirmed in waiting:
             if confirmed.done():
-                continue  # The caller was cancelled.
+                continue  # The task that waited for this confirmation was cancelled.
             if number <= self._durable:
                 confirmed.set_result(None)
             elif now >= until:
@@ -205,7 +205,7 @@ class AuditFeed:
                     encodable = [_encodable(noted) for noted in notes]
                     if encodable == notes:
                         raise
-                    # An event that cannot be encoded must not block the others.
+                    # Replace unencodable events with a plain-text form, so that they do not block the other events.
                     self._notes[: len(notes)] = encodable
                     continue
                 del self._notes[: len(notes)]

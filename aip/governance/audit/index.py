@@ -62,7 +62,7 @@ CREATE INDEX by_refused ON entries (refused, at);
 {block_index.SCHEMA}
 PRAGMA user_version = {FORMAT};
 """
-# The most selective field is listed first. A query's first field in this order determines the SQL index used.
+# Maps query fields to SQL indexes, most selective first. A query uses the index of the first listed field that it sets.
 _FIELDS = {
     "run": "by_run",
     "subject": "by_subject",
@@ -71,7 +71,8 @@ _FIELDS = {
     "tenant": "by_tenant",
     "refused": "by_refused",
 }
-_CONDITIONS = {  # These filters have no SQL index. They are applied to the rows found through another field.
+# The SQL for filters without an index, which only narrow the rows that an indexed field finds.
+_CONDITIONS = {
     "run_begins": "run >= :run_begins AND run < :run_below",
     "subject_has": "instr(subject, :subject_has) > 0",
     "but": "kind <> :but",
@@ -179,7 +180,7 @@ class AuditIndex:
                 self._recreate()
             return self._index_rest()
         except sqlite3.OperationalError:
-            raise  # The database is busy or the disk full: the index is not damaged.
+            raise  # A busy database or a full disk is no reason to rebuild the index.
         except sqlite3.DatabaseError:
             self._recreate()
             return self._index_rest()
@@ -343,7 +344,7 @@ class AuditIndex:
                     hint="use a longer prefix to ask for fewer",
                 )
 
-    # Indexing
+    # Methods that build the index
 
     def _open(self) -> sqlite3.Connection:
         database = sqlite3.connect(self._path, timeout=BUSY_TIMEOUT_S, isolation_level=None)
@@ -458,7 +459,7 @@ def _add_block(blocks: BlockIndex, found: list[tuple[_Row, _Indexed, bytes]]) ->
     values = {(field, getattr(row, field)) for row in rows for field in _FIELDS}
     names = [(field, value) for field, value in values if field in ("kind", "run") and value is not None]
     for row, entry, line in found:
-        # A run's trace also includes the entries of the run's agents.
+        # Index the entry under a run if its subject is that run's id (`r-…`) or an agent whose key begins with that id.
         for named in (row.subject, row.subject.partition("/")[2].partition(".")[0]):
             if named.startswith("r-"):
                 values.add(("run", named))
@@ -548,7 +549,7 @@ def _indexed(path: Path, first: int) -> Iterator[tuple[_Row, _Indexed, bytes]]:
         try:
             segment = _decode(file.readline(LINE_BYTES_MAX)).index
         except msgspec.DecodeError:
-            return  # This is the active segment, and its first line is not fully written yet.
+            return  # The writer has just begun this file, and its first line is not complete yet.
         file.seek(byte)
         for line in iter(lambda file=file: file.readline(LINE_BYTES_MAX), b""):  # type: ignore[misc]
             if not line.endswith(b"\n"):
@@ -601,7 +602,7 @@ class _EntryReader:
             if entry["index"] == index:
                 return entry
         except (msgspec.DecodeError, KeyError, TypeError):
-            pass  # The line is not the indexed entry, so the error below is raised.
+            pass
         raise _not_there(file, byte, index)
 
     def lines(self, block: Block) -> list[bytes]:
@@ -631,7 +632,7 @@ class _EntryReader:
         try:
             return open_sealed(self._path, segment)
         except FileNotFoundError:
-            # The segment is still active. If it was dropped instead, the entry is not found.
+            # No sealed file exists, so try the active segment. If retention deleted the file, the caller finds no entry there.
             return self._path.open("rb")
 
 

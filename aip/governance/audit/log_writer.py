@@ -231,7 +231,7 @@ class LogWriter:
                     os.close(file)
             self._file = self._lock = -1
 
-    # Opening
+    # Methods that open the log
 
     @staticmethod
     def _hold(folder: Path) -> int:
@@ -249,7 +249,7 @@ class LogWriter:
         first = first_head(self._path)
         self._first = self._chain.index if first is None else first.index
         self._tree = Tree(self._levels)
-        # The leaves of the active segment are always recomputed.
+        # Discard the stored leaf hashes of the file still being written, so that they are recomputed from its lines.
         self._tree.cut(min(self._tree.size, self._first))
         self._grow_tree()
         self._check_checkpoint()
@@ -311,7 +311,7 @@ class LogWriter:
         self._tree.cut(segments[0].first if segments else self._first)
         self._grow_tree()
 
-    # Writing
+    # Methods that write to the log
 
     def _make_room(self, at: float) -> None:
         if self._bytes >= self._segment_bytes_max:
@@ -458,8 +458,8 @@ def sign_rest(folder: Path, signer: Signer) -> None:
 
 def _sign_durable(writer: LogWriter, folder: Path) -> None:
     writer.sync()
-    # If the data directory is replicated, leave the signing to the next platform, which first replicates the entries. Otherwise
-    # a log restored from the replicas could contradict a checkpoint.
+    # In a replicated data directory, sign nothing until the next start has replicated the entries. Otherwise a log restored
+    # from the replicas could lack entries that a checkpoint covers.
     if not Home(folder.parent).is_replicated and (statement := writer.statement()) is not None:
         writer.publish(*statement)
 

@@ -19,7 +19,7 @@ from .segments import active_first, lines, log_path
 if TYPE_CHECKING:
     from .index import AuditIndex
 
-# The lines from indexed segments, and the index of the first entry after them.
+# The result of an index lookup: the matching log lines, and the position of the first entry that the lookup did not cover.
 Found = tuple[Iterator[bytes], int]
 
 

@@ -13,10 +13,10 @@ Guarantees
 A proof does not identify the tree's owner; a signed checkpoint does (`signed_note.py`). Witnesses rule out a second,
 conflicting tree (`witness.py`).
 
-A `Tree` keeps leaf hashes, the root of each complete subtree of 256 leaves, the root of 256 such roots, and so on: the levels of
-C2SP's tlog-tiles with a tile height of 8. A level is one append-only run of hashes, so tile N of level L is its bytes
-[8192 N, 8192 (N + 1)), the partial tile at the end included. Hashes between two levels are computed on demand, at most 255 for
-each node: a proof out of a million leaves takes about a millisecond and no more disk than the leaves.
+A `Tree` stores levels of hashes, as C2SP's tlog-tiles does with a tile height of 8: the leaf hashes, the root of each group
+(tile) of 256 leaves, the root of each 256 such roots, and so on. Each level is append-only, and its tile N, even a partial one,
+is at bytes [8192 N, 8192 (N + 1)). Hashes between two levels are computed on demand, at most 255 for each node. So a proof in a
+tree of a million leaves takes about a millisecond, and the tree needs hardly more disk than its leaves.
 
 A consistency proof from size 0 is an error, as in transparency-dev/merkle, whose vectors the tests use. RFC 9162 calls it
 trivially true, which would let a forgotten size pass as a proof.
@@ -178,7 +178,7 @@ class Tree:
     def __init__(self, levels: Levels | None = None) -> None:
         self._levels = levels if levels is not None else MemoryLevels()
         self._size = self._levels.size(0)
-        # `cut` also fills in missing hashes on the upper levels, in case a writer died between appending to two levels.
+        # This removes nothing, but `cut` also recomputes any upper-level hashes that a crashed writer failed to store.
         self.cut(self._size)
 
     @classmethod
@@ -212,7 +212,7 @@ class Tree:
     def cut(self, size: int) -> None:
         """Truncate the tree to `size` leaves. Use this after a crash in which the log lost its later entries.
 
-        Never remove leaves of existing entries.
+        `size` must not be less than the number of entries that the log still has.
         """
         level, count = 0, size
         while level == 0 or self._levels.size(level):
@@ -317,7 +317,7 @@ class Frontier:
             self._append_node(level, root_of(list(leaf_hashes[at - first : at - first + (1 << level)])))
 
     def append_tiles(self, roots: Sequence[bytes]) -> None:
-        """Append complete tiles, given by their roots. The tree must currently end at a tile boundary."""
+        """Append complete subtrees of 256 leaves (tiles), given by their roots. The tree's size must be a multiple of 256."""
         if self.size % TILE_HASHES:
             raise UsageError(
                 f"tiles cannot be appended: a tree of {self.size} leaves does not end with a whole tile"
@@ -341,7 +341,7 @@ class Frontier:
         return digest
 
     def _append_node(self, level: int, digest: bytes) -> None:
-        """Append a perfect subtree of 2**level leaves, at a place that is aligned to its size."""
+        """Append a full subtree of 2**level leaves with the root `digest`. The tree's size must be a multiple of 2**level."""
         carry = self.size >> level
         while carry & 1:
             digest = node_hash(self._nodes.pop(), digest)
@@ -390,7 +390,7 @@ def consistency_proof(
         else:
             siblings.append(tree.range_root(first, middle))
             first, is_old_tree = middle, False
-    # If the remaining range is the whole old tree, the verifier already has its root.
+    # Omit the root of the subtree [first, end) if that is the whole old tree, since the verifier already has that root.
     return ([] if is_old_tree else [tree.range_root(first, end)]) + siblings[::-1]
 
 

@@ -53,7 +53,10 @@ class MessageRecordWriter:
         self._size = 0
 
     def keep(self, first: int, flushes: Mapping[bytes, bytes]) -> None:
-        """Store the records of flushes, keyed by Merkle root. Their entries have index `first` or later. Raises `OSError`."""
+        """Store batches of message records. `flushes` maps each batch's Merkle root to its encoded records. Raises `OSError`.
+
+        The log entries that summarise these batches have index `first` or later.
+        """
         if not flushes or not self._keep_bytes:
             return
         if self._file < 0 or self._size >= self._keep_bytes // FILES:
@@ -64,7 +67,7 @@ class MessageRecordWriter:
             for part in (root, len(records).to_bytes(LENGTH_BYTES, "big"), records)
         )
         if os.write(self._file, data) != len(data):
-            self.close()  # A torn frame ends this file: the next flush begins another.
+            self.close()  # Nothing may follow a partial write, so the next write opens a file anew.
             raise OSError(f"{self._folder}: not all of {len(data)} bytes were written")
         self._size += len(data)
 
@@ -90,7 +93,7 @@ class MessageRecordWriter:
             files.pop(0).unlink()
 
     def __del__(self) -> None:
-        self.close()  # When AIP is embedded in an application, the process outlives the writer.
+        self.close()  # The process may live on (AIP embedded in an application), so do not leak the file.
 
     def close(self) -> None:
         if self._file >= 0:
@@ -102,8 +105,8 @@ class MessageRecordWriter:
         self._folder.mkdir(mode=0o700, exist_ok=True)
         self.trim()
         path = self._folder / f"{first:0{INDEX_DIGITS}d}"
-        # The file may exist already, if the log gained no entry since a crash or a partial write. Then keep only its complete
-        # frames.
+        # The file exists already if the log gained no entry since a crash or a failed write. Any partly written batch of
+        # records at its end is then cut off.
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         self._size = max((end for _, _, end in _frames(path)), default=0)
         cut_file(self._file, self._size)
@@ -151,7 +154,7 @@ class MessageRecords:
             records = []
         if merkle_root(records) != root_of(entry):
             raise Corrupt(
-                f"the messages beside entry {entry['index']} do not match the entry's Merkle root",
+                f"the message records stored for entry {entry['index']} do not match the entry's Merkle root",
                 hint="the log itself is not affected; see `aip audit verify`",
             )
         return records

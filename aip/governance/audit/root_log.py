@@ -47,7 +47,7 @@ from .merkle_tree import (
 from .signed_log import SignedLog
 from .signed_note import Checkpoint, Verifier, signer_of, verify
 
-SHARDS_MAX = 10_000  # This is more than the number of nodes in any Ray cluster.
+SHARDS_MAX = 10_000  # The maximum number of logs under one root, enough for one per node in any Ray cluster.
 LEAVES = "root.logs"
 
 
@@ -81,7 +81,8 @@ class RootLog:
             before = latest[1]
             verify_consistency(before.size, checkpoint.size, before.root, checkpoint.root, proof)
             if before == checkpoint:
-                return latest[0]  # The checkpoint is unchanged, so an idle shard adds no leaves.
+                # This checkpoint is already in the tree, so return its index and add no leaf.
+                return latest[0]
         return self._enter(checkpoint)
 
     def replay(self, checkpoints: Iterable[Checkpoint]) -> None:
@@ -194,7 +195,7 @@ class RootFolder:
     def _read(self) -> list[str]:
         data = self._leaves.read_bytes()
         end = data.rfind(b"\n") + 1
-        os.ftruncate(self._file, end)  # Drop a torn last line, which was never signed.
+        os.ftruncate(self._file, end)  # Drop a partly written last line. No signature covers it yet.
         try:
             return [msgspec.json.decode(line, type=str) for line in data[:end].splitlines()]
         except msgspec.DecodeError as error:

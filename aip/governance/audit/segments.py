@@ -106,7 +106,8 @@ def tree_path(path: Path) -> Path:
 
 def sealed_segments(path: Path) -> list[Segment]:
     """List the sealed segments of a log in order. They may move at any time, so read them with `open_sealed`."""
-    here = unarchived_segments(path)  # List these first, so that a segment archived meanwhile is not missed.
+    # Listed before the archive, so a file moved there meanwhile is not missed.
+    here = unarchived_segments(path)
     by_first = {
         segment.first: segment for segment in (*_segments_in(path.parent / ARCHIVE, path, SUFFIX), *here)
     }
@@ -119,7 +120,7 @@ def unarchived_segments(path: Path) -> list[Segment]:
 
 def _segments_in(folder: Path, path: Path, ending: str) -> list[Segment]:
     form = re.compile(re.escape(path.stem) + rf"-(\d{{{INDEX_DIGITS}}})" + re.escape(path.suffix) + ending)
-    # If a segment exists both plain and compressed, the plain file is used.
+    # In reverse order `NAME` follows `NAME.gz`, so the plain file wins if a segment exists in both forms.
     names = sorted(os.listdir(folder), reverse=True) if folder.is_dir() else []
     by_first = {int(match[1]): name for name in names if (match := form.fullmatch(name))}
     return [Segment(folder / by_first[first], first) for first in sorted(by_first)]
@@ -192,7 +193,7 @@ def _first_of(file: BinaryIO | None) -> int | None:
     try:
         head = None if file is None else _head_of(file)
     except Corrupt:
-        return None  # The code that reads this line later reports the damage.
+        return None  # The first line is damaged. Reading the entries will report that.
     return None if head is None else head.index
 
 
@@ -278,7 +279,7 @@ def _index_behind(file: BinaryIO, offset: int) -> int:
         file.readline(LINE_BYTES_MAX)
     line = file.readline(LINE_BYTES_MAX)
     if not line.endswith(b"\n"):
-        return 2**63  # A torn last line sorts after every entry.
+        return 2**63  # For the binary search, a partly written last line comes after every entry.
     try:
         return decode_head(line).index
     except msgspec.DecodeError as error:
@@ -341,8 +342,8 @@ class Retention:
     def __post_init__(self) -> None:
         if self.keep_days < 0 or (self.keep_days < KEEP_DAYS_MIN and not self.short):
             raise UsageError(
-                f"keep_days: {self.keep_days:g} is less than {KEEP_DAYS_MIN}, the minimum",
-                hint="the EU AI Act requires six months; set `short` if that law does not apply to you",
+                f"the retention is too short: keep_days: {self.keep_days:g} is less than {KEEP_DAYS_MIN}, the minimum",
+                hint="the EU AI Act requires six months; set the option `short` if that law does not apply to you",
             )
 
 

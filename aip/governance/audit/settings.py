@@ -13,7 +13,7 @@ MIB = 2**20
 
 
 class AuditSettings(Section):
-    """Settings of the records that are kept beside the audit log. Changes apply within a second."""
+    """Settings for the audit log's per-message records, which are stored in separate files. Changes apply within a second."""
 
     # A message takes about 300 bytes, so 1 GiB holds the last 3.5 million.
     keep_messages_mib: Annotated[

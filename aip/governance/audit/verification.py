@@ -79,8 +79,8 @@ from .signed_note import Checkpoint
 
 PROBLEMS_MAX = 100
 LEAVES_AT_ONCE = 1_024  # The stored leaf hashes of dropped entries are read in batches of this size.
-RANGE_BYTES = 2**20  # A range holds about 3,000 entries and takes about 10 ms to check.
-LINES_AT_ONCE = 256  # This many lines fit in a core's cache, together with everything computed from them.
+RANGE_BYTES = 2**20  # The log is checked in chunks of this size: about 3,000 entries, or 10 ms of work.
+LINES_AT_ONCE = 256  # The lines checked per batch. This many fit in a CPU cache, with their hashes.
 # More processes would not help: the parent does 1% of the work, and the disk is the limit.
 PROCESSES_MAX = 16
 # A file up to this size takes about 0.1 s to check, too little to justify a fork.
@@ -121,8 +121,8 @@ class Report:
 def verify(path: Path, trusted: Iterable[Checkpoint] = (), *, processes: int = 1) -> Report:
     """Verify the log whose active segment is `path`. Raises OSError if it cannot be read."""
     report = Report()
-    # A running writer updates the lines, then its own checkpoint, then the witnessed one. Read them in the opposite order, so
-    # that no checkpoint is ahead of what it is compared with.
+    # A running writer stores entries, then its own checkpoint, then the one that witnesses cosigned. Read these in the opposite
+    # order, or a checkpoint could cover entries that were not read, and the log would look truncated.
     witnessed = _read_checkpoint(witnessed_checkpoint, path, report)
     signed = _read_checkpoint(own_checkpoint, path, report)
     report.checkpoint = signed.size if signed else None
@@ -306,7 +306,8 @@ class _LogCheck:
 
     def _count(self, head: Head, content: bytes) -> None:
         if head.number != OWN_NUMBER:
-            return  # Producers may use any kind; only entries of the log itself count.
+            # Only entries that the log wrote itself can report gaps or drops; a producer could fake the kind.
+            return
         self._report.gaps += head.kind == GAP
         if head.kind in (DROPPED, ARCHIVED):
             end = msgspec.json.decode(content)["detail"].get("end")
@@ -318,7 +319,8 @@ class _LogCheck:
         report.first_at = at
         report.first = self._expected = first if 0 <= first <= self._kept_size else 0
         if report.first:
-            report.head = previous  # The previous entry was dropped, so its hash cannot be checked.
+            # Take `previous` on trust, since retention deleted the entry that it refers to.
+            report.head = previous
         for index in range(0, report.first, LEAVES_AT_ONCE):
             self._add(split_hashes(self._kept.read(0, index, min(LEAVES_AT_ONCE, report.first - index))))
 
@@ -366,7 +368,10 @@ class EntryRange:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A run of leaf hashes or tile roots that can be appended to the tree at once, because no checkpoint ends inside it."""
+    """Consecutive hashes to append to the Merkle tree at once: leaf hashes or, if `tiles`, roots of 256 leaves each.
+
+    No checkpoint ends inside a part.
+    """
 
     tiles: bool
     hashes: bytes
@@ -374,7 +379,7 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class RangeCheck:
-    """Checks a range of lines against the stored leaf hashes, and splits its leaves at the checkpoint sizes in `sizes`."""
+    """Checks a chunk of log lines against the stored leaf hashes, and splits its hashes into `Part`s where checkpoints end."""
 
     kept: Levels
     kept_size: int
@@ -475,7 +480,7 @@ def _read_and_check(file: BinaryIO, range_check: RangeCheck, span: Span) -> Chec
     try:
         block = read_at(file, span.size, span.offset)
     except Corrupt:
-        return None  # The line-by-line check then locates the damage.
+        return None  # None makes the caller recheck these bytes line by line, which locates the damage.
     return range_check(block)
 
 
@@ -483,7 +488,7 @@ def _read_and_check(file: BinaryIO, range_check: RangeCheck, span: Span) -> Chec
 def _forked(
     file: BinaryIO, range_check: RangeCheck, shares: Sequence[Sequence[Span]]
 ) -> Iterator[list[Connection]]:
-    """Fork a process for each share of the ranges. Each sends its results through a pipe, and blocks while the pipe is full."""
+    """Fork a process to check each list of spans in `shares`, and yield the pipes on which their results arrive."""
     context = multiprocessing.get_context("fork")
     readers, children = [], []
     try:

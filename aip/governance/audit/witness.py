@@ -99,7 +99,9 @@ class Witness:
         """Check a checkpoint signed with the key `log`, and return the witness's cosignature line. Raises `WitnessRefused`."""
         checkpoint = _by_the_log(note, log)
         if not 0 <= old_size <= checkpoint.size or len(proof) > PROOF_HASHES_MAX:
-            raise BadRequest(f"invalid proof from {old_size} to {checkpoint.size} with {len(proof)} hashes")
+            raise BadRequest(
+                f"invalid proof from size {old_size} to {checkpoint.size} with {len(proof)} hashes"
+            )
         stored = self._memory.kept(checkpoint.origin)
         before = parse(stored) if stored is not None else Checkpoint(checkpoint.origin, 0, EMPTY_ROOT)
         if old_size != before.size:

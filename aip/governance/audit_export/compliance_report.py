@@ -114,8 +114,8 @@ class LogFacts:
         elif kind in ("effect.done", "effect.failed", "effect.kept") or (kind == "effect.refused" and key[1]):
             self._effects.discard(key)
         elif kind == "effect.refused":
-            # A refusal logged by a cell has the effect's name but no key. So close all of the agent's open effects with that
-            # name.
+            # This refusal has no idempotency key, only the effect's name. So count all of the agent's unfinished effects of
+            # that name as ended.
             name = entry_fields.text_of(entry, "effect")
             self._effects -= {
                 begun for begun in self._effects if begun[0] == key[0] and begun[1].startswith(f"{name}:")

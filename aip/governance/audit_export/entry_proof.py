@@ -81,7 +81,10 @@ def prove(log: SignedLog, index: int, message: str = "") -> str:
 
 
 def prove_under(log: SignedLog, index: int, message: str, shard: ShardProof, root_note: str) -> str:
-    """Return the text of `prove`, followed by `shard`, the proof that a root log (`root_log.py`) holds the log's checkpoint."""
+    """Return the proof of entry `index` (see `prove`), followed by `shard`, which proves the log's checkpoint in a root log.
+
+    A root log collects several logs' checkpoints (`root_log.py`). `root_note` is its signed checkpoint.
+    """
     return f"{prove(log, index, message)}\n{_text(shard.checkpoint.text.encode(), shard.index, shard.path, root_note)}"
 
 
@@ -159,13 +162,13 @@ def _parts(text: str) -> tuple[bytes, int, list[bytes], str]:
     magic, *lines = head.split("\n")
     try:
         if magic != MAGIC or not gap:
-            raise ValueError("its header is missing")
+            raise ValueError("the proof's header is missing")
         extra, index, *hashes = lines
         if not extra.startswith("extra ") or not index.startswith("index ") or len(hashes) > PROOF_HASHES_MAX:
-            raise ValueError("it lacks the entry, its index or its hashes")
+            raise ValueError("the proof lacks the entry, its index or its hashes")
         number = int(index.removeprefix("index "))
         if index != f"index {number}" or number < 0:
-            raise ValueError("its index is not a valid number")
+            raise ValueError("the entry's index is not a valid number")
         line = from_base64(extra.removeprefix("extra "))
         return line, number, [from_base64(text) for text in hashes], checkpoint
     except ValueError as error:

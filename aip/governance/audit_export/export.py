@@ -128,7 +128,7 @@ def write_part(file: BinaryIO, part: Header | Gap | Context | End) -> None:
 
 
 def read_proof(file: BinaryIO) -> Iterator[Header | Gap | Context | End]:
-    """Yield the parts of a proof file: a header, any gaps and contexts, and an end line. Raises `NotVerified` if malformed."""
+    """Yield each line of an export's proof file, decoded. Raises `NotVerified` if a line is malformed or out of place."""
     ended = False
     number = 0
     for number, line in enumerate(iter(lambda: file.readline(PROOF_LINE_BYTES_MAX), b""), 1):
@@ -160,7 +160,7 @@ def _check(part: Header | Gap | Context | End, number: int) -> None:
             raise NotVerified("the checkpoint in the proof is too long to be valid")
     if isinstance(part, Gap):
         if not 0 <= part.first < part.end or len(part.nodes) > GAP_NODES_MAX:
-            raise NotVerified(f"line {number} of the proof is not a valid gap")
+            raise NotVerified(f"line {number} of the proof is not a valid gap (a range of omitted entries)")
         try:
             good = all(len(node) == HASH_BYTES for node in part.digests())
         except ValueError:

@@ -36,7 +36,7 @@ class Format(Protocol):
         """Encode an entry as one or more complete lines. `line` is the entry's line in the log, without its newline."""
 
     def extract(self, record_line: bytes) -> bytes:
-        """Extract the entry's line from the first line of its record. Raises `ValueError`."""
+        """Return the original log line embedded in `record_line`, the first line of an exported record. Raises `ValueError`."""
 
     def end(self, checkpoint: str, at: float) -> bytes:
         """Return the bytes that follow the last record."""

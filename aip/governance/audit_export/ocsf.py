@@ -252,7 +252,7 @@ def _with_outcome(made: Event, entry: Entry, kind: str, refused: bool) -> Event:
     if kind.endswith((".failed", ".lost")):
         return status(made, FAILURE, entry_fields.code_of(entry), entry_fields.reason_of(entry))
     if kind.endswith((".begun", ".kept", ".opened", ".unknown", ".unrecorded")):
-        # The outcome is not known yet, and may never be.
+        # Use OCSF status 0 (Unknown), since these entries do not say whether the action succeeded.
         return status(made, 0, detail=entry_fields.reason_of(entry))
     return status(made, SUCCESS)
 

@@ -115,7 +115,9 @@ class _Verification:
         try:
             self._tree.append_gap(part.end, part.digests())
         except ValueError:
-            raise NotVerified(f"wrong number of hashes in the gap before entry {part.end}") from None
+            raise NotVerified(
+                f"the proof has the wrong number of hashes for the entries omitted before entry {part.end}"
+            ) from None
 
     def _context(self, part: Context) -> None:
         self._entries_to(part.index)
@@ -167,7 +169,7 @@ class _Verification:
         for name in End.__struct_fields__:
             if getattr(actual, name) != getattr(stated, name):
                 raise NotVerified(
-                    f"the proof says {name} {getattr(stated, name)!r}, but the export gives {getattr(actual, name)!r}"
+                    f"the proof says `{name}` is {getattr(stated, name)!r}, but the export gives {getattr(actual, name)!r}"
                 )
         return Verified(
             file=self._name,
@@ -202,7 +204,7 @@ class _Records:
         self._same(self._form.begin(), "the beginning")
 
     def next(self, index: int, check: Any) -> bytes:
-        """Read and check the next record, which must be entry `index`, and return the entry's log line."""
+        """Read the next record, which must be entry `index`, and return its log line. `check` decodes and verifies that line."""
         first = self._read()
         where = f"line {self._line} of the export"
         if not first:

@@ -1,19 +1,19 @@
 """The commit barrier, which lets a new kill order wait for effect commits that began before the order was visible.
 
-An effect gateway reads the kill fence and commits in one step. It owns a shared page of one word, which is odd while it is
-inside that step and even outside (the writer's half of a seqlock). The process that issues an order changes the fence first,
-unconditionally, and then checks each page:
+An effect gateway checks the kill orders and commits an effect in one step. It owns a counter in shared memory, which is odd
+during that step and even otherwise (the writer's half of a seqlock). The process that issues an order always publishes the
+order first, and then acts on each gateway's counter:
 
-    even              no commit step is in progress, and any later step reads the new revision
-    odd               wait until the word changes, `WAIT_S_MAX` at most
+    even              no commit step is in progress, and any later step sees the new order
+    odd               wait until the counter changes, `WAIT_S_MAX` at most
     still odd         the process is stuck in its step (SIGSTOP, a hung file system); it is reported, and may commit once more
 
 So issuing an order never waits for a gateway. If `wait_for_commits` returns no names, every commit that missed the order
 finished before it returned. The barrier costs the gateway two memory writes.
 
-Memory order: the gateway writes its word and then reads the fence; the issuer writes the fence and then reads the gateway's
-word. On a machine that lets a load pass an earlier store (x86 does), both could miss each other until a store buffer drains,
-which takes nanoseconds. The issuer therefore reads only after `DRAIN_S`, which is ten thousand times longer.
+Memory order: the gateway writes its counter and then reads the orders' revision; the issuer writes the revision and then reads
+the counter. On a machine that lets a load pass an earlier store (x86 does), both could miss each other until a store buffer
+drains, which takes nanoseconds. The issuer therefore reads only after `DRAIN_S`, which is ten thousand times longer.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ _POLL_S = 0.0005
 
 
 class CommitPage:
-    """A shared word that shows whether an effect gateway is in its commit step. Only that gateway writes it."""
+    """A counter in shared memory that is odd while an effect gateway commits an effect. Only that gateway writes it."""
 
     def __init__(self, folder: Path, name: str) -> None:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._words = shared_words(folder / f"{name}{SUFFIX}")
-        # Make the word even, in case the previous gateway process died inside its commit step.
+        # An odd value means "committing". Make it even, in case the previous gateway process died during a commit.
         self._words[0] += self._words[0] & 1
 
     def step(self) -> CommitPage:

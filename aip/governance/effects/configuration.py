@@ -35,7 +35,7 @@ from .vault import Vault
 from .webhook import WebhookConfig, WebhookConnector
 
 FILE_NAME = "effects.yaml"
-FILE_BYTES_MAX = 2**20  # The file is written by hand, so a larger one is a mistake.
+FILE_BYTES_MAX = 2**20  # The size limit for effects.yaml, far more than a hand-written file needs.
 CONNECTORS_MAX = 256
 NAME = re.compile(r"[a-z][a-z0-9_-]{0,62}\Z")
 PROBLEMS_SHOWN_MAX = 10

@@ -2,10 +2,10 @@
 
 A connector is a named channel to an external system. It holds the secret or the socket, and acts in two phases:
 
-    check(request)              pure: returns the request as this connector's model, or raises an error that names the field
+    check(request)              pure: returns the validated request (`wish` below), or raises an error that names the field
     describe(wish)              returns one line that tells people what will be done, without secrets or bodies
     prepare(wish, key, …)       does all reversible work: resolve, connect, log in, write a draft, start a waiting child process
-    prepared.commit()           the irreversible call: synchronous, never waits, as near to one system call as the outside allows
+    prepared.commit()           the irreversible call: synchronous, never waits, and is a single system call where possible
     prepared.result()           returns the outcome
     prepared.discard()          always called once at the end, committed or not: releases what is still held
 

@@ -5,10 +5,10 @@
     {"mode": "create"} is refused if the file exists; {"mode": "remove"} takes no text
     → {"path": "2026/q3.md", "bytes": 120}
 
-The path is opened part by part from the root's descriptor with O_NOFOLLOW: a symbolic link anywhere below the root is refused,
-also one that appears meanwhile. A replaced file is written as a draft beside it first, synced, and renamed at the commit;
-`create` links the draft instead, which fails where the name is taken. An append is one `write` to a regular file with one name:
-a pipe, a device or a hard link is refused. The outcome is known when file and folder are synced.
+The path is opened one component at a time from the root with O_NOFOLLOW, so a symbolic link below the root is refused, even one
+that appears meanwhile. `replace` writes and syncs a temporary file, and renames it at the commit. `create` hard-links the
+temporary file instead, which fails if the name exists. `append` is one `write` to a regular file; a pipe, a device or a file
+with several hard links is refused. The outcome is known once the file and its folder are synced.
 
 Not guaranteed: that an append survives a power cut intact. The root's own parent folders are the operator's responsibility.
 """
@@ -155,7 +155,7 @@ class _Write:
                 case "append":
                     self._append()
         except OSError as error:
-            # Each of these calls is atomic, so nothing changed. A partial append raises `RuntimeError` instead.
+            # The failed system call is atomic, so the file is unchanged. (A partial append raises `RuntimeError` instead.)
             raise EffectFailed(f"{self._wish.path}: {error.strerror}") from None
 
     async def result(self) -> dict[str, Any]:

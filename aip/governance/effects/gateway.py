@@ -3,14 +3,14 @@
     step      action                                                                 an effect that ends here is
     stamp     verify the requesting cell's MAC, which must be fresh and unused       refused; only the refusal is recorded
     request   validate against the connector's model and allow-lists; describe it    refused
-    fence     check the kill orders (the kill fence) early                           refused
+    fence     check the kill orders a first time                                     refused
     grant     check that the plan grants this agent the connector                    refused
     policy    ask for a decision on the described request                            refused, also if there is no decision
     room      check the connector's rate limit, and wait for a slot                  refused, retryable
     intent    fsync the intent to the ledger, the durable record of effects          refused, given its old result, or in doubt
     audit     fsync `effect.begun` to the audit log; nothing happens without it      failed
     prepare   do all reversible work, which the receiver may notice                  failed
-    commit    check the kill orders and make the irreversible call, in ONE STEP      killed: failed, nothing was done
+    commit    check the kill orders and make the irreversible call, in ONE STEP      failed, if a kill order applies
     outcome   wait for the result                                                    done, failed, or in doubt
     record    fsync the outcome to the ledger, and write its audit entry             in doubt if it could not be recorded
 
@@ -23,7 +23,7 @@ counter again, and starts over if it changed. That second read is the last thing
 was issued:
 
     before that read            nothing is committed
-    between read and return     the effect happens, and is recorded as `raced` since the revision has changed
+    between read and return     the effect happens, and its audit entry has the flag `raced`
     after the return            the effect came before the order
 
 The window for a race is a few microseconds, or as long as the kernel suspends this process. The process that issues an order
@@ -34,10 +34,10 @@ connector. The same key with another request is refused. A key with an unknown o
 connector declares that the receiver deduplicates (`repeat_in_doubt`). A person can record its outcome
 (`runtime/state/doubt.py`).
 
-Not guaranteed: anything for a process that bypasses this gateway.
+Nothing is guaranteed for a process that bypasses this gateway.
 
-Sources: Gray, Reuter, "Transaction Processing" (1993), 11.3 "real" actions, for record before effect; Kleppmann, "How to do
-distributed locking" (2016), for the token that the resource itself checks.
+Sources: Gray, Reuter, "Transaction Processing" (1993), 11.3 "real" actions, for recording the intent before the effect;
+Kleppmann, "How to do distributed locking" (2016), for fencing tokens.
 """
 
 from __future__ import annotations
@@ -83,13 +83,13 @@ from .request_auth import Stamp, StampVerifier, request_digest
 from .store_and_forward import ATTEMPT_SHARE, KEPT, Keeper, Keeping, KeptEffect, NotTaken, key_reused
 from .vault import Vault
 
-# This equals the platform's payload_bytes_max. Larger data belongs in an artifact.
+# The size limit of an effect's request, the same as for any message (`payload_bytes_max`). Larger data belongs in an artifact.
 REQUEST_BYTES_MAX = 8 * 2**20
-RESULT_BYTES_MAX = 8 * 2**20  # A result is journaled by the ledger and sent back in one frame.
-# After waiting this long for a slot, the gateway asks the broker again whether to queue the effect.
+RESULT_BYTES_MAX = 8 * 2**20  # The size limit of a result, which is journaled and returned in one piece.
+# If an effect waited this long for a concurrency slot, the gateway checks again whether its receiver is known to be down.
 ASK_AGAIN_S = 0.5
 NO_ANSWER = "no answer in time"
-# An effect is refused if the kill orders change this many times in a row while they are checked.
+# A commit rereads the kill orders if they change during its check. After this many rereads in a row, the effect is refused.
 COMMIT_TRIES_MAX = 16
 
 
@@ -137,7 +137,7 @@ class Ruling:
     revision: str = ""
     id: str = ""
     obligations: tuple[Mapping[str, Any], ...] = ()
-    # The audit log fields with the revision and decision id of an external OPA policy server.
+    # If an external Open Policy Agent server took part, its policy revision and decision id, as audit log fields.
     elsewhere: Mapping[str, str] = field(default_factory=dict)
     approved: tuple[str, ...] = ()  # The persons who have approved the effect.
     # The audit log fields that identify the approvals used.
@@ -337,7 +337,8 @@ class Gateway:
                 await self._grants.check(effect.stamp)
                 await self._rule(effect, connector)
                 effect.step = Step.ROOM
-                # An effect that may be queued for retries takes its concurrency slot later, only for the delivery attempt.
+                # An effect that may be queued for retries skips `_slot` here. It counts against the concurrency limit only
+                # while it is being sent.
                 if effect.keep_s:
                     return await self._once(effect, connector)
                 async with self._slot(effect):
@@ -380,7 +381,7 @@ class Gateway:
         if (refusal := self._fence.against(effect.envelope, self._clock())) is not None:
             raise refusal
         effect.step = Step.ROOM
-        # Check the queue before the policy decision, which is the most expensive step.
+        # Refuse now if too many effects wait for this connector, which saves the costly policy decision.
         self._limits[stamp.connector].refuse_full()
         return connector
 
@@ -474,8 +475,8 @@ class Gateway:
             connector = connector.asked_at(effect.stamp.at)
         prepared = await connector.prepare(effect.wish, self._outer_key(effect), self._clock())
         try:
-            # Log the start of a resent effect only after its connection succeeded. Otherwise a day of failed retries would
-            # flood the log.
+            # An effect from the retry queue is logged as begun only once it has a connection. Otherwise a day of failed retries
+            # would flood the log.
             if effect.kept:
                 await self._record_begun(effect)
             self._commit(effect, prepared)
@@ -487,7 +488,7 @@ class Gateway:
     async def _record_begun(self, effect: _Effect) -> None:
         effect.step = Step.AUDIT
         begun = self._audit.record("effect.begun", effect.stamp.agent, self._detail(effect))
-        # The effect is about to be sent, so its intent must be on disk too.
+        # An effect that may be queued was entered in the ledger without waiting for the disk. Sync that record before sending.
         if effect.keep_s and not effect.kept:
             await asyncio.gather(begun, self._begin(effect, self._ledger, repeat=True))
         else:
@@ -504,7 +505,9 @@ class Gateway:
                 if self._fence.revision() == revision:
                     break
             else:
-                raise PlatformUnavailable("kill orders were issued faster than they could be read")
+                raise PlatformUnavailable(
+                    "the effect was not done: kill orders were issued faster than they could be read"
+                )
             effect.revision = revision
             effect.committed = True
             prepared.commit()
@@ -530,7 +533,7 @@ class Gateway:
             left_s = min(effect.stamp.deadline - began, connector.config.timeout_s)
             try:
                 async with asyncio.timeout(ATTEMPT_SHARE * left_s), self._slot(effect):
-                    # During the wait for a slot, another effect may have found the receiver unreachable.
+                    # After a long wait for a concurrency slot, the receiver may be known to be down. Then queue without trying.
                     if self._clock() - began < ASK_AGAIN_S or not await self._keeper.keep_behind(*queued):
                         return await self._deliver(effect, connector)
             except NotTaken as error:
@@ -553,8 +556,8 @@ class Gateway:
         except (TimeoutError, NotTaken):
             raise
         except Exception as error:
-            # Every error in the prepare step is retried, even a disallowed address: while the network is down, some routers
-            # answer all DNS queries with their own private address.
+            # An error is final unless it is retryable or occurs in `prepare`. Even a disallowed address is retried then,
+            # since some routers answer all DNS queries with their own private address while the network is down.
             is_final = isinstance(error, AIPError) and not (
                 isinstance(error, EffectFailed) and error.retryable
             )
@@ -592,7 +595,7 @@ class Gateway:
         self._note(effect, "effect.done", raced=effect.raced)
 
     def _note_kept(self, effect: _Effect, error: AIPError) -> None:
-        """Log the failure of a resent effect, but only if this attempt's start was logged or the error is permanent."""
+        """Audit a failed retry of a queued effect, but only if the retry got as far as sending or the error is permanent."""
         if effect.step in (Step.COMMIT, Step.OUTCOME) or not error.retryable:
             kind = "effect.refused" if isinstance(error, Refused) else "effect.failed"
             self._note(effect, kind, why=error.message, code=error.code)
@@ -610,11 +613,10 @@ class Gateway:
         try:
             if len(data) > RESULT_BYTES_MAX:
                 raise InvalidPayload(
-                    f"its result of {len(data)} bytes exceeds {RESULT_BYTES_MAX} bytes, the limit for an effect"
+                    f"the result of {len(data)} bytes exceeds {RESULT_BYTES_MAX} bytes, the limit for an effect"
                 )
             ended = self._end(effect, data)
-            # For a queued effect, do not wait for the ledger. If the ledger's record is lost, a retry finds the effect at the
-            # broker.
+            # The broker has stored this effect durably, and would recognise a repeat. So do not wait for the ledger's write.
             if effect.kept:
                 ended.add_done_callback(self._recorded)
                 return result
@@ -631,7 +633,7 @@ class Gateway:
             self._audit.note("effect.unrecorded", "", {"why": _reason(error)})
 
     async def _record_error(self, effect: _Effect, error: BaseException) -> BaseException:
-        """Record the end of an effect that has an intent but no result, and return the error to raise to the caller."""
+        """Record that a started effect ended with `error`, and return the exception to raise to the caller."""
         why = _reason(error)
         if effect.committed and not isinstance(error, EffectFailed):
             self._note(effect, "effect.unknown", why=why, raced=effect.raced)
@@ -683,7 +685,7 @@ class Gateway:
     def _recorded_result(self, effect: _Effect, kept: bytes) -> Any:
         """Return the recorded result of a repeated effect. Raises `InvalidPayload` if the key was used for another request."""
         if not kept:
-            return None  # The result was erased with the person's data.
+            return None  # An empty record means that the result was deleted when a person's data was erased.
         done = _done.decode(kept)
         if done.request and done.request != request_digest(effect.request):
             raise key_reused(effect.stamp)

@@ -3,10 +3,10 @@
     ctx.effect("tickets", {"method": "POST", "url": "https://api.example.com/v1/tickets", "json": {"title": "…"}})
     → {"status": 201, "headers": {…}, "body": "…", "encoding": "text", "complete": true}
 
-The connector restricts method, host, port and path by rules, and the address that is connected to (`destination.py`). It uses TLS
-with the system's certificate authorities or the operator's, sets headers that an agent may not set, and bounds sizes and times.
-Every request carries the effect's key as `Idempotency-Key`, the same for every attempt, without the quotes that
-draft-ietf-httpapi-idempotency-key-header puts around it.
+Rules restrict the method, host, port and path, and the IP address is checked too (`destination.py`). The connector uses TLS
+with the system's or the operator's certificate authorities, adds headers that an agent may not set, and limits sizes and times.
+Every attempt carries the same `Idempotency-Key`, the effect's key. The value is not quoted, although
+draft-ietf-httpapi-idempotency-key-header quotes it.
 
     failure before the first byte is sent    nothing happened
     failure after the response's headers     the outcome is known, even if the body is lost
@@ -161,11 +161,11 @@ class HttpConfig(WebConfig):
         if (self.repeat_in_doubt or self.keep) and not self.idempotency_header:
             name = "keep" if self.keep else "repeat_in_doubt"
             raise ValueError(
-                f"{name} needs idempotency_header to be set, so that the server can recognise repeated requests"
+                f"the setting {name} needs idempotency_header to be set, so that the server can recognise repeated requests"
             )
         if self.identity and any(name.lower() == "authorization" for name in self.headers):
             raise ValueError(
-                "`identity` is sent as Authorization, which `headers` sets too: leave that header out"
+                "`identity` and `headers` both set Authorization: leave that header out of `headers`"
             )
         if self.identity or any(map(is_secret, self.headers.values())):
             for rule in self.allow:
@@ -494,7 +494,7 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if not self._awaits_answer:
-            self.abort()  # The data would be mistaken for the next request's response.
+            self.abort()  # Unrequested data would be mistaken for the response to the next request.
             return
         self.http.receive_data(data)
         self._wake()

@@ -53,7 +53,8 @@ class PlatformConfig(WebConfig):
     key: str  # An API key of the remote platform, as secret:NAME.
     # Each entry is TYPE.CAPABILITY or TYPE.*.
     allow: tuple[str, ...] = Field(min_length=1, max_length=ALLOWED_MAX)
-    repeat_in_doubt: bool = True  # Remote agents deduplicate by the idempotency key.
+    # Repeating a call with an unknown outcome is allowed, since remote agents deduplicate.
+    repeat_in_doubt: bool = True
     request_bytes_max: int = Field(default=2**20, ge=1, le=BODY_BYTES_MAX)
 
     _url = field_validator("url")(check_gateway)
@@ -64,7 +65,9 @@ class PlatformConfig(WebConfig):
     def _are_capabilities(cls, value: tuple[str, ...]) -> tuple[str, ...]:
         for text in value:
             if not _CAPABILITIES.match(text):
-                raise ValueError("write TYPE.CAPABILITY, such as stock.sold, or TYPE.*")
+                raise ValueError(
+                    "invalid entry in `allow`: write TYPE.CAPABILITY, such as stock.sold, or TYPE.*"
+                )
         return value
 
 
@@ -114,7 +117,7 @@ class PlatformConnector:
         return True
 
     def takes(self, result: Any) -> bool:
-        return True  # Every result is final: `PlatformCall.result` raises `NotTaken` for retryable ones.
+        return True  # No result needs a retry, since `PlatformCall.result` raises on temporary errors.
 
     async def prepare(self, wish: PlatformRequest, key: str, now: float) -> Prepared:
         headers = {
@@ -145,7 +148,8 @@ class PlatformCall:
         response = await self._exchange.result()
         if response["status"] != 200:
             raise self._error(response)
-        if not response["complete"]:  # The call finished, even though its answer could not be read.
+        # The call succeeded, but the response's body was too long, too slow or cut off.
+        if not response["complete"]:
             return {"answer": None, "complete": False}
         return {"answer": msgspec.json.decode(response["body"])}
 

@@ -200,7 +200,7 @@ async def _start(
 
 
 class _GatedProcess:
-    """A launcher process that waits for the commit before it executes the program."""
+    """A launcher process (`process_gate.py`) that executes the program only once `commit` is called."""
 
     def __init__(
         self, process: asyncio.subprocess.Process, gate: int, fault: int, output_bytes_max: int, vault: Vault
@@ -222,14 +222,14 @@ class _GatedProcess:
             raise EffectFailed("the launcher process ended before the program was started") from None
 
     async def ready(self) -> None:
-        """Wait until the launcher has set its resource limits and is ready for the commit."""
+        """Wait until the launcher process has set its resource limits and can execute the program."""
         try:
             async with asyncio.timeout(START_S):
                 reply = await asyncio.to_thread(os.read, self._fault, 1)
         except TimeoutError:
             raise EffectFailed(f"the process was not ready to start in {START_S:g} s") from None
         if reply != b"r":
-            raise EffectFailed("the process cannot be started under its limits")
+            raise EffectFailed("the process cannot be started under its resource limits")
 
     async def result(self) -> dict[str, Any]:
         assert self._process.stdout is not None

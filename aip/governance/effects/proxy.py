@@ -57,7 +57,9 @@ LOGIN_REQUIRED = 407
 
 def _proxy_url(text: str) -> str:
     if text and ((url := Url.of(text)).scheme != "http" or url.target != "/"):
-        raise ValueError("write http://HOST:PORT; TLS to the proxy itself is not supported")
+        raise ValueError(
+            "invalid proxy URL: write http://HOST:PORT; TLS to the proxy itself is not supported"
+        )
     return text
 
 
@@ -66,7 +68,7 @@ def _name(text: str) -> str:
         host = Url.of(f"https://{text}").host
         if host == text.lower() and host != LOCALHOST and ip_literal(host) is None:
             return host
-    raise ValueError("write the whole name of a host, without *, port or path: api.example.com")
+    raise ValueError("invalid host: write its whole name without *, port or path, such as api.example.com")
 
 
 def _range(text: str) -> str:
@@ -171,7 +173,7 @@ class Proxy:
             return None
         host = parts.hostname or ""
         if not settings.resolves(parts.scheme, host):
-            with suppress(OSError):  # The name may be resolvable only by the proxy.
+            with suppress(OSError):  # If the local DNS lookup fails, use the proxy, which may know the name.
                 addresses = [host] if ip_literal(host) else await self._resolve(host, 0)
                 if not any(map(settings.carries, addresses)):
                     return None
@@ -209,7 +211,7 @@ async def _status(connection: socket.socket) -> int:
     import h11
 
     http = h11.Connection(h11.CLIENT, max_incomplete_event_size=ANSWER_BYTES_MAX)
-    # h11 needs this to parse the response.
+    # h11 parses a response only after it has seen a request, so give it a dummy that is never sent.
     http.send(h11.Request(method="CONNECT", target="host:1", headers=[("Host", "")]))
     try:
         while (event := http.next_event()) is h11.NEED_DATA:
@@ -218,7 +220,7 @@ async def _status(connection: socket.socket) -> int:
         event = None
     # In HTTP and TLS the client sends first. Data that arrives before the request would be mistaken for its response.
     if not isinstance(event, h11.Response) or (event.status_code < 300 and http.trailing_data[0]):
-        raise OSError("its response is not that of an HTTP proxy")
+        raise OSError("the server's response is not that of an HTTP proxy")
     return event.status_code
 
 

@@ -11,7 +11,7 @@ digest of the request. `StampVerifier` refuses a stamp that is
     void        made with a key that a kill order has revoked, even if that order was lowered since
     ahead       made by a cell that has seen a newer kill order than the gateway; refused until the gateway catches up
 
-This module does not check that the cell hosts the agent, or that the agent's incarnation is current. The checkpoint shard
+This module does not check that the cell hosts the agent, or that the agent's incarnation is current. The agent's state store
 checks both (semantics A3). A process that can read the platform's stamp key can stamp as any cell, so a sandboxed child must
 not be able to read the key's file.
 
@@ -20,9 +20,9 @@ not be able to read the key's file.
     agents:
       clerk: {use: "agents:Clerk", effects: [tickets]}       # only clerks may use `tickets`
 
-The gateway does not rely on the cell for this. An agent's address contains its type, and the type contains its pool, which is
-the digest of its code (`clerk@0123456789ab`). A cell's name contains its pool too, and a cell may stamp only for agents of that
-pool. The run is looked up among the submitted runs.
+The gateway does not rely on the cell for this. An agent's address contains its type, which ends in the digest of its code
+(`clerk@0123456789ab`). A cell's name contains such a digest too, and the cell may stamp only for agents with that digest. The
+gateway looks the run up among the submitted runs.
 
     case                                              connectors allowed
     no run, or a type that is not in the plan         none
@@ -45,7 +45,7 @@ from ...errors import PlatformUnavailable, Refused
 from ...runtime.envelope import Envelope, Kind
 
 KEY_BYTES = 32
-# A stamp is made just before it is sent, on the same node, but a busy machine may take seconds to read it.
+# How long a cell's signature on an effect request (its stamp) is valid. A busy machine may take seconds to read a request.
 AGE_S_MAX = 15.0
 # How far in the future a request's timestamp may be. Node clocks agree to within one slow round trip.
 AHEAD_S_MAX = 2.0
@@ -216,7 +216,8 @@ class StampVerifier:
         self._platform_key = platform_key
         self._revision = revision
         self._void = void
-        self._generations: dict[str, int] = {}  # Only verified cells are added, which bounds this dict.
+        # Each cell's newest generation. Forged requests cannot add entries.
+        self._generations: dict[str, int] = {}
         self._keys: dict[tuple[str, int, int], bytes] = {}  # The cached keys of cells whose stamps verified.
         self._seen: set[bytes] = set()
         self._order: deque[tuple[float, bytes]] = deque()
@@ -235,7 +236,7 @@ class StampVerifier:
         self._keys[name] = key
         if not now - AGE_S_MAX <= stamp.at <= now + AHEAD_S_MAX:
             raise StampInvalid(
-                f"the effect request's time is out of range: the stamp of {stamp.cell} is {now - stamp.at:.1f} s old",
+                f"the effect request's time is out of range: {stamp.cell} signed it {now - stamp.at:.1f} s ago",
                 reason="stale",
             )
         newest = self._generations.get(stamp.cell, stamp.generation)
@@ -245,13 +246,15 @@ class StampVerifier:
                 reason="stale",
             )
         if stamp.epoch > self._revision():
-            raise PlatformUnavailable("the gateway has not yet seen the newest kill order")
+            raise PlatformUnavailable(
+                "cannot check the effect: the gateway has not yet seen the newest kill order"
+            )
         self.refuse_void(stamp)
         self._refuse_replay(stamp.mac, now)
         self._generations[stamp.cell] = stamp.generation
 
     def refuse_void(self, stamp: Stamp) -> None:
-        """Raise `Refused` if a kill order has revoked the cell's key that signed `stamp`."""
+        """Raise `Refused` if a kill order has revoked the key with which a cell signed this effect request (`stamp`)."""
         if (refusal := self._void(stamp.as_envelope(), stamp.issued)) is not None:
             raise refusal
 

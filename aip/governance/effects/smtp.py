@@ -34,7 +34,7 @@ from .vault import Vault, check_reference
 RECIPIENTS_MAX = 100  # Every server must accept this many (RFC 5321, 4.5.3.1.8).
 TEXT_CHARS_MAX = 1_000_000
 SUBJECT_CHARS_MAX = 500
-# The timeout for sending the final dot. If those three bytes block, the server has not read the message.
+# The timeout for sending the "." line that ends an SMTP message. If even that blocks, the server has not read the message.
 COMMIT_S = 0.2
 _DOT = b".\r\n"
 # A subset of RFC 5321's mailbox: no quotes, comments or groups. None of these characters can end a header or a command.
@@ -108,7 +108,7 @@ class SmtpRequest(Request):
     def _is_one_line(cls, value: str) -> str:
         # Unicode has more line breaks than \r and \n, and some servers honour them.
         if not value.isprintable():
-            raise ValueError("must be one line of printable text")
+            raise ValueError("the header's value must be one line of printable text")
         return value
 
     @model_validator(mode="after")
@@ -209,7 +209,8 @@ class _Delivery:
             raise EffectFailed(f"{where}: {error}") from None
         finally:
             if self._closed:
-                self.close()  # `close` was called from another thread before the connection existed.
+                # Another thread called `close` while this one connected, so close the new socket.
+                self.close()
 
     def _address(self) -> None:
         _expect(self._smtp.mail(self._config.sender), 250, "the sender")

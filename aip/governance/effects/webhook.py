@@ -29,7 +29,7 @@ from .vault import Vault, check_reference
 
 SECRET_PREFIX = "whsec_"  # noqa: S105 - the specification's mark of a secret, and none itself
 KEY_BYTES_MIN = 24  # The minimum key size of the Standard Webhooks specification.
-# A secret of KEY_BYTES_MIN characters decodes from base64 to 18 bytes, or fewer if it has characters outside base64.
+# A secret's base64 decoding is also used as a key, if it has this many bytes. A secret of 24 characters decodes to at most 18.
 DECODED_BYTES_MIN = 16
 
 
@@ -75,7 +75,7 @@ def _decoded_anyway(text: str) -> bytes:
     """Decode a secret as `standardwebhooks.Webhook` 1.x does: it skips characters outside base64, and padding is optional."""
     try:
         key = base64.b64decode(text + "==")
-    except ValueError:  # The `standardwebhooks` library rejects such a secret too.
+    except ValueError:  # Receivers that use the `standardwebhooks` library cannot decode this secret either.
         return b""
     return key if len(key) >= DECODED_BYTES_MIN else b""
 

@@ -1,4 +1,4 @@
-"""The kill switch: kill orders, stored in a per-node fence that every guard reads (docs/reference/semantics.md, Kill)."""
+"""The kill switch: each node stores the kill orders in files that every guard reads (docs/reference/semantics.md, Kill)."""
 
 from .check import KillCheck
 from .fence import Fence

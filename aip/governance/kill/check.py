@@ -49,7 +49,7 @@ NO_EFFECTS = frozenset(level for level, rules in LEVEL_RULES.items() if rules.ef
 # The number of 64-bit words in the node's shared memory page that throttles may use. The page's other three words hold the
 # revision counter and two expiry times (`lease.py`).
 RATE_WORDS = ALONE_WORD - 1
-EARLY_S = 0.25  # How long before its due time a throttled turn may begin.
+EARLY_S = 0.25  # A turn that a throttle delays may begin this long before its scheduled time.
 _MICRO = 1_000_000
 
 
@@ -72,7 +72,7 @@ class KillCheck:
     ) -> None:
         self._revision = revision
         self._read = orders
-        self._places = places  # Targets that cover this process: `node:NAME`, `pool:NAME`.
+        self._places = places  # The kill targets for where this process runs: `node:NAME`, `pool:NAME`.
         self._pace = ThrottleRate([0] * RATE_WORDS if pace is None else pace)
         self._on_spawn = on_spawn
         self._invalidate = invalidate
@@ -88,7 +88,7 @@ class KillCheck:
 
     @classmethod
     def at(cls, fence: Fence, places: tuple[str, ...] = ()) -> KillCheck:
-        """Create the check for a process that hosts agents or performs effects, wired to its node's fence."""
+        """Create a check that reads the node's kill orders from `fence`. `places` are this process's node and pool targets."""
         return cls(
             fence.revision,
             fence.orders,
@@ -126,9 +126,9 @@ class KillCheck:
         return None
 
     def credential(self, envelope: Envelope, issued: int) -> Killed | None:
-        """Return a refusal if a kill order has revoked the credential since it was issued at epoch `issued`.
+        """Return a refusal if a kill order with a sequence number above `issued` has revoked credentials for this message.
 
-        A revoked credential stays void even after the order is lowered.
+        `issued` was the newest order's number when the credential was issued. Lowering an order does not restore a credential.
         """
         void_since = self.orders.void_since(envelope, self._places)
         if issued >= void_since:
@@ -145,7 +145,7 @@ class KillCheck:
         return None if order is None or order.level not in levels else refusal(order)
 
     def changes(self) -> int:
-        """Return a counter that increases whenever the result of `peek` may have changed for any message."""
+        """Return a counter that increases whenever the kill orders may have changed, so that callers know when to check again."""
         if self._revision() != self._known:
             self.refresh()
         return self._changes
@@ -228,7 +228,7 @@ class KillCheck:
         return self._orders
 
     def epoch(self) -> int:
-        """Return the latest epoch of the kill switch's history on this node. Epochs are numbered alike on every node."""
+        """Return the sequence number of the newest kill order that this node has. All nodes use the same numbering."""
         return self.orders.epoch
 
     def refresh(self) -> None:
@@ -264,8 +264,8 @@ class ThrottleRate:
     def due(self, order: KillOrder, now: float) -> float:
         """Return the earliest time at which the next turn under this throttle may begin."""
         due = self._words[order.epoch % len(self._words)] / _MICRO
-        # Ignore a due time that is too far ahead. Either another throttle that shares this word wrote it, or the clock was set
-        # back.
+        # Ignore a stored time that is further ahead than this throttle's rate can explain. Either another throttle that shares
+        # this memory slot wrote it, or the clock was set back.
         return due - EARLY_S if due - now <= EARLY_S + 1 / order.rate + 1e-3 else now
 
     def count(self, order: KillOrder, now: float) -> None:

@@ -81,7 +81,7 @@ def run(
 
 
 def rehearse(rounds: int, workers: int, rate_per_s: float) -> Report:
-    """Run a drill on a separate fence in a temporary folder."""
+    """Run a drill with kill orders in a temporary folder, so that no platform is affected."""
     with tempfile.TemporaryDirectory(prefix="aip-drill-") as place:
         fence = Fence(Path(place))
 

@@ -12,11 +12,11 @@ A reader compares the revision with the last one it saw (about 60 ns), and reads
 process that issues an order writes the page under a file lock, so `aip kill` works without any actor. The node agent keeps disk
 blocks allocated past the end of the orders file, so `aip kill` works on a full disk too.
 
-On every node other than the kill switch's, the fence *follows* (replicates) the switch's fence:
+The kill switch runs on the control node. On every other node the fence replicates the switch's fence, using these files:
 
     orders.jsonl   orders raised on this node
     shared.jsonl   a copy of the switch's history, in the same order; only appended to
-    follows        the identity of the switch's fence
+    follows        the unique id of the switch's fence
 
 For each target, the stricter order of the two histories applies. Once an order from this node is in the switch's history, only
 that copy counts, so that lifting it on the switch's node also lifts it here. On a replicating node, `lower` raises an error.
@@ -62,8 +62,8 @@ class Fence:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._own = History(folder / "orders.jsonl")
         self._shared = History(folder / "shared.jsonl")
-        # Each word is written atomically. `struct.pack_into` would not do, since it zeroes the bytes first and readers could
-        # see that.
+        # An array of 64-bit integers in shared memory, each written atomically. `struct.pack_into` is not atomic: it zeroes the
+        # bytes first, and readers could see that.
         self._words = shared_words(folder / "fence")
         self._lineage = Lineage(folder / "lineage", writer)
         self.lease = LeaseWord(self._words)  # type: ignore[arg-type]  # As below.
@@ -73,11 +73,11 @@ class Fence:
 
     @property
     def pace(self) -> MutableSequence[int]:
-        """The words of shared memory in which throttles store the time at which their next turn is due."""
+        """The shared-memory integers in which each throttling kill order stores when the next turn may begin."""
         return self._words[1:ALONE_WORD]  # type: ignore[return-value]  # A memoryview has this interface.
 
     def identity(self) -> str:
-        """Return the unique id of this fence, which signed resets refer to."""
+        """Return the unique id of this store of kill orders. Signed requests to lower an order name this id."""
         return self._identity
 
     @cached_property
@@ -160,14 +160,14 @@ class Fence:
         return path.read_text() if path.exists() else None
 
     def follow(self, fence: str) -> None:
-        """Start replicating the kill switch's fence. Raises `FenceChanged` if this fence already replicates another one."""
+        """Start replicating the store of kill orders whose id is `fence`. Raises `FenceChanged` if another is replicated here."""
         if (current := self._write_once("follows", fence)) != fence:
             raise FenceChanged(
                 f"the kill switch's history of orders was replaced: its id is {fence}, but this node follows {current}"
             )
 
     def merged(self) -> int:
-        """Return the latest epoch of the kill switch's history that this node has stored."""
+        """Return how many of the control node's kill orders this node has copied."""
         return sum(1 for _ in self._shared.read())
 
     def merge(self, orders: Iterable[KillOrder]) -> int:
@@ -245,13 +245,15 @@ class History:
                 order = _decoder.decode(line)
             except msgspec.DecodeError as error:
                 if number == len(lines):
-                    return  # The writer died before it confirmed the order.
+                    # The last line is incomplete: its writer died before it reported the order as issued.
+                    return
                 raise Corrupt(f"{self.path}:{number}: {error}") from None
             epoch += 1
             yield msgspec.structs.replace(order, epoch=epoch)
 
     def allocate_ahead(self) -> None:
-        with suppress(OSError):  # Writing the next order will report a failing disk.
+        # Preallocation is optional. A failing disk is reported when an order is written.
+        with suppress(OSError):
             fd = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
             try:
                 allocate_ahead(fd, AHEAD_BYTES)
@@ -284,9 +286,9 @@ class Lineage:
     refuses the child, or the order comes later and its readers find the record.
 
     Each process appends to a file of its own, without fsync. The file survives kill -9, as spawns do (semantics A2). At
-    `LINEAGE_BYTES_MAX` a process begins a new file and keeps one old file. When an older record is lost, an agent is linked
-    only to its run, which its messages name, and a run is not linked to its plan until the run's process starts again. An agent
-    whose process dies during its first activation has no known parent.
+    `LINEAGE_BYTES_MAX` a process begins a new file and keeps only one old file. An agent whose record was discarded is still
+    covered by orders on its run, which its messages name. A run whose record was discarded escapes orders on its plan until the
+    run's process restarts. An agent whose process dies during its first activation has no known parent.
     """
 
     def __init__(self, folder: Path, writer: str = "") -> None:
@@ -320,7 +322,7 @@ class Lineage:
         return by_parent
 
     def __del__(self) -> None:
-        self.close()  # When AIP is embedded in an application, the process outlives the writer.
+        self.close()  # The process may live on (AIP embedded in an application), so do not leak the file.
 
     def close(self) -> None:
         if self._fd is not None:

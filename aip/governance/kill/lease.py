@@ -3,9 +3,9 @@
     one node        its kill fence (its store of orders) is authoritative: it needs no lease, and killing needs no running process
     several nodes   each node has its own fence, which replicates the fence on the kill switch's node (`fence.py`, `shared.jsonl`)
 
-The node agent renews the lease: it reports orders that were issued on its node, and receives the orders that it lacks and a new
-lease term. It stores the orders first (durable, then visible), then writes the end of the term into the fence page, where every
-guard and the effect gateway read it. For an order in force on the switch's node from time t, whatever the network does:
+Each node's supervising process (the node agent) renews the lease: it reports orders issued on its node, and receives the orders
+that it lacks and a new lease term. It stores the orders durably, then writes the term's end into shared memory, where guards
+and the effect gateway read it. For an order in force on the switch's node from time t, whatever the network does:
 
     a term requested before t    ends at t + LIFE_S - MARGIN_S at the latest, since it counts from the request
     a term requested after t     came with the order, which was in force on the node before that term began
@@ -15,7 +15,7 @@ and messages wait up to their deadline; running turns go on. Merging histories n
 an order applies at its position in the switch's history, so it affects only orders that its signers saw. Later orders of this
 node stay in force until the switch's history has them.
 
-    expiry time in the fence page    meaning
+    expiry time in shared memory     meaning
     0                                no lease is needed here
     at most one term ahead           effects may begin until then
     anything else                    the lease has lapsed, or the value is from before the last boot
@@ -43,13 +43,13 @@ from .orders import KillOrder
 LIFE_S = 2.0
 # A lease ends this much early, to allow for clock drift of up to 5% and the time between check and commit.
 MARGIN_S = 0.1
-WAIT_S = 0.5  # The time between renewals if there are no new orders, spent on the round trip and a long poll.
-ASK_TIMEOUT_S = 0.9  # The timeout of one renewal. Two attempts fit into one lease.
+WAIT_S = 0.5  # The time between lease renewals, unless a new kill order arrives. Each renewal is a long poll.
+ASK_TIMEOUT_S = 0.9  # The timeout of a request to renew the lease. Two attempts fit into one lease.
 # The maximum kill orders per response. A node gets no lease until it has received every order that it lacks.
 ORDERS_MAX = 1_000
-WORD = 511  # The index in the fence page of the word that holds the lease's expiry.
-# The index, in the shared memory page, of the time at which a platform stops its effects if it cannot reach its headquarters
-# platform (`site.py`).
+WORD = 511  # The index of the lease's expiry time among the node's 64-bit integers in shared memory.
+# The index in shared memory of the time at which this platform stops its effects, unless it reaches the platform whose kill
+# orders it follows (`site.py`).
 ALONE_WORD = 510
 NANO = 1_000_000_000
 _NEEDED = 1  # An expiry time long past. Unlike 0, it means that the node needs a lease and has none.
@@ -91,13 +91,13 @@ class FenceChanged(UsageError):
 class NodeReport(msgspec.Struct, frozen=True):
     """A node agent's report of the processes, cells and agents on its node."""
 
-    epoch: int = 0  # The latest epoch of the kill switch's history that the node has stored.
+    epoch: int = 0  # The sequence number of the newest kill order that the node has stored.
     processes: int = 0
     cells: int = 0
     agents: int = 0
     mail: int = 0  # The number of messages that wait for busy agents.
     memory_bytes: int = 0
-    silent: tuple[str, ...] = ()  # Processes that do not respond.
+    silent: tuple[str, ...] = ()  # The names of the node's processes that do not respond.
     # False on the control node, which holds the authoritative kill orders and needs no lease.
     has_lease: bool = True
     ahead_s: float = 0.0  # How far the node's wall clock is ahead of the platform's time.
@@ -106,26 +106,27 @@ class NodeReport(msgspec.Struct, frozen=True):
 class Renewal(msgspec.Struct, frozen=True, array_like=True):
     node: str
     fence: str  # The unique id of the node's own store of kill orders.
-    after: int  # The latest epoch of the kill switch's history that the node has merged.
+    after: int  # The sequence number of the newest kill order that the node has received.
     # Kill orders issued on the node that the kill switch has not recorded yet.
     raised: tuple[KillOrder, ...] = ()
-    wait_s: float = WAIT_S  # How long the switch may wait for a new order before it answers.
-    census: NodeReport = NodeReport()  # This is for display only and does not affect the lease.
+    # How long the kill switch may delay its answer, waiting for a new order (a long poll).
+    wait_s: float = WAIT_S
+    census: NodeReport = NodeReport()  # The node's status, for display only. It does not affect the lease.
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True):
     fence: str  # The unique id of the kill switch's store of kill orders.
-    epoch: int  # The latest epoch of the kill switch's history.
-    orders: tuple[KillOrder, ...]  # The orders after `Renewal.after`, each with its epoch.
-    # The lease duration, counted from the request. It is 0 if the node still lacks further orders.
+    epoch: int  # The sequence number of the newest kill order.
+    orders: tuple[KillOrder, ...]  # The kill orders that the node does not have yet.
+    # The lease duration, counted from the node's request. It is 0 if the missing kill orders did not all fit in this response.
     life_s: float
     waited_s: float = 0.0  # How long the switch waited for a new order before it answered.
-    # The Unix time at which effects stop unless the headquarters platform is reached again (`site.py`), or 0 for never.
+    # The Unix time at which effects stop, unless the platform whose kill orders this one follows answers again; 0 for never.
     alone_until: int = 0
 
 
 class LeaseWord:
-    """Accesses two words of the fence page: the lease's expiry, and the time at which a disconnected site's effects stop."""
+    """Accesses two times in shared memory after which effects stop: the lease's expiry, and `alone_until`."""
 
     def __init__(self, words: MutableSequence[int], now_ns: Callable[[], int] = boot_ns) -> None:
         self._words = words
@@ -137,7 +138,7 @@ class LeaseWord:
 
     @property
     def alone_until(self) -> int:
-        """The Unix time at which effects stop unless the headquarters platform is reached again (`site.py`), or 0 for never."""
+        """The Unix time at which effects stop, unless the platform whose kill orders this one follows answers; 0 for never."""
         return self._words[ALONE_WORD]
 
     @alone_until.setter

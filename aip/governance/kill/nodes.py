@@ -67,8 +67,8 @@ class NodeReports:
         try:
             write_private(path, msgspec.json.encode(census or NodeReport()), replace=True, sync=False)
         except OSError:
-            # If the disk is full, keep only the report's time, as the file's timestamp. The node's lease does not depend on
-            # this file.
+            # If the disk is full, lose the report but still update the file's timestamp, which shows that the node is alive.
+            # The node's lease does not depend on this file.
             path.touch(mode=0o600)
         os.utime(path, (now, now))
 

@@ -33,7 +33,7 @@ def meant(home: Home, target: str) -> str:
     for prefix in ("run/", "run:"):
         if target.startswith(prefix):
             typed = target.removeprefix(prefix)
-            # Accept a full run id unchecked, since only the control node has the runs' files.
+            # A full run id is not looked up, so it works on every node. Only the control node has the files to look runs up in.
             return f"run/{typed if RUN.match(typed) else run_named(typed, _runs(home))}"
     return check_target(target)
 

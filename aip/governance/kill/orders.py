@@ -11,11 +11,11 @@ An order names a target:
     node:NAME            everything that runs on one node
     pool:NAME            the agents of one pool of cells
     tenant:NAME          all work done for one tenant
-    capability:NAME      messages that call this capability in any spelling, or any capability in the domain NAME
+    capability:NAME      messages that call the capability NAME, however it is spelled, or any capability NAME.*
     plan:NAME            every run of the plans of that name, active or submitted later, with all that they start
     run/ID               one run of a plan, with what it started
-    NAME                 all agents of a type, whatever their code and configuration; or a plan's agents of that name, with its
-                         models and tools (`models.writer`)
+    NAME                 all agents of a type, whatever their code and configuration; or the agents, models or tools that a
+                         plan calls NAME (such as `models.writer`)
     TYPE.CONFIG          all agents of a type with one configuration
     TYPE@DIGEST          all agents of a type with one version of the code; TYPE.CONFIG@DIGEST also fixes the configuration
     TYPE/KEY             one agent, in any version unless TYPE includes the digests
@@ -59,7 +59,7 @@ OWNER = "default"  # The name of the default project. Its messages leave the `te
 _PLAN = re.compile(r"[a-z][a-z0-9_.-]{0,62}\Z")  # The syntax of plan names.
 _TOOL = re.compile(r"[./:-]*\w[\w./:-]{0,255}\Z")  # The syntax of tool names, without wildcards or lists.
 TARGET_KINDS = {"node": KEY, "pool": KEY, "tenant": KEY, "capability": _TOOL, "plan": _PLAN}
-# Optional prefixes of targets, and what each is normalised to.
+# Maps the PREFIX of a kill target written as `PREFIX:NAME` to the text that replaces `PREFIX:` in its normal form.
 _SAME = {"agent": "", "type": "", "run": "run/"}
 # The number of agent addresses whose kill targets are cached, since a cell looks up the same addresses repeatedly.
 _KNOWN_ADDRESSES = 8_192
@@ -126,7 +126,7 @@ class LevelRules:
     messages: Treatment  # What happens to new messages to, from and on behalf of the target.
     waiting: Treatment  # The treatment of messages that are already in a mailbox.
     turns: Treatment  # What happens to turns that are already running.
-    effects: Treatment  # Effects that have not begun. An effect that has begun is never interrupted.
+    effects: Treatment  # What happens to new effects. An effect that has begun is never interrupted.
     new_agents: Treatment  # What happens when an agent is about to be activated or spawned.
     credentials: Treatment  # Whether the target's credentials stay valid.
     processes: Treatment  # The treatment of new cells and runs for the target.
@@ -197,7 +197,7 @@ def capability_targets(kind: str, capability: str) -> tuple[str, ...]:
 
     NAME is the capability's name, a dotted prefix of it, or a tool name under which `aip mcp` may publish it.
     """
-    # Include the raw spelling too, since a stored order may have a name such as `from_`, which is not normalised.
+    # Match the name as written too, since a stored kill order may name a capability such as `from_` without normalising it.
     spellings = (normal_name(capability).split("."), capability.split("."))
     targets = [".".join(parts[:count]) for parts in spellings for count in range(len(parts), 0, -1)]
     for published in (capability, f"{plain_type(kind)}_{capability}"):
@@ -216,12 +216,12 @@ class KillOrder(msgspec.Struct, frozen=True):
     level: Level = Level.TERMINATE  # An order stored without a level is a terminate order.
     rate: float = 0.0  # For a throttle, the turns allowed per second on each node.
     remains: Level | None = None  # If this entry lowers an order (`lifted`), the level that stays in force.
-    # If this entry lowers an order, the nonce of the signed request, which prevents its reuse.
+    # If this entry lowers an order, the nonce of the operators' signed request, stored so that the request cannot be replayed.
     nonce: str = ""
     signers: tuple[str, ...] = ()  # If this entry lowers an order, the operators who signed the request.
     epoch: int = 0  # The order's position in the history, set when it is read.
     origin: str = ""  # If another node issued the order, the id of that node's store of kill orders.
-    origin_epoch: int = 0  # The order's position in the history of the node that issued it.
+    origin_epoch: int = 0  # The order's sequence number on the node that issued it.
 
 
 def stricter(one: KillOrder, other: KillOrder) -> KillOrder:
@@ -250,7 +250,7 @@ def not_lifted(history: Iterable[KillOrder], after: int) -> list[KillOrder]:
 
 
 def left_by(order: KillOrder) -> KillOrder | None:
-    """Return the order that this history entry leaves in force, or None if it is a complete lift."""
+    """Return the kill order in force after this entry: the entry itself, a milder order, or None if it lifts the order fully."""
     if not order.lifted:
         return order
     if order.remains is None:
@@ -264,8 +264,9 @@ class KillOrders:
     def __init__(self) -> None:
         self.standing: dict[str, KillOrder] = {}
         self.epoch = 0
-        self.spent: set[str] = set()  # The nonces of the signed requests that have already lowered an order.
-        # For each target, the epoch of the newest order that voided its credentials.
+        # The nonces of operators' requests to lower an order, kept to refuse replays.
+        self.spent: set[str] = set()
+        # For each kill target, the sequence number of the newest kill order that revoked its credentials.
         self.revoked: dict[str, int] = {}
         self._inherited: dict[str, KillOrder] = {}
         self._inherited_revoked: dict[str, int] = {}
@@ -312,8 +313,8 @@ class KillOrders:
     def join(self, others: KillOrders) -> None:
         """Merge in the orders of another history. If both have an order on a target, the stricter one applies."""
         for target, epoch in others.revoked.items():
-            # The order that revoked the target's credentials is not in this history yet. It will get a later epoch than all
-            # current orders, so use the next epoch.
+            # The revoking order from `others` has no sequence number in this history yet. It will come after all current
+            # orders, so use the next number.
             self.revoked[target] = self.epoch + 1 if self.epoch else epoch
         self.epoch = self.epoch or others.epoch
         self.spent |= others.spent
