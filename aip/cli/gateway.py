@@ -127,8 +127,8 @@ def unbind(session: Session, person: str) -> None:
     with names_file(session.home).changed() as names:
         if not (issuers := names.unbind(person)):
             raise NotFound(
-                f"{person[:200]} is bound to no account of a token issuer",
-                hint="write the name as the refused login's error shows it, including the prefix `user:`",
+                f"there is nothing to unbind: {person[:200]} is bound to no account of a token issuer",
+                hint="copy the name from the error that the person gets at login, including the prefix `user:`",
             )
         recorder(session)([ProjectChange("credential.unbound", person, {"issuers": issuers})])
     line = f"{person} is no longer bound to an account of {', '.join(issuers)}"

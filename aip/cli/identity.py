@@ -112,7 +112,7 @@ def _claims(given: Mapping[str, Any], kind: str, may: tuple[str, ...], name: str
     from ..runtime.guard.credential import CALL, condition
 
     if taken := {"id", "agent", name} & given.keys():
-        raise UsageError(f"--claim {taken.pop()}: this name is reserved", hint="choose another one")
+        raise UsageError(f"--claim {taken.pop()}: this claim name is reserved", hint="rename it")
     if may and kind != "authorization":
         raise UsageError(
             "--may is only valid for an authorization credential", hint="add --kind authorization"
@@ -249,7 +249,7 @@ def _trusted(session: Session, named: tuple[str, ...]) -> Issuers:
             document = fetch_document(document_url(name))
             if document.get("id") != name:
                 raise UsageError(
-                    f"the DID document of {name} has the wrong id: it is about {str(document.get('id'))[:100]!r}"
+                    f"the DID document of {name} has the wrong id, namely {str(document.get('id'))[:100]!r}"
                 )
             issuers |= issuers_of(document)
         else:
@@ -265,7 +265,7 @@ def _trusted(session: Session, named: tuple[str, ...]) -> Issuers:
 
 
 def _own_issuer(session: Session) -> Any:
-    """Return this platform's issuer, or None if it has never issued anything. Unlike `_issuer`, this creates no key."""
+    """Return this platform's credential issuer, or None if the platform has no signing key yet. No key is created."""
     from aip.actors.ipc.platform_keys import whole_issuer_files
     from aip.actors.keys.issuing import is_spread
 

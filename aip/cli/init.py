@@ -20,7 +20,7 @@ NEXT = {"hello": "submit", "assistant": "dev", "pipeline": "submit", "team": "de
 MODELS = ("anthropic:claude-sonnet-5-5", "openai:gpt-6-sol")
 # Allows only names that need no quoting in YAML.
 MODEL_FORM = re.compile(r"[a-z]+:[\w./:@-]{0,200}\w", re.ASCII)
-NAME_CHARS_MAX = 30  # Leaves room for the agent's name in a type name.
+NAME_CHARS_MAX = 30  # The limit for a plan's name, which must leave room for an agent's name in `PLAN.AGENT`.
 
 
 def template(name: str, kind: str = "hello") -> str:
@@ -107,7 +107,7 @@ def _model(session: Session, given: str | None) -> str:
 
 
 def _needed(session: Session, model: str) -> str:
-    """Return a one-line message about the key or server that the model needs, or "" if its key is set."""
+    """Return a message that tells the user to set the model's API key or start its local server; "" if the key is set."""
     from .. import secret
     from ..models.profiles.names import PROVIDERS, how_to_get_a_model, how_to_serve
 

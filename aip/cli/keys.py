@@ -94,7 +94,7 @@ def spread(session: Session, holders: int | None, without: tuple[str, ...]) -> N
 @HOLDERS
 @WITHOUT
 def refresh(session: Session, holders: int | None, without: tuple[str, ...]) -> None:
-    """Distribute new shares of the keys that nodes hold, and replace missing holders. The keys themselves are unchanged."""
+    """Split the secret-shared keys into new shares, and replace nodes that are missing. The keys themselves are unchanged."""
     rows = _deal(session, "refresh", holders, without)
     show_value(session, rows, lambda: _write_holders(session, rows))
 
@@ -112,7 +112,7 @@ def replace(session: Session, holders: int | None, without: tuple[str, ...], yes
 
     if not yes and (valid := sum(1 for _ in Issuer(session.home, clock=session.clock).valid())):
         raise UsageError(
-            f"{text.count(valid, 'credential')} of the present key would no longer verify",
+            f"{text.count(valid, 'credential')} signed with the current key would no longer verify",
             hint="add --yes and issue the credentials again, or use `aip keys refresh`, which does not change the key",
         )
     endorsement = _deal(session, "replace", holders, without)[0]["endorsement"]
@@ -218,7 +218,7 @@ def _record(session: Session, kind: str, subject: str, detail: Json) -> None:
 
 @keys.command("seal", examples="aip keys seal")
 def seal(session: Session) -> None:
-    """Encrypt secrets, the platform's keys, runs, artifacts, knowledge and journals, under the key of `at_rest` in aip.yaml.
+    """Encrypt secrets, keys, runs, artifacts, knowledge files and journals, with the key that aip.yaml names in `at_rest`.
 
     The platform also does this at every start. Memories and messages are stored in journals, so they are included.
     """
@@ -239,7 +239,7 @@ def seal(session: Session) -> None:
     if not key_name(session.home):
         raise UsageError(
             "aip.yaml does not name an encryption key for this data directory",
-            hint="write `at_rest: {key: secret:HOME_KEY}` into it, and keep a random key in the keyring",
+            hint="write `at_rest: {key: secret:HOME_KEY}` into aip.yaml, and store a random key as HOME_KEY in the keyring",
         )
     _convert(seal_all, "sealed")
     if not (session.home.root / RECOVERY_RECORD).exists():

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 PAGE = 1_000  # The number of items requested per call: the maximum that one answer can hold.
-ANY = "any"  # The memory name used to list all memories. Any name would work.
+ANY = "any"  # An arbitrary memory name. Every memory's agent can list all memories.
 
 
 @contextmanager
@@ -184,7 +184,7 @@ def search(name: str, question: str, explain: bool, **filters: Any) -> None:
 
 def _suggest_model(session: Session, question: str) -> None:
     """Suggest the multilingual embedding model if the question is in a language that the default model does not cover."""
-    if session.machine or session.is_remote:  # The settings of a remote platform are unknown here.
+    if session.machine or session.is_remote:
         return
     from ..memory.terms import is_foreign
 

@@ -142,7 +142,7 @@ def _warn_of_capability_in_key(session: Session, platform: PlatformAPI, target: 
 
 
 def _arguments(session: Session, platform: PlatformAPI, target: str, capability: str, given: Json) -> Json:
-    """Parse `-i` values as `aip agents call` does. Without a schema, as for a queue, they remain strings."""
+    """Convert the `-i` values in `given` to the capability's parameter types. They stay strings if it has no schema."""
     from .agents import manifest_of_class, type_of
 
     if not given or is_channel(target):

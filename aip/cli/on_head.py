@@ -126,7 +126,7 @@ def follow(platform: PlatformAPI, run_id: str, with_files: bool) -> None:
         if read(view).at_rest:
             break
     last = platform.run(run_id)
-    send({"view": last})  # Send the full view, since an interrupted reader may have missed a patch.
+    send({"view": last})  # Send the run's full state, in case the client missed an incremental update.
     for name, content in platform.files(run_id).items() if with_files else ():
         for at in range(0, len(content) or 1, FILE_PART_CHARS):
             send({"file": [name, at, content[at : at + FILE_PART_CHARS]]})

@@ -252,8 +252,8 @@ def grant(session: Session, name: str, what: str, role: str | None, take_back: b
     is_person = what.startswith("user:")
     if is_person is not (role is not None or take_back) and not (take_back and not is_person):
         raise UsageError(
-            "a grant to a person needs a role, and a grant of a resource takes none",
-            hint="aip project grant acme user:ada viewer",
+            "ROLE is required when adding a person to a project, and not allowed when granting a resource",
+            hint="to add a person, write for example: aip project grant acme user:ada viewer",
         )
     with _store(session).changed(recorder(session)) as page:
         project = page.project(name)
@@ -365,7 +365,7 @@ def key(
         raise UsageError("a key for the model proxy needs a budget in USD", hint="add --budget usd=50")
     if deploy and (limits or Role.named(role) < Role.OPERATOR or (scopes and "runs" not in scopes)):
         raise UsageError(
-            "a deploy key must be able to submit plans, but the given role, scope or budget prevents that",
+            "the given --role, --scope or --budget would prevent this deploy key from submitting plans",
             hint="leave out --role, --scope and --budget",
         )
     if role == "user" and not whom:
@@ -494,7 +494,7 @@ def offer(
         raise UsageError("--within needs --stake", hint="add --stake")
     if stake and not 0 < PENALTY_TIMES * price <= stake:
         raise UsageError(
-            f"the stake is too small: it must be at least {PENALTY_TIMES} times the price, which must not be zero",
+            f"--stake, the deposit for penalties, must be at least {PENALTY_TIMES} times --price, and --price must not be 0",
             hint="raise --stake, or change --price",
         )
     with _store(session).changed(recorder(session)) as page:
@@ -506,7 +506,8 @@ def offer(
         elif name not in seller.offers:
             raise NotFound(f"{project} has no offer {name!r}", hint=f"see `aip project show {project}`")
         updated = page.put(msgspec.structs.replace(seller, offers=offers))
-    if stake:  # An offer with a stake cannot be bought until the stake is deposited in the bank.
+    # Deposit the stake, from which buyers are compensated for bad answers. Until then the offer cannot be bought.
+    if stake:
         with session.started_local_platform() as platform:
             platform.get(platform.bank.stake(f"{project}/{name}", stake, person()))
     outcome = "is no longer sold" if withdraw else f"costs {text.amount('usd_micro', price)} a call"

@@ -1,6 +1,6 @@
 """`aip rehearse`: reruns recorded turns with a changed plan folder, and prints the differences.
 
-`Gate` also implements the check behind `aip submit --rehearsal`.
+`aip submit --rehearsal` uses this module's class `Gate` to refuse an update whose rehearsal did not pass.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ if TYPE_CHECKING:
     from ..results.rehearsal_report import RehearsalReport
 
 Pairs = tuple[tuple[str, str], ...]
-POLL_S, POLLS_MAX = 0.2, 300  # The interval and number of polls for turns that were still running at a pause.
+# How often and how many times to check whether a paused rehearsal's turns have ended.
+POLL_S, POLLS_MAX = 0.2, 300
 LINES_MAX = 10  # The maximum number of lines per kind of change, and for skipped turns. `-o json` has all.
 
 
@@ -169,7 +170,7 @@ class Gate:
             raise UsageError(f"--min {name} has no scorer of that name", hint=f"add --scorer FILE.py:{name}")
         if not (untried := self._at_most.pop("untried", "0")).isdecimal():
             raise UsageError(
-                f"{untried!r} is not a whole number, which `--max untried` needs",
+                f"the value of `--max untried=N` must be a whole number, not {untried!r}",
                 hint="write it like --max untried=1",
             )
         self._untried_max = int(untried)
@@ -200,7 +201,7 @@ class Gate:
 
         run, folder = _find(platform, typed), plan.resolve().parent
         result, tried = self.judge(platform, run), platform.run(run)["rehearsal"]
-        # The scorers may take minutes, so hash the files afterwards to notice edits made meanwhile.
+        # Hash the plan's files only after scoring the rehearsal, which may take minutes, to notice edits made meanwhile.
         here = digest_of(folder, files_of(folder)), hashlib.sha256(plan.read_bytes()).hexdigest()
         if here != (tried["code"], tried["plan"]):
             result["violations"].append(f"{plan} or a file beside it differs from what was rehearsed")

@@ -1,4 +1,4 @@
-"""`aip restored`: lists the unfinished work that is held after a restore, and releases, resolves or cancels it."""
+"""`aip restored`: lists the unfinished work that is on hold after a restore from backup, and resumes or ends it."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ HELD_SHOWN_MAX = 20
     """,
 )
 def restored() -> None:
-    """Handle the work that is held after a restore: list, settle, release, resolve, cancel."""
+    """Handle the work that is on hold after a restore from backup: list, settle, release, resolve, cancel."""
 
 
 @restored.command(
@@ -44,7 +44,7 @@ def restored() -> None:
     """,
 )
 def list_held(session: Session) -> None:
-    """List the held runs, messages, timers and schedule firings, with what each would do."""
+    """List the runs, messages, timers and schedule firings that are on hold after a restore, with what each would do."""
     with session.platform() as platform:
         rows = platform.approvals(all=True, kinds=[RESTORED])
     if session.format is not Format.TABLE or not rows:

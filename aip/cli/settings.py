@@ -54,7 +54,7 @@ def show(session: Session) -> None:
     try:
         document = read(session.home)
     except SettingsInvalid:
-        document = None  # `check` reports the error below.
+        document = None  # The invalid file is reported below, after the settings are shown.
     rows = [row for name in SECTIONS for row in _rows(session, name, document)]
     show_rows(session, rows, COLUMNS, nothing="there are no settings")
     try:

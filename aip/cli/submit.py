@@ -148,7 +148,7 @@ def submit(
 
         if not (rehearsal and update) or address:
             raise UsageError(
-                "checking a rehearsal needs --update and --rehearsal RUN, and does not work with --address",
+                "requiring a passed rehearsal needs --update and --rehearsal RUN, and cannot be combined with --address",
                 hint="see `aip rehearse -h`",
             )
         gate = Gate(**thresholds)
@@ -319,7 +319,8 @@ class JobPlatform:
                 self._last = self._views.whole(value)
                 yield self._last
             elif kind == "file":
-                name, at, part = value  # After an interruption, a file is resent from the start.
+                # A chunk of a file, with its offset. After an interruption the offset restarts at 0.
+                name, at, part = value
                 self._files[name] = self._files.get(name, "")[:at] + part
             elif kind == "end":
                 self._end = value
@@ -410,7 +411,8 @@ class Chaos:
         run_process = f"run-{self._run}"
         pools = [use.spec.pool for use in read_spec(self._session.home, self._run).pools]
         while not self._ended.wait(CHAOS_POLL_S):
-            with contextlib.suppress(AIPError):  # The orchestrator may be busy restarting another process.
+            # Asking for the status may fail while another process is restarted.
+            with contextlib.suppress(AIPError):
                 pids = dict(_processes(self._platform.status()["tree"]))
                 cells = sorted(name for pool in pools for name in pids if name.startswith(f"cell-{pool}-"))
                 if cells and run_process in pids:

@@ -86,7 +86,9 @@ def save_test(session: Session, id: str, name: str, entry: str, into: Path) -> N
         )
     name = name or f"{re.sub(r'[^a-z0-9]+', '_', saved['agent'])[:40]}_{saved['id'][2:8]}"
     if not NAME.match(name):
-        raise UsageError(f"--name {name!r}: write up to 64 lowercase letters, digits and underscores")
+        raise UsageError(
+            f"--name {name!r} is invalid: write up to 64 lowercase letters, digits and underscores"
+        )
     test, data = into / f"test_{name}.py", into / f"test_{name}.json"
     if taken := next((path for path in (test, data) if path.exists()), None):
         raise UsageError(f"{taken} exists already", hint="give another --name")

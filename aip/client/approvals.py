@@ -235,7 +235,7 @@ def how_to_retry(failure: Mapping[str, Any]) -> str:
 
 
 def _approver_check(home: Home, by: str, role: str) -> IsApprover:
-    """Return a function that tests whether `by` is one of a gate's approvers. Roles are loaded only if the gate names one."""
+    """Return a function that tests whether the person `by` is among a list of approvers. Roles are loaded only if needed."""
 
     @cache
     def is_approver(project: str, approvers: Sequence[str], is_of_call: bool) -> bool:
@@ -305,7 +305,7 @@ def decide(
     verdict_of(id, row["kind"], Decision(approve, by, answer=answer, arguments=arguments), row["name"])
     if row["kind"] == "approval":
         platform.get(platform.broker.decide(of, name, approve, by, role, comment, **more))
-    # Only the platform's owner has no project, and may answer any message.
+    # A `project` of None means that the caller owns the platform, and so may answer any message's question.
     elif row["mine"] or project is None:
         platform._answer_as(by, of, {name: answer})
     else:
@@ -335,7 +335,7 @@ def resolve(
         raise UsageError(f"`happened` must be True or False, not {happened!r:.80}")
     result = codec.decode(codec.encode(result))
     if isinstance(result, dict) and any(isinstance(key, bytes) for key in result):
-        # Refuse keys of type bytes, because they mark a record that names classes to import (`typed_values.py`).
+        # Bytes keys are reserved: they mark encoded values that name a class to import on decoding (`typed_values.py`).
         raise UsageError("the result of an effect cannot have bytes as keys", hint="use text")
     if not id or not (doubts := platform.get(platform.shard.doubts(project, id))):
         raise not_in_doubt(id)
@@ -348,7 +348,8 @@ def resolve(
     runs = platform._run_list.unfinished()
     gates = [(run["run"], gate["task"]) for run in runs for gate in run["gates"] if gate.get("doubt") == id]
     platform.get(platform.shard.resolve(id, happened, result, by, comment))
-    with suppress(AIPError):  # If this fails, the broker and the runs notice the outcome by themselves later.
+    # Waking the waiting work may fail; it then finds the effect's outcome by itself later.
+    with suppress(AIPError):
         if messages:
             platform.get(platform.broker.take_resolved())
         for run, gate in gates:

@@ -46,7 +46,7 @@ def _awaited(
 def _iterated(
     method: Callable[Concatenate[Any, P], Iterator[T]], body: Any = None
 ) -> Callable[Concatenate[Any, P], AsyncGenerator[T, None]]:
-    """Return an async generator function with the signature of the generator `method`. See `_awaited`."""
+    """Return an async generator function with the signature of the generator `method`. It runs `body` instead, if given."""
 
     async def items(self: Any, /, *args: Any, **named: Any) -> Any:
         iterator = await self._in_thread(lambda client: getattr(client, method.__name__)(*args, **named))

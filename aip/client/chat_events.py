@@ -17,12 +17,12 @@ from ..messaging.turn_log import Cursor, Event
 from ..results.chat import TurnEvent
 from ..runtime.delivery.live_text import Follower, LiveText
 
-# Polls the broker for a turn's events. Its arguments are `after`, `told` and `ticket` of `BrokerClient.chat_events`.
+# Polls the broker for a turn's events. For its three arguments, see `after`, `told` and `ticket` of `BrokerClient.chat_events`.
 Ask = Callable[[str, str, str], Awaitable[ChatNews]]
 
 
 class Passage:
-    """A stretch of live text that a reader follows directly from the agent's cell."""
+    """A part of an agent's streamed answer that a client reads directly from the agent's cell, bypassing the broker."""
 
     def __init__(self, ticket: str, follower: Follower, start: Cursor) -> None:
         self.ticket = ticket

@@ -54,7 +54,7 @@ def erase_conversations(platform: Platform, person: str, tenant: str, by: str) -
 
 
 def erase_under(platform: Platform, person: str, tenant: str, by: str) -> Json:
-    """Erase the conversations stored under exactly the name `person`, and not under its other spellings.
+    """Erase the conversations stored under exactly the name `person`. Names that differ in letter case are left alone.
 
     Messages are erased first, because delivering a leftover message would recreate an agent's state.
     """
@@ -64,7 +64,7 @@ def erase_under(platform: Platform, person: str, tenant: str, by: str) -> Json:
     platform.get(platform.orchestrator.erase_spender(person, tenant))
     if busy:
         raise PlatformUnavailable(
-            f"the conversations of {person} are erased from the disk, but {busy} of the chat agents are still in a call",
+            f"the erasure is incomplete: the conversations of {person} are off the disk, but {busy} agents are still in a call",
             hint="repeat the erasure when the calls have ended; `aip kill ADDRESS` ends a call now",
         )
     return {"person": person, "agents": agents, "messages": messages, "transcripts": transcripts}

@@ -71,7 +71,8 @@ class Erasure:
         self.kept: list[dict[str, str]] = []
         self.runs: dict[str, float] = {}  # The person's finished workflow runs, with their finish times.
         self._services: list[str] = []
-        self._submitters: dict[str, str] = {}  # Maps the id of every run to its submitter.
+        # Maps the id of each of the platform's runs to the person who submitted it.
+        self._submitters: dict[str, str] = {}
         # Other people whose ids differ only in case. Transcripts, memories and audit keys cannot distinguish them.
         self.namesakes: list[str] = []
         self._look()
@@ -154,13 +155,13 @@ class Erasure:
         store = ArtifactStore(home.artifacts)
         for run in self.runs:
             with self._trying(f"run {run}"):
-                # Wait until the grace period of recently used artifacts has ended. Otherwise they would survive the removal of
-                # their run.
+                # Removing a run does not delete artifacts (stored results) that were used within the last `GRACE_S` seconds, so
+                # wait until they are old enough.
                 touched_s = max(map(store.touched_s, store.held_by(run) | store.dropped_by(run)), default=0.0)
                 time.sleep(min(GRACE_S, max(0.0, touched_s + GRACE_S - time.time())))
                 self.erased["runs"] += len(platform.get(platform.orchestrator.remove_run(run, by)))
         for tenant, name in product(tenants, self._spellings):
-            # This step also compacts the journals that contained the runs.
+            # Erasing conversations also compacts the journals, which still contain the runs that were removed above.
             with self._trying("conversations"):
                 done = erase_under(platform, name, tenant, by)
                 self.erased.update({kind: done[kind] for kind in ("messages", "agents", "transcripts")})
@@ -193,7 +194,7 @@ class Erasure:
                 self.erased.update(self._mentioned().erase(by))
         with self._trying("the audit log"):
             self._erase_audit(vault, reason)
-        # Keep the person's name while any remaining record, such as a role, refers to it.
+        # Erase the person's name last, and only if none of their data remains (`kept`), since that data may refer to it.
         if not self.kept and names_file(home).current().began_at:
             with self._trying("their name"), names_file(home).changed() as names:
                 names.forget(person)

@@ -438,8 +438,8 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         Args:
             id: The `id` of a row of `approvals`.
             arguments: Corrected arguments. The call is approved with these in place of all its original arguments.
-            totals: The `totals` of the row that the person saw. Approval is requested again if a sum has grown beyond these.
-                Without `totals`, that happens if a sum with `is_binding` has grown since approval was first requested.
+            totals: The sums that policy rules limit, as the person saw them in the row. If one has grown, they are asked again.
+                Without `totals`, they are asked again only if a sum marked `is_binding` has grown since the first request.
 
         Raises:
             InvalidPayload: The `arguments` are invalid. The approval stays open.
@@ -488,17 +488,17 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """
         if keep and fresh:
             raise UsageError(
-                "a retry cannot both keep its records and start fresh",
+                "a retry cannot both reuse the task's recorded steps and discard them",
                 hint="pass `keep` or `fresh`, but not both",
             )
         try:
             effects = self.retry_effects(run_id, task, all=all, fresh=fresh)
-        except NotFound:  # An older gateway cannot list effects. An unknown run or task is refused below.
+        except NotFound:  # An older gateway has no `retry_effects`. An unknown run or task fails below.
             effects = {"effects": [], "total": 0, "why_not_kept": ""}
         keep = keep or is_kept_by_default(effects, fresh)
         if keep and effects["why_not_kept"]:
             raise UsageError(
-                f"the retry cannot keep the records: {effects['why_not_kept']}",
+                f"the retry cannot keep the records of the task's steps and effects: {effects['why_not_kept']}",
                 hint=f"`aip retry {run_id}/{task} --fresh` starts anew, and repeats the effects",
             )
         self._act(run_id, "retry", by, current_code=current_code, task=task, all=all, fresh=fresh, keep=keep)
@@ -737,7 +737,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """
 
     def council_decision(self, name: str, number: int) -> DecisionView:
-        """Return a council's decision on a question, with the signatures of at least f + 1 replicas."""
+        """Return a council's decision on question `number`, signed by more of its members than may be dishonest (f + 1)."""
 
     def statement(self, project: str = "", since: float = 0.0, until: float = 0.0) -> Statement:
         """Return a project's balance, and the amounts that it has paid and received each day (docs/advanced/economy.md)."""
@@ -805,7 +805,7 @@ def whoami() -> str:
 
 
 def effect_lines(made: RetryEffects) -> list[str]:
-    """Format the first effects as one line each, followed by a line that counts the rest."""
+    """Format up to `EFFECT_LINES_MAX` of a retry's effects as one line each, followed by a line that counts the rest."""
     lines = [
         f"  {effect['task']}: {effect['effect']} ({effect['state']}), key {effect['key']}"
         for effect in made["effects"][:EFFECT_LINES_MAX]
@@ -816,7 +816,7 @@ def effect_lines(made: RetryEffects) -> list[str]:
 def is_kept_by_default(made: RetryEffects, fresh: bool) -> bool:
     """Return whether a retry reuses the task's recorded steps even without `keep`. `made` is the result of `retry_effects`.
 
-    If the steps cannot be reused and there is no effect to repeat, the retry starts fresh instead.
+    This is False with `fresh`, and also if the steps cannot be reused but starting over would repeat no effect.
     """
     return (
         made.get("keeps_by_default", False) and not fresh and bool(made["total"] or not made["why_not_kept"])

@@ -44,7 +44,7 @@ from .vendors import Vendors
 CONNECTIONS_MAX = 4_000
 KEEP_ALIVE_S = 75  # Longer than the time for which clients keep idle connections.
 END_S = 5.0  # The timeout for each of the final writes to the platform.
-# If this command is killed, its budget account is dropped after this long, which is longer than any program runs.
+# The lifetime of a program's budget account, in case `aip guard` is killed before deleting it. No program runs this long.
 KEPT_S = 3_660 * 86_400
 UNPRICED_SHOWN_MAX = 10
 FROM_KEYBOARD = (signal.SIGINT, signal.SIGQUIT)

@@ -43,7 +43,7 @@ class Vendors:
 
     Keys come from the environment, then from `aip secret set`, then from a `.env` file.
 
-    A program that reads one of these keys by itself is still governed, and its calls are forwarded with that key.
+    If the guarded program finds one of these keys and sends it to the proxy, the call is governed and forwarded with that key.
     """
 
     def __init__(
@@ -64,11 +64,11 @@ class Vendors:
             if not keys:
                 with suppress(NotFound):
                     keys[usual.key] = secret.resolve(secret.PREFIX + usual.key, home)
-            # Maps each API key to its base URL. A URL from a `.env` file is used only with the keys from that same file.
+            # Maps each API key to its vendor's base URL. A `.env` file can set the URL only for the keys in that file.
             urls = dict.fromkeys(keys.values(), url)
             for path, variables in self._files.items():
                 written = _keys(vendor, variables)
-                # An invalid file must not prevent the start if its keys are not needed.
+                # Ignore an invalid base URL in a `.env` file if an API key was already found elsewhere.
                 with suppress(
                     *([UsageError] if keys or any(_keys(v, os.environ) for v in BASE_URLS) else [])
                 ):
@@ -82,8 +82,8 @@ class Vendors:
                         vendor, address or usual.base_url, ApiKey.fixed(key), prices, output_tokens_max
                     )
                     self.upstreams.setdefault((vendor, None), upstream)
-                    # The proxy also accepts these keys from its clients. Leave out short keys, which are probably placeholders
-                    # that other local users could guess.
+                    # Clients may authenticate to the proxy with a vendor's real API key, unless it is short. A short key is
+                    # probably a placeholder that other local users could guess.
                     if len(key) >= KEY_CHARS_MIN:
                         self.upstreams[vendor, key] = upstream
         if not self.upstreams:

@@ -1,8 +1,8 @@
 """`aip kill`: the kill switch.
 
-orders    aip kill TARGET, status, drill
-reset     aip kill reset key, operators, make, sign, show, submit: lower an order, with several operators' signatures
-watch     aip kill watch
+orders.py    aip kill TARGET, status, drill
+reset.py     aip kill reset, which lowers or revokes a kill order with the signatures of several operators
+watch.py     aip kill watch
 """
 
 import click

@@ -104,11 +104,11 @@ def raise_order(
     target = order["target"]
     state = "killed" if level == "terminate" else f"under {_level_of(order)}"
     if order["near"] is not None and target.startswith("capability:"):
-        # The target matches no known name. It may still be a tool of an MCP server, since those are not recorded on disk.
+        # No known name matches the kill order's target. It may still be an MCP server's tool, since those are not stored.
         state = f"{state}, if an MCP server has this tool; no deployed agent declares it"
     elif order["near"] is not None and target.startswith((GUARDED, "models.openai", "models.anthropic")):
-        # The target matches no known name. It may still be a guarded program or a model proxy key, since their names are not
-        # recorded on disk.
+        # No known name matches the kill order's target. It may still name a program under `aip guard` or an API key of the
+        # model proxy, since those names are not stored.
         state = f"{state}, for each guarded program or key that has this name"
     elif order["near"] is not None:
         state = "nothing has this name now; the order applies if it appears"

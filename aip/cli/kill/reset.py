@@ -163,14 +163,17 @@ def sign(session: Session, file: Path, name: str | None, key_path: Path | None) 
 @reset.command("show", examples="aip kill reset show reset.json")
 @click.argument("file", type=FILE)
 def show(file: Path) -> None:
-    """Show a reset and its signatures."""
+    """Show a reset (a request to lower or revoke a kill order) and its signatures."""
     _show(current_session(), _read(file), file)
 
 
 @reset.command("submit", examples="aip kill reset submit reset.json")
 @click.argument("file", type=FILE)
 def submit(session: Session, file: Path) -> None:
-    """Apply a reset. A reset works once, and is refused if it is incomplete, expired or changed."""
+    """Lower or revoke a kill order with a signed reset file.
+
+    The file works once, and is refused if it is incomplete, expired or changed.
+    """
     with session.kill_switch() as switch:
         order = switch.submit_reset(_read(file))
     left = f"lowered to {order['remains']}" if order["remains"] else "the kill order is revoked"

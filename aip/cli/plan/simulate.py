@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 RUNS = 200  # With 200 runs, ten values lie above the p95, and a plan of 100 tasks takes a few seconds.
 PATH_SHOWN_MAX = 12
 ASSUMED_SHOWN_MAX = 8
-MEASURED = "measured"  # This ranking falls back to `hops` if there are no measurements yet.
+# Ranks tasks by their earlier durations or, without measurements, by path length (`hops`).
+MEASURED = "measured"
 RANKS = ("hops", MEASURED)
 
 

@@ -1,4 +1,4 @@
-"""`aip plan upgrade`: migrates a plan to `aip/v2`, and lists the lines of code whose meaning `aip/v1` had to guess."""
+"""`aip plan upgrade`: migrates a plan to `aip/v2`, and lists the lines of its agents' code that work only under `aip/v1`."""
 
 from __future__ import annotations
 
@@ -56,9 +56,9 @@ NO_TESTS = 5  # pytest's exit code when it finds no tests.
 def upgrade(session: Session, path: Path, dry_run: bool, tests: Path | None, no_tests: bool) -> None:
     """Move a plan from aip/v1 to aip/v2, and list the code that has to change with it.
 
-    The former defaults are written into the plan explicitly, along with a reference to the rules.yaml next to it. Before that,
-    the command runs the project's tests with pytest, and reads the plan's transcripts in this data directory. Each line of code
-    at which aip/v1 had to guess is listed with its fix. Exit code 1 if there is such a line, or if a test failed.
+    The defaults of aip/v1 are written into the plan explicitly, along with a reference to the rules.yaml next to it. The
+    command first runs the project's tests with pytest and reads the plan's local transcripts, to find lines of code that work
+    only under aip/v1. Each is listed with its fix. Exit code 1 if there is such a line, or if a test failed.
     """
     from ...base.system.private_file import write_private
     from ...client.deployment.plan_rules import rules_to_name
@@ -186,7 +186,7 @@ def _recorded(home: Home, plan: str) -> Iterator[list[Guess]]:
 
 
 def _without_known(of_tests: list[Guess], logs: list[list[Guess]]) -> Iterator[Guess]:
-    """Yield the `Guess` findings from transcripts (`logs`) that are not already among the tests' findings (`of_tests`)."""
+    """Yield the incompatible source lines that the transcripts (`logs`) revealed and the tests (`of_tests`) did not."""
     reported = {(guess.place, guess.cure) for guess in of_tests} | {guess.text for guess in of_tests}
     for guess in (guess for log in logs for guess in log):
         if (guess.place, guess.cure) not in reported and (":" in guess.place or guess.text not in reported):

@@ -28,9 +28,9 @@ from ..framework.session import Session
 
 
 def input_of_call(session: Session, bundle: Bundle, call: str, arguments: str, is_untrusted: bool) -> Any:
-    """Build the policy input for a call by the current user. Raises `UsageError` if `call` or `arguments` is malformed.
+    """Build the document that the policy would evaluate if the current user made `call` (`AGENT.CAPABILITY`).
 
-    If a rule's condition cannot be evaluated, the reason is printed.
+    Raises `UsageError` if `call` or `arguments` is malformed. If a rule's condition cannot be evaluated, the reason is printed.
     """
     words = call.split(".")
     length = 2 if words[0] in SERVERS else 1

@@ -100,7 +100,7 @@ def show_rules(session: Session, described: dict[str, Any]) -> None:
 
 
 def remembered(rule: dict[str, Any]) -> str:
-    """Describe a rule's `total` and `origin` clauses for display."""
+    """Describe a policy rule's running total (`total`) and the sources that it requires for arguments (`origin`)."""
     total, words = rule["total"], ""
     if total:
         words = f" (total of {total['of']} by {' and '.join(total['by'])} per {total['per']})".replace(
@@ -117,7 +117,7 @@ def logged(mode: str) -> str:
 
 
 def warn_of_names(session: Session, bundle: Bundle, plans: Sequence[Path] = ()) -> list[str]:
-    """Return a warning for each name in the rules that matches no tool of the plans or, without plans, no deployed agent."""
+    """Return a warning for each name in the policy's rules that is unknown to `plans` (by default, to the deployed agents)."""
     from ...governance.policy.rules import RuleBook
 
     if (book := RuleBook(bundle.data)).is_empty:
@@ -133,7 +133,7 @@ def warn_of_names(session: Session, bundle: Bundle, plans: Sequence[Path] = ()) 
 
         tools = [tool for plan in plans for tool in tools_of(session, plan)]
     else:
-        # A policy must still load if the registry's journal is locked or damaged.
+        # Reading the deployed agents may fail (a locked or damaged journal). That must not keep the policy from loading.
         with suppress(AIPError, OSError):
             for name, deployed in deployed_types(stores.REGISTRY.at(session.home)).items():
                 tools += [
@@ -164,7 +164,7 @@ def refuse_unknown_names(warnings: Sequence[str], plans: Sequence[Path]) -> None
     if warnings and plans:
         raise BundleRejected(
             f"the rules have {text.count(len(warnings), 'name')} that the plans lack: {warnings[0]}",
-            hint="correct the names, or pass --plan for every plan that the rules cover. Leave --plan out for rules on "
+            hint="correct the names, or pass --plan for every plan that the rules cover. Omit --plan if the rules use "
             "names known only at run time: a framework's tools, tools behind `aip mcp guard`, and `ctx.effect` names",
             warnings=list(warnings),
         )
@@ -247,9 +247,8 @@ def _load_engine(bundle: Bundle, *, tests: bool) -> LocalEngine:
 def _prepare(session: Session, bundle: Bundle, *, compare: bool) -> Prepared:
     """Run a policy through the checks that precede its activation, on the engines that aip.yaml selects.
 
-    Comparing the two engines takes most of the time, so it is skipped if the policy only adds rules to AIP's default Rego. The
-    reference engine is known to compile that Rego, so the comparison would only select an engine, which `aip policy reload`
-    does later.
+    Comparing the fast Rego engine with the reference engine is slow. Unless `compare` is set, it is skipped for a policy that
+    only adds rules to AIP's default Rego, which is known to compile. `aip policy reload` compares them later, to choose one.
     """
     from ...governance.policy import rollout
     from ...governance.policy.engine import RegorusEngine
@@ -463,11 +462,13 @@ def _recorded_input(session: Session, wanted: str) -> Any:
         detail = Disclosure.of(session.home)(entry).get("detail") or {}
         if not isinstance(detail.get("input"), dict):
             raise NotFound(
-                f"audit entry {entry.get('index')} ({entry.get('kind')}) has no input of a decision by the policy",
-                hint="choose a policy refusal whose input is not erased: see `aip audit tail --kind message.refused`",
+                f"audit entry {entry.get('index')} ({entry.get('kind')}) has no input document to evaluate the policy on",
+                hint="choose a policy refusal that was not erased; list them with `aip audit tail --kind message.refused`",
             )
         return detail["input"]
-    raise NotFound(f"no audit entry or decision {wanted}", hint="see `aip audit tail --kind message.refused`")
+    raise NotFound(
+        f"there is no audit entry or decision {wanted}", hint="see `aip audit tail --kind message.refused`"
+    )
 
 
 def _show_decision(session: Session, decision: dict[str, Any]) -> None:

@@ -92,7 +92,10 @@ def diff(
 
 
 def written_rules(data: Any) -> dict[Any, str]:
-    """Describe each (rule, capability) pair and each `untrusted` entry, under keys that ignore order and whitespace."""
+    """Return a line of text for each rule and `untrusted` setting in a policy's `data`, to compare two policies.
+
+    A rule gets one line per capability. The mapping's keys are equal for entries that differ only in order or whitespace.
+    """
     import msgspec
 
     from ...governance.policy.rules import RuleBook
@@ -158,7 +161,7 @@ def documents(path: Path) -> Iterator[Any]:
                 if not line:
                     return
                 if len(line) > INPUT_BYTES_MAX:
-                    raise UsageError(f"{path}:{number}: longer than {INPUT_BYTES_MAX} bytes")
+                    raise UsageError(f"{path}:{number}: the line is longer than {INPUT_BYTES_MAX} bytes")
                 if line.strip():
                     yield _document(line, f"{path}:{number}")
     except OSError as error:

@@ -37,7 +37,7 @@ async def _listed(given: Mapping[str, Any]) -> dict[str, Any]:
 
     config = ServerConfig.model_validate(given)
     if config.login == PERSONAL:
-        raise Unavailable("the server's tools cannot be listed, because it needs personal logins")
+        raise Unavailable("the MCP server's tools cannot be listed, because each user must log in to it")
     connection = await (link := Link(config)).connected()
     try:
         described = connection.catalogue.described()["capabilities"]

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     from ...protocols.opa.server import PolicyFollower
 
 PORT = 8181  # OPA's default port.
-CONNECTIONS_MAX = 512  # Twice the engine's queue length; further requests would get a 503 anyway.
+# Twice the number of requests that may wait for the policy engine; more would get a 503 anyway.
+CONNECTIONS_MAX = 512
 SHUTDOWN_S = 10  # How long shutdown waits for open requests. It equals the time limit of one request.
 
 

@@ -93,8 +93,8 @@ def approve(
 ) -> None:
     """List your pending approvals, or approve or deny one.
 
-    ID comes from the list. The id of a run, a service or a message is enough if it awaits only one approval. An agent's
-    question is answered with --answer.
+    ID is an approval's id from the list, or the id of a run, service or message that awaits only one approval. Use --answer to
+    answer an agent's question.
     """
     if address is None and (deny or comment or changes or totals or answer is not None):
         raise UsageError("a decision needs an ID", hint="`aip approve` lists your pending approvals")
@@ -106,7 +106,7 @@ def approve(
             )
     with session.platform() as platform:
         if address is None:
-            # Only tables are truncated, since a script may need every row.
+            # Limit the number of rows by default only in a table. A script that reads JSON may need every row.
             is_table = session.format is Format.TABLE
             most = limit or (ROWS_SHOWN if is_table else None)
             wanted: Any = {
@@ -210,19 +210,19 @@ def _decide(
 
 
 def _has_grown(session: Session, row: Json, seen: Sequence[float], deny: bool) -> bool:
-    """Return whether the approver must confirm again, because a policy rule's running total has grown.
+    """Return whether the approver must confirm again, because a sum that a policy rule limits (such as refunds) has grown.
 
     `seen` holds the totals that the approver accepted with `--total`. It defaults to the totals at the time of the request.
 
-    Without a terminal the approver cannot confirm, so raise `UsageError`. If no total has `is_binding` and `seen` is empty,
-    only print a warning.
+    Without a terminal the approver cannot confirm, so raise `UsageError`. Only print a warning if `seen` is empty and no rule
+    ties the approval to the earlier sum (`is_binding`).
     """
     from ..framework.question import can_ask
 
     totals = () if deny else row.get("totals", ())
     if seen and len(seen) != len(totals):
         raise UsageError(
-            f"--total is given {text.count(len(seen), 'time')}, but this decision has {text.count(len(totals), 'sum')}",
+            f"--total is given {text.count(len(seen), 'time')}, but the request has {text.count(len(totals), 'sum')} to confirm",
             hint="when approving, give --total once for each entry of the approval's `totals`, in that order",
         )
     accepted = seen or [total["asked_total"] for total in totals]
@@ -239,7 +239,7 @@ def _has_grown(session: Session, row: Json, seen: Sequence[float], deny: bool) -
         f" --total {figure(in_millionths(total['total'])).replace(',', '')}" for total in totals
     )
     raise UsageError(
-        f"a policy rule's running total has grown, so nothing was decided: {row['question']}",
+        f"the call was not approved, because a policy rule's running total has grown: {row['question']}",
         hint=f"to approve it all the same: aip approve {row['id']}{options}",
     )
 
@@ -284,7 +284,7 @@ def _only(session: Session, work: str, rows: Sequence[Json]) -> Json:
         if session.format is Format.TABLE:
             session.write("\n\n".join("\n".join(_lines(row)) for row in rows[:ROWS_SHOWN]))
         raise UsageError(
-            f"{work} asks {len(rows)} questions, so its id is ambiguous",
+            f"the id {work} is ambiguous: it has {len(rows)} pending approvals or questions",
             hint=f"name one: aip approve {rows[0]['id']}",
             ids=[row["id"] for row in rows[:ROWS_SHOWN]],
         )

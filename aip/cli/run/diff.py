@@ -62,7 +62,7 @@ def digest(value: Any) -> str:
 
 @dataclass(slots=True)
 class TaskRecord:
-    """The state of one task of a run, rebuilt from the journal. After a retry, only the latest generation counts."""
+    """The state of one task of a run, rebuilt from the journal. Attempts before the last `aip retry` do not count."""
 
     state: str = "pending"
     attempts: int = 0
@@ -126,8 +126,8 @@ class RunRecord:
 def fold(run_id: str, events: Iterable[Json]) -> RunRecord:
     """Apply all events of a run's journal, and return the resulting state."""
     record = RunRecord(run_id)
-    # The spending from `calls_charged` events, by task. An attempt's result reports these amounts again, so they are subtracted
-    # from it.
+    # The spending that `calls_charged` events have already counted, by task. An attempt's result includes these amounts again,
+    # so they are subtracted from that result.
     charged_ahead: dict[str, Counter[str]] = defaultdict(Counter)
     running: dict[int, tuple[str, int]] = {}  # The task and unit of each running attempt, by lease.
     for event in events:
@@ -177,7 +177,7 @@ def fold(run_id: str, events: Iterable[Json]) -> RunRecord:
             case "gate_decided":
                 record.tasks[event["task"]].decision = event["decision"]
             case "vote_tallied":
-                tally = event["tally"]  # The tally must be comparable even if another AIP version wrote it.
+                tally = event["tally"]
                 plain = tally if isinstance(tally, Mapping | list) else repr(tally)
                 record.tasks[event["task"]].tallies[event["item"]] = plain
             case "task_ended" | "task_skipped":

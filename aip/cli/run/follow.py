@@ -39,7 +39,7 @@ TAIL_LINES = 8  # The number of log lines shown for a failed task; `aip logs` pr
 FAILED_TASKS_SHOWN_MAX = 3  # The maximum number of failed tasks shown. They usually share one cause.
 POLL_EVERY_S = 1.0  # How often the audit log is checked for failed starts. A start takes about a second.
 WARNINGS_MAX = 20  # The maximum number of warnings about distinct start failures.
-# Matches ids, addresses and times, which differ between repeats of the same failure.
+# Matches the ids and numbers in an error message, which are ignored when detecting repeats of the same failure.
 _CHANGING = re.compile(r"\b[0-9a-f]{8,}\b|\d+")
 
 

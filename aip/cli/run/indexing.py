@@ -53,8 +53,8 @@ def documents(session: Session, address: RunAddress) -> None:
         run_id = address.find(platform)
         if not (folders := _folders(platform, run_id, BEGIN_WITH_FOLDERS_S_MAX)):
             raise NotFound(
-                f"{run_id} serves no folder now: it has ended, has not started, or has no `knowledge` or `skills`",
-                hint=f"name a running plan with `knowledge` or `skills`; for one that has ended: aip logs {run_id}",
+                f"run {run_id} has no indexed documents: it has ended, has not started, or has no `knowledge` or `skills`",
+                hint=f"name a running plan with `knowledge` or `skills`; for a run that has ended, see aip logs {run_id}",
             )
         reports = [_report(session, platform, name, agent) for name, agent in folders.items()]
 
@@ -68,7 +68,7 @@ def documents(session: Session, address: RunAddress) -> None:
 def _folders(platform: PlatformAPI, run_id: str, wait_s: float) -> Mapping[str, str] | None:
     """Return the agent address of each of a run's folders, by name, or None if the run does not start within `wait_s`."""
     until_s = time.monotonic() + wait_s
-    # Only a view produced by the run's own process lists the folders, and only such a view has the key "fsyncs".
+    # Wait until the run's own process answers, since only it lists the folders. Only its answer has the key "fsyncs".
     while "fsyncs" not in (view := platform.run(run_id)):
         if view["state"] not in ("accepted", "running", "serving"):
             return {}

@@ -32,7 +32,8 @@ NAME_CELLS_MAX = 28
 GATES_SHOWN_MAX = 2
 BUDGETS_SHOWN_MAX = 3
 TASKS_SHOWN_MIN = 3  # At least this many tasks are shown, even in a short terminal window.
-MARGIN_LINES = 8  # Lines reserved for the title, the count of hidden tasks, gates, budgets and the cursor.
+# Screen lines reserved for the title, the count of hidden tasks, pending approvals, budgets and the cursor.
+MARGIN_LINES = 8
 STATES_WITH_REASON = ("paused", "held", "cancelled", "killed")
 
 STATE_STYLES = {

@@ -225,7 +225,8 @@ def save_files(session: Session, found: Mapping[str, str], folder: Path) -> None
     """Write a run's output files into a folder, overwriting files of the same name."""
     from ...orchestration.run_values import FILE_NAME
 
-    for name in found:  # Validate the names again, since a remote platform may not be trustworthy.
+    # A remote platform supplies these file names, so make sure that none can escape `folder`.
+    for name in found:
         if not FILE_NAME.match(name):
             raise InvalidPayload(f"{text.line(name)!r} is not a valid name of a file")
     try:

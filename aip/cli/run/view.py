@@ -139,7 +139,7 @@ class RunView:
 
     @property
     def lacking_unit(self) -> str:
-        """The budget unit whose limit must be raised: the unit named in the pause reason, or else the first budget's unit."""
+        """The budget unit (such as `usd`) that ran out, according to the run's pause reason; else the budget's first unit."""
         units = [text.unit_name(budget.unit) for budget in self.budget]
         named = [text.unit_name(word) for word in self.reason.split()]
         return next((unit for unit in units if unit in named), units[0] if units else "UNIT")

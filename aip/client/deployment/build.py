@@ -64,13 +64,14 @@ if TYPE_CHECKING:
 NESTED_MAX = 8  # The maximum depth of plans that run other plans. Each level holds a waiting process.
 LLM_AGENTS = ("aip:LLMAgent", "aip.models:LLMAgent", "aip.models.llm_agent:LLMAgent")
 SANDBOXES_PER_CELL = 50  # Each sandbox takes two processes and 22 MiB, so a full cell takes about 1 GiB.
-IMAGES_PER_CELL = 15  # Each container takes five processes and 80 MiB.
-PASSED_BYTES_MAX = 32 << 10  # Room for the digests of 1,024 plans that have passed their check.
+# The limit on containerized agents per cell. Each container takes five processes and 80 MiB.
+IMAGES_PER_CELL = 15
+PASSED_BYTES_MAX = 32 << 10  # The size of the cache of plans that have passed their check: 1,024 digests.
 AIP_FOLDER = Path(__file__).parents[2]  # The folder of the `aip` package.
 RECORDS = "aip.records:Records"
 OFFER = "aip.offers:Offer"
 PUBLISHED_PLAN = "aip.actors.published_plan:PublishedPlan"
-# The agent classes that must run on the control node, because only that node has the secrets and the runs' files.
+# The agent classes that must run on the cluster's head node, because only that node has the secrets and the runs' files.
 AT_CONTROL = agents.MODEL_AGENTS | agents.OUTSIDE | {RECORDS, OFFER, PUBLISHED_PLAN}
 
 Rule = Callable[[Plan], Iterable[Problem]]
@@ -114,7 +115,7 @@ class Code(NamedTuple):
     def contained_manifests(
         self, home: Home, entries: list[str], image: str = ""
     ) -> dict[str, dict[str, Any]]:
-        """Return the manifests of code that may run only in a sandbox, or in a container of `image`.
+        """Return the manifest of each class in `entries`, importing it only in a sandbox or in a container of `image`.
 
         Raises `HostFeatureMissing` or `ImageUnavailable` even if the manifests are cached.
         """
@@ -140,7 +141,7 @@ class Code(NamedTuple):
         return self.folder
 
     def claim(self, kind: str, use: str) -> bool:
-        """Claim a type name for a class, and return whether the class owns the name. The first claim wins, even in a race."""
+        """Reserve the type name `kind` for the class `use`. Return False if another class reserved it first, even in a race."""
         if self.folder is None:
             return True  # Without a folder the class is built in, and built-in names never collide.
         claim_file = self.folder.with_name(f"{kind}.use")
@@ -221,9 +222,9 @@ def prepare(
     agents per process, unless the plan sets it.
 
     Models get the current catalogue prices, or keep the prices in `earlier`, the spec of the same run with older code.
-    `bundled` returns the digest and path of the folder's bundle, for a caller that may have stored it already. `trusted` is set
-    for code uploaded with a deploy key: it reads the manifests with the code's dependencies installed. `is_confined` is set for
-    a rehearsal: the code is imported only in a sandbox, and schedules are omitted. If a service schedules this plan,
+    `bundled`, if given, replaces packing `folder`: it returns the digest and path of the stored code. `trusted` is a function
+    that reads the manifests of code uploaded with a deploy key, with the code's dependencies installed. `is_confined` is set
+    for a rehearsal: the code is imported only in a sandbox, and schedules are omitted. If a service schedules this plan,
     `environment` is that service's environment.
     """
     plan = parse(source, file, DEFAULT_LIMITS)
@@ -407,8 +408,8 @@ def _spec(
     if is_local:
         warn_of_unused_rules(plan, file, here)
     packed = Path(bundle.digest, here.relative_to(root))
-    # A tool server's type name depends on the plan's folder, and must not change in an update. Uploads are unpacked into
-    # temporary folders, so use a fixed path instead.
+    # Give uploaded code a fixed path instead of its temporary folder. The path is hashed into each tool server's type name,
+    # which must not change when the plan is updated.
     if owner.trusted:
         here = home.code / "uploaded" / plan.name
     types, pools = _pools(_with_folders(plan, here, packed), run, bundle, manifests, owner.project)
@@ -465,7 +466,7 @@ def _with_prices(plan: Plan, earlier: RunSpec | None) -> tuple[Plan, list[Proble
 
 
 def _with_folders(plan: Plan, folder: Path, packed: Path) -> Plan:
-    """Add the plan's folder and its copy in the bundle to the configuration of each tool server that has a `command`."""
+    """Return the plan with `folder` and `packed` (that folder's copy in the bundle) set on each tool server with a `command`."""
     places = {"folder": str(folder), "packed": str(packed)}
     servers = {
         name: replace(agent, config={**agent.config, **places})
@@ -476,7 +477,7 @@ def _with_folders(plan: Plan, folder: Path, packed: Path) -> Plan:
 
 
 def _unknown_councils(home: Home, plan: Plan, tenant: str) -> list[Problem]:
-    """Return a problem for each gate whose council does not exist or does not include the plan's project."""
+    """Return a problem for each approval task whose council (a group of voters) is unknown or not open to `tenant`."""
     problems = []
     for task in plan.tasks.values():
         if task.gate is not None and (name := council_of(task.gate.approvers)):
@@ -490,7 +491,7 @@ def _unknown_councils(home: Home, plan: Plan, tenant: str) -> list[Problem]:
 
 
 def _unknown_connectors(home: Home, plan: Plan) -> list[Problem]:
-    """Return a problem for each granted connector that effects.yaml lacks. Raises `EffectsInvalid` if that file is invalid."""
+    """Return a problem for each connector in an agent's `effects` that effects.yaml does not define. Raises `EffectsInvalid`."""
     if not any(agent.effects for agent in plan.agents.values()):
         return []
     from ...governance.effects.configuration import FILE_NAME, parse_yaml
@@ -516,7 +517,7 @@ def _misplaced(plan: Plan, code: Code) -> list[Problem]:
 
 
 def _slots_over_budget(plan: Plan, demand: Demand) -> list[Problem]:
-    """Return a problem if renting node slots at the plan's `slot_price` could leave no budget for the run's tasks."""
+    """Return a problem if the machines that the run needs (`demand`) could cost its whole budget, at the plan's `slot_price`."""
     budget = plan.limits.budget.get(USD_MICRO)
     if demand.bid is None or budget is None:
         return []
@@ -535,7 +536,7 @@ def _slots_over_budget(plan: Plan, demand: Demand) -> list[Problem]:
 
 
 def _not_well_known(plan: Plan) -> list[Problem]:
-    """Return a problem for each well-known agent that lacks a key or has its own settings, since all plans share such agents."""
+    """Return a problem for each memory agent that lacks a `key` or has its own settings, since all plans share these agents."""
     problems = []
     for agent in plan.agents.values():
         if agent.use not in WELL_KNOWN.values():
@@ -660,10 +661,10 @@ def single(
     `like` is the pool of an older version, from which the new pool takes its resources and placement.
     """
     if isolation not in list(Isolation):
-        raise UsageError(f"isolation={isolation!r}: write one of {', '.join(Isolation)}")
+        raise UsageError(f"isolation={isolation!r} is invalid: write one of {', '.join(Isolation)}")
     code = Code(*pack(folder, home.code))
-    # Convert to the enum. The string "container" equals its member but fails an `is` test, so the code would be imported
-    # outside a sandbox.
+    # Convert `isolation` to the enum, because it is later compared with `is`. The plain string "container" would fail that
+    # test, and the code would be imported outside a sandbox.
     agent = _plain("", entry, Isolation(isolation))
     if like is not None and like.environment:
         from ...compute.environment import Environment, store_values
@@ -676,7 +677,8 @@ def single(
             environment.workdir,
             environment.scratch_files,
         )
-        if environment.file_secret:  # Copy the `env_file` values, which are deleted with the older bundle.
+        # Copy the `env_file` values to the new bundle, or they are deleted with the old one.
+        if environment.file_secret:
             values = Environment(file_secret=environment.file_secret).variables(home)
             environment = msgspec.structs.replace(
                 environment, file_secret=store_values(home, code.digest, values)
@@ -722,8 +724,8 @@ def _pools(
     uses: dict[str, PoolUse] = {}
     for name, agent in plan.agents.items():
         code = own_code() if is_own(agent.use) else bundle
-        # Agents with the same `together` value run on one node. All plans in a folder get the same value, because they share
-        # pools, and a plan shares files with its sub-plans.
+        # Agents with the same `together` value run on one node. The value is the same for all plans in a folder, because these
+        # plans share processes, and a plan shares files with its sub-plans.
         together = (
             f"{project}/{bundle.digest[:12]}" if plan.together and code is bundle and not agent.data else ""
         )
@@ -753,8 +755,8 @@ def _kind(agent: AgentSpec, base: str, pool: str, code: Code) -> str:
     if not is_contained(agent):
         config = agent.config
         if agent.use == agents.TOOL_SERVER:
-            # Leave two settings out of the type's digest: `packed`, which changes with any file next to the plan, and the
-            # default `session`. A tool server whose type changed would lose its recorded effects.
+            # A tool server loses its recorded effects if its type name changes. So do not hash `packed`, a path that changes
+            # whenever a file next to the plan does, or `session: shared`, which is the default.
             config = {
                 key: value
                 for key, value in config.items()
@@ -817,7 +819,7 @@ def _pool_of(
 
 
 def _has_plan_rules(agent: AgentSpec, like: Plan | PoolSpec | None) -> bool:
-    """Return whether `like` is a plan with rules that apply to the agent.
+    """Return whether `like` is a `Plan` (not a pool or None) and has policy rules that apply to `agent`.
 
     An agent with a `key` is exempt, since it also serves callers outside the plan.
     """
@@ -826,14 +828,14 @@ def _has_plan_rules(agent: AgentSpec, like: Plan | PoolSpec | None) -> bool:
 
 def _density(agent: AgentSpec) -> int:
     if not is_contained(agent):
-        # 0 selects the platform's default density. Storing the default's value would change the pool's id whenever the default
-        # changes.
+        # 0 means the platform's default number of agents per process. The actual number would be hashed into the pool's id,
+        # which would then change whenever the default does.
         return 0
     return IMAGES_PER_CELL if agent.image else SANDBOXES_PER_CELL
 
 
 def _named(code: Code, spec: PoolSpec, project: str) -> PoolSpec:
-    """Return the spec with its pool id: the project, if any, and a digest of all settings that agents in one process share."""
+    """Return `spec` with its pool id set. The id is `project`, if any, followed by a hash of the code and the pool's settings."""
     bare = msgspec.structs.replace(
         spec, pool="", types={}, code_root="", configs={}, names={}, outside=frozenset()
     )

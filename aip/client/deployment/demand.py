@@ -26,7 +26,8 @@ def demand_of(
     rooms = {
         use.spec.pool: (agents_of[use.spec.pool], 1 if use.dedicated else use.spec.density or density)
         for use in pools
-        if not use.spec.at_control  # Pools on the control node do not count against the slot quota.
+        # Agents on the head node do not count against the project's quota of slots.
+        if not use.spec.at_control
     }
     apart = {use.spec.pool: use.spec.node for use in pools if use.spec.node}
     all_rooms = SlotUsage()

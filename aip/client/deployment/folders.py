@@ -49,7 +49,7 @@ def with_folder_agents(
             message = f"agents.{agent.name}: {setting}: {folder[:200]!r}: {error.message}"
             if is_of_plan or name in agents:
                 problems.append(Problem("plan.value", at.file, at.line, at.column, message, error.hint))
-            else:  # Only warn, because the author may use an attribute of this name for something else.
+            else:  # The class attribute may not be meant as a folder at all, so only warn.
                 warn_once(f"warning: {message}; {error.hint}")
     return replace(plan, agents=agents), problems
 
@@ -69,11 +69,11 @@ def named_folders(
 def _config(setting: str, path: Path, bundle: Path, source: Path | None) -> dict[str, Any]:
     try:
         bundle = bundle.resolve()
-        # An attribute such as `HERE / "handbook"` is an absolute path under the folder from which its class was imported.
+        # `path` may be absolute, such as `HERE / "handbook"` in an agent's class. Keep only the part after the bundle's name.
         packed = Path(os.path.normpath(bundle / str(path).rpartition(f"/{bundle.name}/")[2]))
         if packed.is_relative_to(bundle) and (packed.is_dir() or documents_below(packed)):
-            # Encrypt the documents now. Packing misses them if the code computes the folder's name, or if the bundle was stored
-            # before encryption was enabled.
+            # Encrypt the knowledge folder's files now. They were not encrypted when the code was packed if the agent computes
+            # the folder's name, or if encryption was enabled only later.
             if setting == SETTING and packed.is_dir():
                 for warning in seal_documents(bundle, [packed.relative_to(bundle)]).warnings:
                     warn_once(warning)
@@ -85,7 +85,7 @@ def _config(setting: str, path: Path, bundle: Path, source: Path | None) -> dict
         raise UsageError(
             f"cannot read the folder: {error}", hint="check its name and its permissions"
         ) from None
-    raise UsageError("there is no such folder", hint="name a folder beside the plan")
+    raise UsageError("there is no such folder", hint="give a folder's path, relative to the plan")
 
 
 def _contents(served: Path, original: Path | None) -> dict[str, Any]:

@@ -31,7 +31,7 @@ class KeyReused(UserError):
 
 
 def first_run(home: Home, wanted: RunSpec, run: str) -> str:
-    """Check that `run`, the id that the orchestrator returned for the submission `wanted`, is its run, and return the id.
+    """Return `run`, the run id that submitting the spec `wanted` produced, after checking that the run matches `wanted`.
 
     Raises `KeyReused` if a different submission with the same idempotency key created that run.
     """

@@ -14,7 +14,7 @@ from ...orchestration.parse import Problem
 from ...orchestration.parse.agents import models_of
 from ...orchestration.plan import AgentSpec, Plan
 
-# The settings that `aip/models/extra_settings.py` handles.
+# The optional model settings that need more validation than their JSON Schema gives (`aip/models/extra_settings.py`).
 _EXTRA = frozenset({"reasoning", "seed", "headers", "extra_body"})
 # The price components that a vendor bills on top of input and output tokens.
 _DEARER = ("cache_write", "tiers", "request")

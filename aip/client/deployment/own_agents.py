@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def continue_own_agents(platform: Platform, spec: RunSpec) -> None:
-    """Before a run is submitted, let its built-in agents with a `key` take over from those of earlier AIP versions."""
+    """Let the built-in agents in `spec` that have a `key` inherit the state that they had under earlier versions of AIP."""
     keyed = list(_keyed(spec))
     if not keyed:
         return

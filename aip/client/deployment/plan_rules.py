@@ -84,7 +84,7 @@ def checked_rules(
 def rules_to_name(plan: Plan, folder: Path) -> str | list[Any] | None:
     """Return the `rules` value to write into a plan that migrates to `aip/v2`, or None if it needs no new value.
 
-    The value is the name of the rules file in `folder`, or `[]` if that file is not valid as a plan's rules.
+    The value is the name of the rules file in `folder`. If that file is invalid, it is `[]`, which means "no rules".
     """
     if plan.rules is not None or not (
         name := next((name for name in BESIDE if (folder / name).is_file()), "")
@@ -131,7 +131,7 @@ def _unknown(
             capabilities |= {tool: {} for tool in allowed}
         elif manifest[
             "open_ended"
-        ]:  # Only the running agent knows its tools, so accept any tool name under the agent's name.
+        ]:  # This agent's tools are known only at run time, so accept every tool that the rules name for it.
             capabilities |= {tool: {} for tool in _tools_named(rules, name)}
         capabilities = {tool: {} for tool in runtime_tools if "." not in tool} | capabilities
         tools += [KnownTool(names, tool, described) for tool, described in capabilities.items()]

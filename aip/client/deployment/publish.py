@@ -42,7 +42,8 @@ def publish(platform: Platform, plan_path: Path, by: str, density: int) -> Publi
     taken = [record for record in types if plain_type(record.name) == plan.name and not record.in_plans_only]
     if any("published" not in record.manifest for record in taken):
         raise UsageError(
-            f"there is an agent {plan.name!r} already", hint="give the plan another name: metadata.name"
+            f"the plan's name is taken: there is an agent {plan.name!r} already",
+            hint="change metadata.name in the plan",
         )
     template = prepare(home, source, str(plan_path), plan_path.resolve().parent, None, by=by, density=density)
     write_spec(templates(home), template)

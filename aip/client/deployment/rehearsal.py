@@ -124,7 +124,7 @@ def rehearsal_of(
             pools[pool.pool] = PoolUse(known.spec.joined(pool), known.manifests | manifests)
     if "rehearsed" not in items:
         raise NotFound(
-            f"{spec.plan_file} has none of the recorded agents (those that handled the selected turns), such as {turns[0][1]}"
+            f"nothing can be rehearsed: {spec.plan_file} lacks the agents that handled the selected turns, such as {turns[0][1]}"
         )
     source = _plan(spec.plan, list(items), _budget(tried, options.budget or {}))
     try:
@@ -173,7 +173,10 @@ def _budget(plan: Plan, given: dict[str, int | float]) -> dict[str, int | float]
 
 
 def _changed_programs(plan: Plan, before: RunSpec) -> list[str]:
-    """List the tool servers whose `command` or `allow` differs from the run `before`. Their recorded tools may be outdated."""
+    """List the tool servers' `command` and `allow` settings that differ between `plan` and the earlier run `before`.
+
+    A rehearsal uses such a server's recorded list of tools, which may be outdated.
+    """
     old = agents.programs_of(parse(before.plan_source, before.plan_file).agents.values())
     return [
         f"the {key} of {name}"
@@ -285,7 +288,10 @@ def _turns(
 
 
 def _confined(spec: RunSpec, run: str, side: str) -> RunSpec:
-    """Return the spec with its agents moved to rehearsal pools. Models, tool servers and folder agents are not moved."""
+    """Return `spec` with its agents moved to pools that block side effects, for one `side` ("control" or "rehearsed").
+
+    Built-in agents for models, tool servers, memory, knowledge and skills are not moved.
+    """
     shared, moved, pools = {*agents.MODEL_AGENTS, *agents.OUTSIDE, *SERVED_BY.values()}, dict[str, str](), []
     for use in spec.pools:
         old = use.spec
@@ -330,8 +336,7 @@ def cases_of(
 ) -> Iterator[RehearsalCase]:
     """Yield the cases of a rehearsal, with the outcomes recorded so far. This works without a running platform.
 
-    `counts` takes a plan's name. It returns whether `viewer` may see how that plan's turns changed, even for turns whose text
-    the viewer may not read.
+    `counts(plan_name)` returns whether `viewer` may see statistics on that plan's turns, even on turns that they may not read.
     """
     if (rehearsal := (spec := read_spec(home, run)).rehearsal) is None:
         raise UsageError(f"{run} is not a rehearsal", hint="start one: aip rehearse FOLDER")

@@ -61,7 +61,9 @@ def of_triggers(plan: Plan, spec: RunSpec, project: str, by: str, now: float) ->
             if not trigger.delivers:
                 trigger.call(spec.manifests()[trigger.agent], {})
             if any(trigger.name == other.name for other, _ in plan.schedules):
-                raise UsageError("a schedule has the same name as this trigger", hint="rename one of them")
+                raise UsageError(
+                    "this trigger's name is already used by a schedule", hint="rename one of the two"
+                )
         except AIPError as error:
             raise UsageError(f"triggers.{trigger.name}: {error.message}", hint=error.hint) from None
         if trigger.cron:

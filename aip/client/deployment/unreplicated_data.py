@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def data_warnings(home: Home, spec: RunSpec) -> list[str]:
-    """Return a warning for each data folder of a run, including those of the plans that it runs or schedules."""
+    """On a replicated platform, warn that each `data:` folder of the run, its sub-plans and its schedules is not replicated."""
     return [
         f"`data: {name}` is not replicated, so the folder is empty when another node becomes the head; "
         "keep these files in a database server, or run `aip backup` regularly"

@@ -1,12 +1,12 @@
 """Replays a service's waiting work against the code of an update, before the update is submitted to the platform.
 
     replay with new code    replay with running code    outcome
-    reaches the wait        not needed                  The update proceeds.
-    fails                   reaches the wait            The update is refused.
+    succeeds                not needed                  The update proceeds.
+    fails                   succeeds                    The update is refused.
     fails                   fails too                   The update proceeds with a warning.
 
-If both replays fail, the cause may be the replay itself, which has no network and gets no answers from other agents. Each
-version runs in a process of its own (`cli/run/replay/waiting.py`).
+A replay succeeds if it reaches the point where the work waits. If both fail, the cause may be the replay itself, which has no
+network and gets no answers from other agents. Each version runs in its own process (`cli/run/replay/waiting.py`).
 """
 
 from __future__ import annotations

@@ -57,7 +57,7 @@ from .build import invalid, prepare, read_plan, single
 # On a cluster, a new cell may have to wait for a machine. The old version keeps serving meanwhile.
 START_WITHIN_S = 120.0
 POLL_EVERY_S = 0.2
-WATCHED_SHARE = 10  # The canary's share in percent, if a watch is requested without a share.
+WATCHED_SHARE = 10  # The default percentage of agents that get the new code in a monitored canary upgrade.
 IDLE_GONE_S = 1.0  # The time that idle agents need to move to the new version. Any that take longer are busy.
 EDITS_NAMED_MAX = 10  # The maximum number of edited keys that one error message lists.
 ENDING = frozenset({RunState.COMPENSATING, RunState.CLOSING})
@@ -132,7 +132,7 @@ def upgrade(
         )
     pools = _pools_of(platform, project)
     entries = [entry] if entry else _deployed_entries(platform, folder, pools)
-    # All versions are prepared before the first upgrade, so that an error in one changes nothing.
+    # Prepare the new versions of all classes before upgrading any, so that an error in one class changes nothing.
     standing = platform.get(platform.shard.standing())
     versions = [_version(platform.home, folder, name, pools, project, standing) for name in entries]
     charges = [platform.get(platform.shard.versions(new.kind, new.older, share)) for new in versions]
@@ -154,7 +154,7 @@ def take_back(
     project: str = "",
     by: str = "",
 ) -> list[UpgradeRow]:
-    """Roll back the last upgrade of the class `entry` or, if it is "", of every class in `folder`. Return one row per class.
+    """Roll back the last upgrade of the class `entry`, or of every class in `folder` if `entry` is "". Return a row per class.
 
     The agents keep their current state or, if `before` is set, get their state from before the upgrade. Raises `NotFound` if
     there is no version to roll back to.
@@ -241,13 +241,13 @@ def _version(
 ) -> Version:
     """Prepare the new version of the class `entry`.
 
-    `standing` holds the types that have agents outside of runs. The new version inherits its isolation and resources from the
-    class's newest such type.
+    `standing` names the agent types that have long-lived agents, which belong to no run. The new version copies its isolation
+    and resources from the newest of these types that has this class.
     """
     deployed = [(kind, pool) for pool in pools for kind, use in _entries(pool).items() if use == entry]
     kind, like = next(((kind, pool) for kind, pool in reversed(deployed) if kind in standing), ("", None))
     if like is None and project:
-        # In a project, refuse a class that none of its plans has deployed. Only a plan says whether the code must be sandboxed.
+        # In a project, a plan must have deployed the class first, because only a plan says whether to sandbox the code.
         raise _not_deployed(entry, f"a plan of {project} deploys it: give the agent a key")
     last = like or (deployed[-1][1] if deployed else None)
     isolation = Isolation(last.isolation) if last else Isolation.CELL
@@ -280,14 +280,14 @@ def _upgrade(
     get, registry = platform.get, platform.registry
     get(platform.orchestrator.declare_pool(spec, {}, {new: older}))
     _start_cell(platform, new, spec.pool)
-    # Agent types that belong to a project can be called only from plans.
+    # Agent types in a project can be called only from plans, so their registry entries need this flag.
     in_plans_only, manifest = bool(project_of(new)), version.manifests[new]
     if beside:
         _let_precede(platform, pools, beside, [new])
         get(registry.declare(new, spec.pool, manifest, in_plans_only, behind=beside))
     row["moved"], row["kept"] = get(platform.shard.succeed(new, older, share, seen, watch=watch, by=by))
     if not beside:
-        # Unregister the version first. If it was registered before, registering it again would not make it the newest.
+        # Unregister and then register `new`, so that it becomes the newest version even if it was registered before.
         get(registry.retract(new))
         if in_plans_only:
             get(registry.declare(new, spec.pool, manifest, in_plans_only))
@@ -302,7 +302,7 @@ def _take_back(
 ) -> UpgradeRow:
     row = _row(old, [new], ALL)
     _start_cell(platform, old, _let_precede(platform, pools, old, [new]))
-    # Update the registry before the shard rolls back. Until the rollback, the shard still redirects messages to `new`.
+    # Make `old` the newest version in the registry first. Its messages are still redirected to `new` until the rollback below.
     platform.get(platform.registry.make_newest(name=old))
     row["moved"], row["kept"] = platform.get(platform.shard.take_back(successor=new, before=before, by=by))
     row["at_work"] = platform.get(platform.shard.staying([new]))
@@ -322,9 +322,9 @@ def _row(to: str, older: list[str], share: int) -> UpgradeRow:
 
 
 def _let_precede(platform: Platform, pools: list[PoolSpec], kind: str, others: list[str]) -> str:
-    """Declare the deployed type `kind` as the successor of the types `others`, so it can take their messages.
+    """Let the deployed agent type `kind` take messages addressed to the types in `others`.
 
-    Return its pool id.
+    Return the id of the pool that hosts `kind`.
     """
     pool = next(pool for pool in pools if kind in pool.types)
     platform.get(platform.orchestrator.declare_pool(pool, {}, {kind: others}))
@@ -349,14 +349,14 @@ def _start_cell(platform: Platform, kind: str, pool: str) -> None:
 def with_current_code(
     home: Home, view: RunView, retried: str = "", density: int = DEFAULT_LIMITS.density
 ) -> RunSpec | None:
-    """Return the run's spec with the current code from its plan's folder, or None if the code is unchanged.
+    """Return the run's spec, rebuilt with the code that is now in the plan's folder, or None if that code is unchanged.
 
-    `retried` names the task to run again.
+    `retried` names the task that the caller is about to retry, if any.
 
     Raises `UsageError` or `PlanInvalid` if the new code does not fit the run.
     """
     if retried and not _has_ended(view["tasks"].get(retried)):
-        return None  # The run itself refuses to retry this task.
+        return None  # The task has not ended, so the retry will be refused anyway.
     spec = read_spec(home, view["run"])
     folder = Path(spec.code_from)
     if not spec.code_from or not folder.is_dir():
@@ -366,7 +366,7 @@ def with_current_code(
         )
     if view["in_flight"] or view["state"] in ENDING:
         raise UsageError(
-            f"run {spec.run} is {view['state']} and has {view['in_flight']} running attempts",
+            f"cannot change the code while run {spec.run} is {view['state']} and has {view['in_flight']} running attempts",
             hint=f"pause it and wait until they have finished: aip pause {spec.run}",
         )
     plan = parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS)
@@ -418,7 +418,7 @@ def _refuse_edits(remaining: Mapping[str, TaskView], plan: Plan, submitted: byte
     if gone:
         raise UsageError(
             f"{file.name} lacks tasks that have yet to run: {', '.join(gone)}",
-            hint="a run keeps its plan: restore the tasks, or submit the plan as it is now",
+            hint="a run's plan cannot change: restore the tasks, or submit the edited plan as a new run",
         )
     old, new = (read(text, str(file), DEFAULT_LIMITS).plain() for text in (submitted, source))
     for name, task in plan.tasks.items():
@@ -433,7 +433,7 @@ def _refuse_edits(remaining: Mapping[str, TaskView], plan: Plan, submitted: byte
             f"{file.name} was edited since the run was submitted: {', '.join(edits[:EDITS_NAMED_MAX])}{more}",
             hint=f"update the plan too: aip submit {file} --update"
             if plan.serves
-            else f"a run keeps its plan: undo these edits, or submit the edited plan as a new run{budget}",
+            else f"a run's plan cannot change: undo these edits, or submit the edited plan as a new run{budget}",
         )
 
 
@@ -457,7 +457,7 @@ def _changed_arguments(
         before = old[agent]["capabilities"].get(capability)
         now = new[agent]["capabilities"].get(capability)
         if before is None or before == now:
-            # The capability is unchanged, or is undeclared because the agent handles any capability.
+            # There is nothing to compare: the capability is unchanged, or the agent accepts calls without declaring it.
             continue
         for change in ["is gone"] if now is None else _schema_changes(before["input"], now["input"]):
             file, line, column = task["position"].rsplit(":", 2)
@@ -489,7 +489,7 @@ def _validation_of(schema: Any) -> Any:
 
 
 def _types_of(spec: RunSpec) -> Any:
-    """Return a value that differs between two specs if the source, rules or agent types of their plans or sub-plans differ."""
+    """Return the source, rules and agent types of a spec's plan and sub-plans, as one value for comparing two specs."""
     inner = {path: _types_of(inner) for path, inner in spec.plans.items()}
     return spec.plan_source, spec.rules, spec.types, inner
 
@@ -498,7 +498,7 @@ def _older_types(spec: RunSpec, new: RunSpec) -> dict[str, list[str]]:
     """Map each new type to its older types, newest first. A run may get new code more than once."""
     by_type: dict[str, list[str]] = {}
     for name, kind in new.types.items():
-        # The new code may add an agent, for a new knowledge folder for example.
+        # An agent that the new code adds has no older type, so it falls back to its new type.
         last = spec.types.get(name, kind)
         older = [last, *spec.predecessors.get(last, ())]
         by_type[kind] = list(dict.fromkeys(old for old in (*by_type.get(kind, ()), *older) if old != kind))

@@ -17,7 +17,7 @@ _stored: SizedCache[tuple[Path, str, bytes, bytes], tuple[str, bool]] = SizedCac
 
 
 class Upload:
-    """An uploaded plan, which is unpacked into an empty folder and then stored as a bundle. Raises `InvalidPayload`."""
+    """An uploaded plan with its zipped code, to be unpacked and stored. The constructor raises `InvalidPayload` for a bad zip."""
 
     def __init__(self, plan: bytes, file: str, archive: bytes, folder: Path, store: Path) -> None:
         self._plan, self._file, self._folder, self._store = plan, file, folder, store

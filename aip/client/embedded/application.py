@@ -112,7 +112,7 @@ class Application:
                     f"cannot use {self.home.root}, which has unfinished work of other code: the plan {run.plan} ({run.run})",
                     hint=f"give the application its own data directory with home=…, or {TO_RAY}",
                 )
-            # Skip the application's own service, which is redeployed.
+            # Check that each run can work without Ray, except the application's own service, which is about to be redeployed.
             if not (run in own_runs and run.serves):
                 check_settings(run)
         return bundles
@@ -128,7 +128,7 @@ class Application:
 
 @contextmanager
 def imported(home: Home, plan: PlanSource) -> Iterator[Application]:
-    """Import and check the application's agents. Within the block, plans of its folder are prepared with these classes."""
+    """Import and check the application's agents. Inside the `with` block, plans from the same folder use the imported classes."""
     classes: dict[str, type[Agent]] = {}
     if isinstance(plan, Mapping):
         source, folder, classes = _of_map(plan)
@@ -171,8 +171,8 @@ def _refuse_unguarded_tools() -> None:
     watch_imports()
     if EARLIER_TOOLS:
         raise UsageError(
-            f"LangChain's tool {EARLIER_TOOLS[0]!r} was made before AIP's hooks, so calling its function could bypass the guard",
-            hint="write `import aip.adapters.hooks` at the top of your program, before it makes any tool",
+            f"LangChain's tool {EARLIER_TOOLS[0]!r} was made before AIP's hooks were installed, so it could bypass the guard",
+            hint="write `import aip.adapters.hooks` at the top of your program, before it defines any tool",
         )
 
 

@@ -29,7 +29,7 @@ from .application import PlanSource, imported
 
 LOOK_EVERY_S = 0.1
 START_AGAIN_S = 5.0  # The pause before a failed takeover is retried.
-# How often a worker renews its bundle. Retention would otherwise remove code that was never deployed.
+# How often a worker marks its packed code as in use. The clean-up of old data would otherwise delete undeployed code.
 RENEW_EVERY_S = 60.0
 
 _log = logging.getLogger("aip.embedded")
@@ -114,7 +114,7 @@ class Worker:
                     renewed_at_s = time.monotonic()
 
     def _can_join(self) -> bool:
-        """Return whether the data directory's holder is still running. Raises `Unavailable` if it is a platform on Ray."""
+        """Return whether a platform is running in the data directory. Raises `Unavailable` if that platform uses Ray."""
         if (record := find(self.home)) is not None and not record.is_embedded:
             raise Unavailable(
                 f"the platform of {self.home.root} runs on Ray",

@@ -246,7 +246,7 @@ class RecordedEffects:
     def __init__(self, inner: Checkpoints, recorded: CheckpointTable, aliases: Mapping[str, str]) -> None:
         self._inner = inner
         self._recorded = recorded
-        # Maps each address that uses an agent's name in the plan to the address that the agent had in the run.
+        # Maps an agent's address in the replay, which uses its name in the plan, to its address in the original run.
         self._aliases = aliases
         self.answered: list[str] = []
         self.refused: list[str] = []
@@ -268,7 +268,7 @@ class RecordedEffects:
     ) -> EffectGrant:
         address = self._aliases.get(agent, agent)
         if last := self._recorded.incarnation(address):
-            # Look up the effect's recorded status (done or in doubt), using the number of the agent's last start.
+            # Look up whether the original run performed or began this effect. `last` is the agent's last start number.
             grant, _ = self._recorded.decide_begin(address, last, key, False)
             if grant.status != "go":
                 self.answered.append(key)
@@ -332,7 +332,7 @@ def _copied_data(stored: StoredRun, kind: str, scratch: Path) -> Callable[[], Pa
                 f"{folder} has more than {COPIED_BYTES_MAX >> 30} GiB, the maximum that a replay copies",
                 hint="save the work as a test: aip transcript test ID",
             )
-        # `copytree` would copy file attributes, which seccomp refuses.
+        # Copy file by file: `copytree` would also set file attributes, which the replay's sandbox forbids.
         for root, _, names in os.walk(folder):
             (place := copy / Path(root).relative_to(folder)).mkdir()
             for file in filter(Path.is_file, (Path(root, child) for child in names)):

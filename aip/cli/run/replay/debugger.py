@@ -65,7 +65,8 @@ class Debugger:
             # A synchronous capability runs in a thread, where signal handlers cannot be set.
             debugger = pdb.Pdb(skip=["aip.*"], nosigint=True)
             debugger.reset()
-            sys.settrace(debugger.trace_dispatch)  # The debugger stops in the next call, to the capability.
+            # Stop at the next function call, which is the capability.
+            sys.settrace(debugger.trace_dispatch)
         try:
             yield
         except bdb.BdbQuit:

@@ -68,7 +68,7 @@ class StoredRun:
         view = json.loads(read_file(last)) if last.exists() else None
         store = ArtifactStore(home.artifacts)
         load = functools.lru_cache(maxsize=ARTIFACTS_MAX)(lambda ref: codec.decode(store.get(ref)))
-        # Parse under the original file name, since source positions in errors are compared too.
+        # Parse the plan under its original file name, so that the source positions in replayed errors match the stored ones.
         return cls(
             home, run, spec, parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS), events, view, load
         )
@@ -130,7 +130,7 @@ def _task_of(run: Run, event: AnyEvent) -> TaskRun | None:
 
 
 def _states(run: Run, event: AnyEvent, task: TaskRun | None) -> dict[str, str]:
-    """Return the states that an event may change: the run's, its task's, and for a retry those of all dependent tasks."""
+    """Return the current state of the run and of each task that `event` may change, under "run" and the tasks' names."""
     moved = [] if task is None else task.downstream() if _tag(event) == "run_retried" else [task]
     return {"run": str(run.state or "new"), **{other.name: str(other.state) for other in moved}}
 

@@ -2,9 +2,9 @@
 
 `client/deployment/update_check.py` starts this module as a program.
 
-The stored entries are fed to the real recorder, so the verdict is the one that the platform would reach. A playback skips
-sleeps, and ends at the first call or effect that has no recorded outcome. Only the functions of new steps and of nodes are
-executed, and only while recorded steps remain. The code runs in a sandbox, as in `aip run replay`.
+The recorded steps are replayed by the platform's own code, so the verdict is the one that the platform would reach. The replay
+skips sleeps, and ends at the first call or effect that has no recorded outcome. Only new steps and a framework's graph nodes
+are executed, and only while recorded steps remain. The code runs in a sandbox, as in `aip run replay`.
 """
 
 from __future__ import annotations
@@ -58,11 +58,12 @@ WORK_TIMEOUT_S = 20.0
 
 
 class _StoredSteps:
-    """A `Steps` store that serves the recorded entries of one piece of work, and discards all writes."""
+    """A `Steps` store that returns the recorded steps in the transcript `log`, and discards all writes."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
-        self.failure = ""  # Why a step failed, if one did. The records after that step are not checked.
+        # Why a step failed in the replay, if one did. The later recorded steps are not checked.
+        self.failure = ""
         self.watch = self._make  # The recorder calls this instead of executing a step.
 
     async def open(self, work: Work, first: bytes = b"") -> tuple[int, Sequence[bytes]]:
@@ -83,11 +84,11 @@ class _StoredSteps:
                 raise
             except Exception as error:  # noqa: BLE001 - the step may have failed only for lack of a network
                 self.failure = f"its step {asked.name} has raised {type(error).__name__}"
-        raise Sleeping("the playback has reached the end of its records")
+        raise Sleeping("the replay cannot continue, because there are no more recorded steps")
 
 
 class _Playback:
-    """Replays waiting work. `running` supplies the addresses that the records use, and `version` supplies the code."""
+    """Replays waiting work with the code of the run `version`, under the agent addresses of the original run `running`."""
 
     def __init__(self, running: StoredRun, version: StoredRun) -> None:
         self._running, self._version = running, version
@@ -188,8 +189,8 @@ def main() -> None:
     with contextlib.ExitStack() as importing, plan_environment(version):
         for folder in playback.code_folders():
             importing.enter_context(importable(folder))
-        # Do not block this process's I/O while replaying sandboxed agents. Their sandbox has to start as a subprocess, and it
-        # already confines their code.
+        # Replay sandboxed agents with this process's I/O unblocked, because their sandbox has to start as a subprocess. That
+        # sandbox already confines their code.
         for is_sandboxed in (True, False):
             if chosen := [log for log in logs if playback.is_sandboxed(log) is is_sandboxed]:
                 confined(functools.partial(play, chosen), allows_side_effects=is_sandboxed)

@@ -9,8 +9,8 @@ People sign a release, any web server can serve it, and platforms verify it.
     targets/SHA256.code.zip     the code
     draft/                      root.json and targets.json while they wait for signatures
 
-A platform starts from one version of the root, `AIP_HOME/releases/root.json`, which its owner installs. It refuses the
-following with a typed error, before any agent changes:
+The platform's owner installs the first list of trusted keys as `AIP_HOME/releases/root.json`. Before any agent changes, the
+platform refuses each release on the left with the error on the right:
 
     a release older than one already seen, or a mix of different releases            ReleaseOlder
     an expired release (so a server cannot hide newer releases for long)             ReleaseExpired

@@ -158,7 +158,7 @@ class Fetcher(FetcherInterface):
         """
         place = httpx2.URL(url)
         for _ in range(REDIRECTS_MAX + 1):
-            # Request no compression, because the size limits apply to the signed bytes.
+            # Disable HTTP compression, because the size limits apply to the uncompressed file.
             request = self._http.build_request("GET", place, headers={"Accept-Encoding": "identity"})
             response = self._http.send(request, stream=True)
             if response.next_request is None:

@@ -1,4 +1,4 @@
-"""Loads the keys of signers and publishers. The root labels each key with its file name, so that people can see who may sign."""
+"""Loads the keys that sign and publish releases. Each key is labelled with its file's name, to show people whose it is."""
 
 from __future__ import annotations
 

@@ -137,7 +137,7 @@ class Repository:
             self.sign_root(signer, Keys((signer.public_key,)), valid)
         drafted = self._release_draft and self._archived(self._release_draft.signed)
         if drafted and _content(drafted) == _content(archive):
-            # Reuse the draft's archive, since zlib versions may compress the same files differently.
+            # The files are the same, so sign the draft's archive. Another zlib version may compress them to other bytes.
             archive = drafted
         file = TargetFile.from_data(CODE, archive, ["sha256"])
         version = self._release.signed.version + 1 if self._release else 1
@@ -171,8 +171,8 @@ class Repository:
             draft = Metadata(wanted)
         elif not self._says(draft.signed, wanted):
             raise UsageError(
-                f"{_labels(others)} signed another draft, which differs from yours",
-                hint="compare what you have, or drop that draft: --replace",
+                f"{_labels(others)} signed another draft, whose content or expiry differs from yours",
+                hint="compare your files and options with theirs, or discard their draft with --replace",
             )
         if signer is not None:
             draft.sign(signer, append=True)
@@ -192,9 +192,9 @@ class Repository:
             )
 
         def chosen(given: Sequence[Key], role: str) -> list[Key]:
-            """Return `given`, or else the role's current keys.
+            """Return the keys for a TUF `role`: the keys in `given`, or else the role's current keys.
 
-            A role that had the old signers' keys gets the new signers' keys.
+            If its current keys are exactly those that sign releases, the role gets the new release signers' keys instead.
             """
             follows = _ids(old[role]) == _ids(old[Targets.type])
             return _unique(given) or (signers if follows else old[role])
@@ -204,7 +204,7 @@ class Repository:
         threshold = change.threshold or self._threshold(signers, Targets.type)
         if threshold > len(signers):
             raise UsageError(
-                f"the threshold is too high: {threshold} of {len(signers)} signers cannot sign",
+                f"the threshold is too high: {len(signers)} signers cannot sign a release that needs {threshold} signatures",
                 hint="lower --threshold",
             )
         same = _ids(root_signers) == _ids(signers)
