@@ -143,7 +143,7 @@ class ApprovalNeeded(Refused):
 
     If a client made the call, the call continues as a durable message whose id is `details["message_id"]`.
 
-    A run or the broker holds the work until the decision (`runtime/guard/approval.py`).
+    The run or the broker pauses the work until the person decides (`runtime/guard/approval.py`).
     """
 
     code = "refused.approval"
@@ -297,7 +297,7 @@ class Sleeping(AIPError):
 
 
 class WorkRestored(AIPError):
-    """The work comes from a restored backup, and is held because the original platform may have continued it."""
+    """The task or message was restored from a backup. It is paused, since the original platform may already have continued it."""
 
     code = "work.restored"
     default_hint = "`aip restored list` shows such work; release, cancel or resolve it there"

@@ -23,14 +23,14 @@ NONE: Ids = frozenset()
 class Step(IntEnum):
     ADD_VOTER = 0
     REMOVE = 1
-    KEEP = 2  # Changes only the application's data about a member.
+    KEEP = 2  # Leaves the member's role unchanged.
     ADD_LEARNER = 3
 
 
 class Transition(IntEnum):
     AUTO = 0  # Use one step if possible. Otherwise use two, and start the second automatically.
     TWO_STEPS = 1
-    TWO_STEPS_ASKED = 2  # The second step is proposed by the application.
+    TWO_STEPS_ASKED = 2  # Use two steps; the application must start the second itself.
 
 
 class MembersChange(msgspec.Struct, frozen=True, array_like=True):

@@ -7,7 +7,7 @@ from enum import IntEnum, auto
 import msgspec
 
 NOBODY = 0  # Means "no member"; real member ids start at 1.
-# Local pseudo-recipients for asynchronous writes and applies (`Options.writes_later`).
+# Recipient ids for a member's own disk and state machine, which get messages if `Options.writes_later` is set.
 DISK, STATE = -1, -2
 
 
@@ -67,7 +67,7 @@ class Kind(IntEnum):
     CAMPAIGN_NOW = auto()
     READ = auto()
     READ_AT = auto()
-    # These kinds pass between a member and its own disk or state machine.
+    # The following kinds of message are local: a member exchanges them with its own disk or state machine.
     WRITE = auto()
     WRITTEN = auto()
     APPLY = auto()

@@ -4,8 +4,8 @@
     ready = raft.ready()                                     get the work: write, then send, then apply
     raft.advance()                                           report that the work is done
 
-With `Options.writes_later`, writes are instead messages to `DISK` and `STATE`, whose `answers` are sent on completion. Each of
-the two must handle its messages in order, and `advance` is not called.
+With `Options.writes_later`, the work to write and to apply comes as messages to `DISK` and `STATE`, and `advance` is not
+called. Handle each recipient's messages in order, and send a message's `answers` once its work is done.
 
     role           changes to
     FOLLOWER       PRE_CANDIDATE, or CANDIDATE without pre-votes, when the election timer expires
@@ -36,7 +36,7 @@ from .members import Members, MembersChange, Outcome, decode_change, encode_chan
 from .messages import DISK, NOBODY, STATE, Entry, EntryKind, HardState, Kind, Message, Snapshot
 from .progress import Flow, Progress
 
-TRANSFER = b"transfer"  # The context that marks vote requests of a leadership transfer.
+TRANSFER = b"transfer"  # The `context` of vote requests that a leadership transfer causes.
 ANSWERS = frozenset({Kind.APPENDED, Kind.HEARTBEAT_HEARD, Kind.PRE_VOTED, Kind.VOTED, Kind.READ_AT})
 VOTES = {Kind.VOTE: Kind.VOTED, Kind.PRE_VOTE: Kind.PRE_VOTED}
 # These responses promise state that must survive a crash, so they are sent only after that state is written.
@@ -88,7 +88,7 @@ class Options(msgspec.Struct, frozen=True):
 class Ready(msgspec.Struct, frozen=True):
     """The work that the caller of `Raft.ready` must do, in this order: write, send, apply."""
 
-    leader: int | None = None  # None if the role and the leader are unchanged.
+    leader: int | None = None  # The leader's id; None unless the leader or this member's role has changed.
     role: Role | None = None
     hard_state: HardState | None = None
     entries: tuple[Entry, ...] = ()
@@ -180,7 +180,7 @@ class Raft:
         self._propose(Entry(data=data))
 
     def propose_change(self, change: MembersChange) -> None:
-        """Propose a membership change. Call `apply_change` when its entry is applied. Raises `NotProposed`."""
+        """Propose a membership change. The caller must call `apply_change` once the change is committed. Raises `NotProposed`."""
         self._propose(Entry(kind=EntryKind.MEMBERS, data=encode_change(change)))
 
     def apply_change(self, change: MembersChange) -> Members:
@@ -298,10 +298,10 @@ class Raft:
             self._step(message)
 
     def _written_answer(self, snapshot: Snapshot | None) -> Message:
-        """Build the message with which the disk acknowledges a write. It names the log's last entry and the current term.
+        """Build the message with which the disk will acknowledge a write. It names the log's last entry and the current term.
 
-        An acknowledgement from an earlier term is ignored, because its entries may have been replaced, and even restored, while
-        the write was in flight. So each write in a new term acknowledges the whole log again.
+        An acknowledgement from an earlier term is ignored, because another leader may have replaced the entries during the
+        write. To make up for ignored acknowledgements, each one covers the whole log.
         """
         index, term = (self.log.last, self.log.last_term) if self.log.new else (0, 0)
         return Message(
@@ -350,7 +350,7 @@ class Raft:
         """Handle a message from an earlier term, whose sender may be stuck in that term."""
         options = self.options
         if message.kind in (Kind.HEARTBEAT, Kind.APPEND) and (options.check_quorum or options.pre_vote):
-            self._send(Kind.APPENDED, message.sender)  # The newer term makes an old leader step down.
+            self._send(Kind.APPENDED, message.sender)  # This reply's newer term makes the sender step down.
         elif message.kind is Kind.PRE_VOTE:
             self._send(Kind.PRE_VOTED, message.sender, is_refused=True)
         elif message.kind is Kind.WRITTEN and message.snapshot is not None:
@@ -376,8 +376,8 @@ class Raft:
             try:
                 self.propose_change(MembersChange())
             except NotProposed:
-                # A leadership transfer is in progress. The next leader proposes the change again, or this member does when it
-                # applies its next entry.
+                # A leadership transfer blocks the proposal. The next leader will propose the change. If the transfer fails,
+                # this member tries again when it applies its next entry.
                 return
 
     # Elections ------------------------------------------------------------------------------------------------------
@@ -411,7 +411,7 @@ class Raft:
         progress = self.progress[self.id]
         progress.replicate()
         progress.is_active = True
-        self._change_at = self.log.last  # An unapplied entry may be a membership change.
+        self._change_at = self.log.last  # Assume that any unapplied entry may be a membership change.
         self._append([Entry()])  # Entries of earlier terms commit only together with an entry of this term.
         self._send_appends()
 
@@ -480,7 +480,7 @@ class Raft:
         self.successor = NOBODY
         if to == self.id:
             return
-        self._since_leader = 0  # The transfer gets one full election timeout.
+        self._since_leader = 0  # Restart the timer that cancels the transfer after an election timeout.
         self.successor = to
         if peer.match == self.log.last:
             self._send(Kind.CAMPAIGN_NOW, to)
@@ -566,7 +566,7 @@ class Raft:
         for place, entry in enumerate(entries):
             if entry.kind is EntryKind.MEMBERS:
                 if self.options.checks_changes and not self._may_change(decode_change(entry.data)):
-                    # Substitute an empty entry, so that later entries keep their indexes.
+                    # Replace the refused membership change with an empty entry, so that later entries keep their indexes.
                     entries[place] = Entry()
                 else:
                     self._change_at = self.log.last + place + 1
@@ -710,7 +710,7 @@ class Raft:
     def _on_read(self, message: Message) -> None:
         if self.members.all_voters == {self.id}:
             self._answer_read(message, self.log.committed)
-        # A new leader may not know the commit index yet.
+        # Defer the read until this leader has committed an entry in its term; its commit index may be stale before that.
         elif not self.log.has(self.log.committed, self.term):
             self._early_reads.append(message)
         else:
@@ -739,7 +739,8 @@ class Raft:
         for member in members.everybody:
             if member not in previous:
                 previous[member] = self._new_progress(max(self.log.last, 1))
-                previous[member].is_active = True  # A new member has had no time to respond yet.
+                # Count a new member as responsive: it had no time to reply.
+                previous[member].is_active = True
             self.progress[member] = previous[member]
         if self.role is not Role.LEADER:
             return

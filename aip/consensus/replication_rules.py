@@ -14,7 +14,7 @@ class Treatment(Enum):
     # A secret key file. Only its name is replicated, so that a restore can report it as missing.
     PRIVATE = "private"
     WHOLE = "whole"
-    GROWS = "grows"  # An append-only file; later records may depend on each of its lines.
+    GROWS = "grows"  # An append-only file whose new lines are replicated no later than other files' changes.
     LOG = "log"  # An append-only file whose writer calls `flush` when something depends on it.
 
 

@@ -61,9 +61,9 @@ class Source(Protocol):
         """Make the next `changes` call list all files, plus the paths in `known` that no longer exist."""
 
     def changes(self, *, settling: bool = False) -> Mapping[str, Changed]:
-        """Return the changes since the last call.
+        """Return the paths that changed since the last call, each with its kind of change.
 
-        If `settling` is set and all changes are appends to logs, return none of them and keep them for a later call.
+        With `settling`, if only log files have grown, return nothing and report those files in a later call.
         """
 
     def open(self, path: str) -> AbstractContextManager[OpenFile | None]:
@@ -150,7 +150,7 @@ class Replicator:
         if len(self._sent) > FILES_MAX:
             raise Unavailable(
                 f"the data directory exceeds the limit of {FILES_MAX:,} files to replicate",
-                hint="move the folders of ended runs out of runs/; durable work waits until then",
+                hint="move the folders of ended runs out of runs/; durable work is paused until you do",
             )
         if writes:
             await self._send(writes, is_last=True)
@@ -189,7 +189,7 @@ class Replicator:
             self._sent[path], self._tails[path] = File(0, offset, checksum, file.stamp), checksum_of(tail)
 
     def _kept_tail(self, path: str, file: OpenFile, sent: File, changed: Changed) -> bytes | None:
-        """Return the tail of the bytes already sent, or None if the file no longer begins with those bytes."""
+        """Return the last `TAIL_BYTES` of the file's replicated part, or None if that part has changed since it was sent."""
         if file.size_bytes < sent.size_bytes:
             return None
         tail = file.read(min(TAIL_BYTES, sent.size_bytes), max(0, sent.size_bytes - TAIL_BYTES))

@@ -30,7 +30,7 @@ def _size(replicas: int) -> int:
 
 def _absolute(folder: str) -> str:
     if folder and not folder.startswith(("/", "~/")):
-        raise ValueError("must begin with / or ~/, since the same path is used on every node")
+        raise ValueError("the folder must begin with / or ~/, since the same path is used on every node")
     return folder
 
 
@@ -62,9 +62,9 @@ class GroupRecord(msgspec.Struct, frozen=True):
     group: str
     replicas: int
     folder: str = ""
-    # The write tokens that the Raft group may hold: the last confirmed token, and those of later unconfirmed claims.
+    # The tokens by which the Raft group may know its only writer: the last one that it confirmed, and any sent since.
     tokens: tuple[str, ...] = ("",)
-    unfinished: str = ""  # The operation in progress, "found" or "restore"; empty once done.
+    unfinished: str = ""  # The setup step in progress, such as "found" (create the group); empty once done.
 
 
 def group_of(home: Home) -> GroupRecord | None:

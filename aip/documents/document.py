@@ -9,7 +9,7 @@ from itertools import groupby
 
 from aip.documents.mime import HTML
 
-# Marks a scanned page, which is shown as an image to models with vision.
+# The warning for a scanned page. Pages with this exact warning are shown as images to models with vision.
 SCAN = "It is a picture or a scan, whose content is not read."
 
 

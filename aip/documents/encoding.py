@@ -135,7 +135,7 @@ def _decode(data: bytes, named: str) -> Decoded:
     text, is_wide = unicode_text(data)
     invalid = text.count("\ufffd") - data.count("\ufffd".encode())
     valid = len(text) - len(text.encode("ascii", "ignore")) - invalid
-    # Editors often save as UTF-8 without updating the declared encoding.
+    # Valid Unicode overrides the declared encoding, which editors often fail to update when they save as UTF-8.
     if is_wide or (valid and not invalid):
         return Decoded(text)
     if match := re.match(rb"""<\?xml\s[^>]*encoding\s*=\s*["']([\w-]+)""", data):
@@ -195,7 +195,7 @@ def _has_long_runs(text: str) -> bool:
 
 
 def _rival(data: bytes, words: list[str], odd: list[str]) -> str:
-    """Return a phrase naming the Latin code pages, or another script, that would explain the odd words; "" if none does."""
+    """Return a phrase that names other encodings in which the misspelled words `odd` would make sense, or "" if there is none."""
     if _has_long_runs(" ".join(words)):
         return OTHER_SCRIPT
     readings: dict[str, str] = {}

@@ -32,7 +32,7 @@ def file_of(bundle: Path) -> Path:
 
 
 def read_documents(bundle: Path) -> dict[str, bytes]:
-    """Return a bundle's encrypted documents by path, if it has any. Raises `HomeKeyNeeded` or `Corrupt`."""
+    """Decrypt a code bundle's document files, and return their bytes by path. Raises `HomeKeyNeeded` or `Corrupt`."""
     try:
         return msgspec.msgpack.decode(read_file(file_of(bundle)), type=dict[str, bytes])
     except FileNotFoundError:

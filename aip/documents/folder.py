@@ -24,7 +24,7 @@ _HIDDEN = "it is hidden"
 _NOT_COPIED = (
     "it is not copied with the code, as what .aipignore lists, keys and virtual environments are not"
 )
-# The names of files that were skipped for these reasons are never shown to a model.
+# Two reasons for skipping a file. A model is never told the name of a file that was skipped for either.
 OF_OWNER = _HIDDEN, _NOT_COPIED
 
 
@@ -99,7 +99,7 @@ def documents_in(folder: Path) -> dict[str, Callable[[], bytes]]:
         try:
             return sealed[name][: FILE_BYTES_MAX + 1] if name in sealed else bytes_of(files[name], name)
         except Unreadable:
-            sealed.update(documents_below(folder))  # The file may have been encrypted since it was listed.
+            sealed.update(documents_below(folder))  # The file may have moved to encrypted storage.
             if name not in sealed:
                 raise
             return read(name)

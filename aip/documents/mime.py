@@ -56,7 +56,7 @@ def mime_of(data: bytes, name: str = "") -> str:
     if data.startswith(b"PK\x03\x04"):
         if match := re.match(_OPEN_DOCUMENT, data[30:100]):
             return match[1].decode()
-        # Search only the archive's directory, since a document may embed another. A truncated file has no directory.
+        # Search only the zip's central directory, so as not to match an embedded document. If it is missing, search everything.
         end = data.rfind(b"PK\x05\x06")
         start = max(0, end - int.from_bytes(data[end + 12 : end + 16], "little"))
         return next((mime for entry, mime in _ZIP_ENTRIES.items() if data.find(entry, start) >= 0), UNKNOWN)

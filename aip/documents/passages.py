@@ -49,7 +49,7 @@ class Span(NamedTuple):
 
 
 class _Table(NamedTuple):
-    start: int  # Passages that begin at or after this offset need the header.
+    start: int  # The offset in the page from which passages must repeat this table's header.
     end: int
     header: str
 
@@ -115,9 +115,9 @@ def _tables(page: str, before: str) -> Iterator[_Table]:
 
 
 def _sections(text: str, path: dict[int, str]) -> Iterator[tuple[tuple[str, ...], int, int]]:
-    """Yield (headings, start, end) for each section of a Markdown text. A heading without text joins the next section.
+    """Yield (headings, start, end) for each section of a Markdown text. An empty section is merged into the next.
 
-    `path` maps levels to the currently open headings, and is updated in place.
+    `path` maps each heading level to the current heading at that level, and is updated in place.
     """
     start, body, is_code = 0, 0, False
     for match in _HEADING_OR_FENCE.finditer(text):

@@ -112,7 +112,7 @@ def plain_text(data: bytes, name: str, encoding: str) -> str:
 
 
 class Reader:
-    """Reads files one after another, reusing one parser process, since starting it costs more than parsing most files."""
+    """Reads files one after another. It reuses one parser process, since starting a process takes longer than most parsing."""
 
     def __init__(self) -> None:
         self._process: Popen[bytes] | None = None

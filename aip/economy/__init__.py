@@ -1,4 +1,4 @@
-"""The economic layer: money between projects.
+"""Payments between projects.
 
-Begin with `bank.py`, the bank's ledger. `slots.py` handles payments for slots on scarce nodes.
+Begin with `bank.py`, the ledger of all accounts. `slots.py` charges runs for the time that they occupy priced nodes.
 """

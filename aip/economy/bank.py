@@ -1,7 +1,7 @@
 """The bank's ledger: who owes whom, in whole micro-dollars.
 
     transfer         moves money from one account to another
-    hold             reserves an account's money for another account, until an expiry time
+    hold             reserves an account's money for another account, until an expiry time; the reservation is a "hold"
       post           pays all or part of a hold, and releases the rest
       void           releases the whole hold, as expiry does
       settle         records a payment request to an outside party; the hold stays until the outcome is known
@@ -13,9 +13,9 @@ and quotas limit what may be spent; the bank records who owes whom.
 Guarantees
   - Double entry: the balances of all accounts add up to 0 after each record.
   - An account is never overdrawn by more than its credit, which is 0 unless the owner sets it. `outside` accounts have no limit.
-  - Each operation has an id from its caller. Repeating an id moves no money; reusing it for other contents is refused.
+  - Each operation has an id from its caller. Repeating an id moves no money; reusing it for a different operation is refused.
 
-`Books` is pure. Each method that changes something returns journal records, which the caller journals and applies (`apply`).
+`Books` does no I/O. Its methods return changes as journal records, which the caller writes and then passes to `apply`.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ ACCOUNT = re.compile(
     re.ASCII,
 )
 OUTSIDE, STAKE = "outside:", "stake:"
-# The largest integer that every JSON parser represents exactly: nine billion dollars.
+# The largest amount, in micro-dollars (about nine billion dollars). JSON parsers may round larger integers.
 USD_MICRO_MAX = 2**53 - 1
 TEXT_CHARS_MAX = 200  # The maximum length of an operation's id or purpose.
 ACCOUNTS_MAX = 100_000
-HOLDS_MAX = 100_000  # The maximum number of open holds. Each paid call in progress has one.
+HOLDS_MAX = 100_000  # The maximum number of open reservations of money. Each paid call in progress has one.
 SETTLEMENTS_MAX = 1_000  # New settlements are refused while this many are unresolved.
 REMEMBERED_MAX = 250_000  # The maximum finished operations kept to detect repeats (about 95 MB).
 # The maximum number of statement lines per day. Further payments share one line per pair of accounts.
@@ -73,7 +73,7 @@ class BankFull(Refused):
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A transfer between two accounts or, if `until` is set, a hold."""
+    """A transfer between two accounts or, if `until` is set, a reservation of money for a later transfer."""
 
     id: str
     at: float
@@ -81,7 +81,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     target: str
     usd_micro: int
     purpose: str = ""
-    until: float = 0.0  # The time at which a hold expires; 0 for a transfer.
+    until: float = 0.0  # The time at which a reservation expires; 0 for a transfer.
 
     def repeats(self, known: Entry) -> bool:
         return (self.source, self.target, self.usd_micro, self.purpose, bool(self.until)) == (
@@ -106,13 +106,13 @@ class Payment(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class Ended(msgspec.Struct, frozen=True, array_like=True, gc=False):
     entry: Entry
-    paid: int  # The amount paid. For a hold, it is between 0 and the amount reserved.
+    paid: int  # The amount paid. For a reservation, it is between 0 and the amount reserved.
 
 
 class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request to an outside party to pay a held amount. The outcome is in doubt until that party responds."""
+    """A request to an outside payment service to pay a reserved amount. The outcome is unknown until the service responds."""
 
-    id: str  # The id of the hold being settled.
+    id: str  # The id of the reservation that this request pays.
     at: float
     url: str  # The URL to which the payment request is sent.
     request: bytes  # The body of the payment request.
@@ -135,7 +135,7 @@ class Line(msgspec.Struct, frozen=True):
 class Balance(msgspec.Struct, frozen=True):
     account: str
     usd_micro: int
-    held: int  # The part of the balance reserved by open holds.
+    held: int  # The part of the balance that is reserved for pending payments.
     credit: int
 
     @property
@@ -198,12 +198,13 @@ class Books:
     def __init__(self) -> None:
         self._balances: dict[str, int] = {}
         self._credit: dict[str, int] = {}
-        self.held: dict[str, Entry] = {}  # The open holds by id, oldest first.
+        self.held: dict[str, Entry] = {}  # The open reservations of money by id, oldest first.
         self._held_of: Counter[str] = Counter()
         # Finished operations, oldest first. A plain dict would be slow to find its first entry after many deletions.
         self._ended: OrderedDict[str, Ended] = OrderedDict()
         self._days: dict[int, dict[Pair, tuple[int, int]]] = {}  # The count and sum of payments per day.
-        # Settlements that are in doubt, or paid with the response not yet delivered. Keyed by hold id, oldest first.
+        # The requests to outside payment services, by reservation id, oldest first. A request stays here until its outcome is
+        # known and, if it was paid, until the payer has the call's response.
         self.settlements: dict[str, Settlement] = {}
 
     # Queries ----- --------------------------------------------------------------------------------------------------
@@ -235,7 +236,7 @@ class Books:
                         yield Line(day, target, purpose, count, -usd_micro)
 
     def paid(self, id: str) -> int | None:
-        """Return the amount that a finished operation paid, or None if it is unknown or still held."""
+        """Return the amount that the operation `id` paid, or None if the operation is unknown or unfinished."""
         ended = self._ended.get(id)
         return None if ended is None else ended.paid
 
@@ -247,7 +248,7 @@ class Books:
     # Decisions ------------------------------------------------------------------------------------------------------
 
     def transfer(self, entry: Entry, ahead: Ahead | None = None) -> list[Written]:
-        """Return the records that move money (none for a repeat), and add the entry to `ahead`.
+        """Return the journal records for the transfer `entry`, or none if it was already made. Add it to the batch `ahead`.
 
         Raises `NoFunds`, `UsageError` or `BankFull`.
         """
@@ -259,20 +260,20 @@ class Books:
         return written
 
     def hold(self, entry: Entry) -> list[Written]:
-        """Return the records that reserve money until `entry.until` (none for a repeat). Raises like `transfer`."""
+        """Return the journal records that reserve money until `entry.until`, unless already done. Raises like `transfer`."""
         if not entry.until > entry.at:
-            raise UsageError(f"the hold {entry.id!r} is invalid: its expiry time is not after its start time")
+            raise UsageError(f"the reservation {entry.id!r} is invalid: it must expire after it starts")
         if len(self.held) >= HOLDS_MAX and entry.id not in self.held:
-            raise BankFull(f"limit of {HOLDS_MAX} reservations reached", hint="try again in a moment")
+            raise BankFull(f"limit of {HOLDS_MAX} pending payments reached", hint="try again in a moment")
         return self._begin(entry, _HELD, _NOTHING_AHEAD)
 
     def post(self, id: str, usd_micro: int, now: float) -> list[Written]:
-        """Return the records that pay all or part of a hold (none for a repeat). Raises `NotFound` or `UsageError`."""
+        """Return the journal records that pay the reservation `id`, unless already done. Raises `NotFound` or `UsageError`."""
         _check_amount(usd_micro, least=0)
         if (ended := self._ended.get(id)) is not None and ended.entry.until:
             if ended.paid != usd_micro:
                 raise UsageError(
-                    f"the hold {id!r} has ended with a different amount: {ended.paid} micro-dollars were paid"
+                    f"the reservation {id!r} has ended with a different amount paid: {ended.paid} micro-dollars"
                 )
             return []
         held = self.held.get(id)
@@ -285,26 +286,26 @@ class Books:
         return [(_SETTLED, _encode((id, usd_micro, now)))]
 
     def void(self, id: str, now: float) -> list[Written]:
-        """Return the records that release a hold without paying. Raises like `post`."""
+        """Return the journal records that release the reservation `id` without paying. Raises like `post`."""
         return self.post(id, 0, now)
 
     def settle(self, settlement: Settlement) -> list[Written]:
-        """Record that an outside party was asked to pay a hold. The hold then never expires; only `post` or `void` ends it."""
+        """Record that an outside service was asked to pay a reservation, which then lasts until `post` or `void` ends it."""
         if settlement.id not in self.held:
             raise NotFound(f"cannot settle the payment: there is no reservation {settlement.id!r}")
         if len(self.settlements) >= SETTLEMENTS_MAX:
             raise BankFull(
-                f"limit reached: {SETTLEMENTS_MAX} settlements are in progress or in doubt",
+                f"limit reached: {SETTLEMENTS_MAX} settlements are in progress or in doubt (payments by outside services)",
                 hint="list those with an unknown outcome: `aip bank doubts`",
             )
         return [(_ASKED, _encode(settlement))]
 
     def close(self, id: str) -> list[Written]:
-        """Forget a settlement once its payer has received the response or a refund."""
+        """Forget the outside payment `id`, once its payer has received the call's response or a refund."""
         return [(_CLOSED, _encode(id))] if id in self.settlements else []
 
     def outdated(self, now: float) -> list[Written]:
-        """Return the records that release expired holds and close settlements whose responses were never fetched."""
+        """Return the journal records that release expired reservations, and forget paid calls whose response nobody fetched."""
         freed = [
             (_SETTLED, _encode((id, 0, now)))
             for id, held in self.held.items()
@@ -464,7 +465,7 @@ def problems(books: Books) -> Sequence[str]:
 def _check_account(account: str) -> None:
     if not ACCOUNT.match(account):
         raise UsageError(
-            f"not an account: {account[:80]!r}", hint="write project:NAME, slots:KIND or outside:NAME"
+            f"not an account: {account[:80]!r}", hint="use the form project:NAME, slots:KIND or outside:NAME"
         )
 
 

@@ -16,7 +16,7 @@ SLOTS = "slots:"
 
 
 def held_by(books: Books, run: str) -> Entry | None:
-    """Return the open hold for a run's slots, or None."""
+    """Return the open reservation of money for a run's slots, or None."""
     prefix = f"{SLOTS}{run} "
     return next((entry for id, entry in books.held.items() if id.startswith(prefix)), None)
 
@@ -24,7 +24,7 @@ def held_by(books: Books, run: str) -> Entry | None:
 def hold(
     books: Books, run: str, project: str, kind: str, usd_micro: int, seconds: float, now: float
 ) -> list[Written]:
-    """Reserve the price of a run's slots for `seconds`, unless the run already has a hold. Raises like `Books.hold`."""
+    """Reserve `usd_micro` to pay for a run's slots for `seconds`, unless money is already reserved. Raises like `Books.hold`."""
     if held_by(books, run) is not None:
         return []
     id = f"{SLOTS}{run} {now:.3f}"
@@ -34,7 +34,7 @@ def hold(
 
 
 def pay_others(books: Books, running: Collection[str], now: float) -> list[Written]:
-    """Charge each run that is not in `running` for the time that it occupied slots, and release its other reserved money."""
+    """Charge each run that is not in `running` for the time that it occupied slots, and release the rest of its reservation."""
     return [
         written
         for id, held in books.held.items()
@@ -54,6 +54,6 @@ def pay_ended(books: Books, now: float) -> list[Written]:
 
 
 def _used(held: Entry, now: float) -> int:
-    """Return the share of a hold used up by `now`, rounded up to whole micro-dollars."""
+    """Return the part of the reserved amount `held` that is due for the time up to `now`, rounded up to whole micro-dollars."""
     used_ms, whole_ms = (max(0, round((at - held.at) * 1_000)) for at in (now, held.until))
     return min(held.usd_micro, -(-held.usd_micro * used_ms // max(1, whole_ms)))

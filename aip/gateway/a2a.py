@@ -100,7 +100,7 @@ class CallersTasks(CallersMessages):
     async def show(self, id: str) -> MessageView:
         view = await super().show(id)
         if base_type(view["recipient"]) != base_type((await self._type()).name):
-            raise NotFound(f"there is no task {id[:80]!r} of {self._kind}")
+            raise NotFound(f"there is no task {id[:80]!r} of the agent type {self._kind}")
         return view
 
     async def sent(
@@ -155,7 +155,7 @@ async def card_of(
     version = found.name.rpartition("@")[2].rpartition(".")[2]
     card = agent_card(name, manifest, place.url, version=version)
     sent, readings = (card_for_both(card), [card]) if spoken == LEGACY else (card, [])
-    # Sign in a thread, because signing blocks on the network if other nodes hold the signing key.
+    # Sign in a thread, because signing makes blocking network calls if the signing key is stored on other nodes.
     return await asyncio.to_thread(sign_card, sent, service.issuer.key, *readings) if place.is_known else sent
 
 
@@ -191,7 +191,7 @@ class ErrorResponse(Response):
         self._id = id
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        # A request may be refused before the mount has imported the SDK.
+        # The A2A SDK is not loaded yet if the very first request is refused. Import it in a thread, since that is slow.
         if ERRORS_MODULE not in sys.modules:
             await asyncio.to_thread(importlib.import_module, ERRORS_MODULE)
         from ..protocols.a2a.errors import http_error, rpc_error
@@ -260,7 +260,7 @@ class AgentApp:
         self._service = service
         self._url = url
         self._rpc: Endpoint = JsonRpcDispatcher(tasks, builder, enable_v0_3_compat=True).handle_requests
-        # Omit the SDK's mount for tenants, because each agent type has its own path here.
+        # Only the SDK's plain routes are kept. Its sub-app for tenants is not needed, since each agent type has its own path.
         routes = create_rest_routes(tasks, builder, enable_v0_3_compat=True)
         self._routes = [route for route in routes if isinstance(route, Route)]
 
@@ -337,7 +337,7 @@ class AgentApp:
                 methods |= route.methods or set()
         if methods:
             raise WrongMethod(request.method, path, sorted(methods))
-        raise NotFound(f"there is no {path}", hint="see docs/advanced/a2a.md")
+        raise NotFound(f"unknown path: there is no {path}", hint="see docs/advanced/a2a.md")
 
 
 def check_type(request: Request) -> None:

@@ -88,12 +88,12 @@ class CallersRuns(CallersMessages):
                 self._caller, recipient, capability, arguments, self._service.limits.call_s, id
             )
             if manifest["capabilities"].get(capability, {}).get("kind") == "stream":
-                ended["answer"] = joined(ended["answer"])  # Join the chunks, as the other run modes do.
+                ended["answer"] = joined(ended["answer"])  # Join the streamed chunks into one answer.
         except InputNeeded:  # Continue as a durable message with the same id, which can wait for the input.
             return await self.exchange(Draft(recipient, message), wait=True, id=id)
         except AIPError as error:
             if isinstance(error, ApprovalNeeded | Sleeping | EffectInDoubt) and "message_id" in error.details:
-                # The call now waits as a durable message, so return that message's state.
+                # The call was paused, and continues as a durable message. Return that message's state.
                 waits = await self.show(error.details["message_id"])
                 return {**waits, "conversation": message["conversation"]}
             if isinstance(error, Refused | UserError):

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 SCOPE = "anp"
 # The rate limit per client address. It lets a crawler read the list of agents and then each agent's description.
 DOCUMENTS_PER_S = 5.0
-DOCUMENT_S = 60  # How long a client may cache a document.
+DOCUMENT_S = 60  # How long a client may cache the list of agents or an agent's description.
 REGISTRY_NAME = "registry"
 
 Json = dict[str, Any]
@@ -122,7 +122,7 @@ class AgentNetwork:
             name, rest = "", DESCRIPTION
         is_document = path == WELL_KNOWN or rest == DESCRIPTION
         if rest and not is_document:
-            raise NotFound(f"there is no {path}", hint=f"use {PATH}/TYPE and {PATH}/TYPE/{DESCRIPTION}")
+            raise NotFound(f"unknown path {path}", hint=f"use {PATH}/TYPE and {PATH}/TYPE/{DESCRIPTION}")
         if request.method not in (("GET", "HEAD") if is_document else ("POST",)):
             raise WrongMethod(request.method, path, ["GET", "HEAD"] if is_document else ["POST"])
         if path == WELL_KNOWN:
@@ -130,18 +130,18 @@ class AgentNetwork:
         elif is_document:
             response = self._document(await self._description(request, name, caller))
         else:
-            assert caller is not None  # Only documents are public.
+            assert caller is not None  # Every other path requires authentication.
             response = await self._answer(request, name, caller)
         await response(scope, receive, send)
 
-    # Documents
+    # The list of agents, and their descriptions
 
     async def _page(self, request: Request) -> Json:
         url = gateway_place(request, self._service.configured_url).url
         names = [*await self._service.public_types(), *([""] if self._has_strangers else [])]
         text = request.query_params.get("page", "1")
         if not text.isdecimal() or len(text) > 6:
-            raise UsageError(f"page is not a number: {text[:50]!r}")
+            raise UsageError(f"the query parameter `page` is not a number: {text[:50]!r}")
         return collection_page(
             url, [(name or REGISTRY_NAME, place_of(url, name)) for name in names], int(text)
         )
@@ -170,7 +170,7 @@ class AgentNetwork:
     def _document(self, found: Json) -> Response:
         return Response(_encode(found), 200, {"Cache-Control": f"max-age={DOCUMENT_S}"}, "application/json")
 
-    # Calls
+    # JSON-RPC calls
 
     async def _answer(self, request: Request, name: str, caller: Caller) -> Response:
         """Handle a JSON-RPC call. Errors become JSON-RPC errors, except `NotAllowed` and `QuotaExceeded`, which are raised."""
@@ -208,7 +208,7 @@ class AgentNetwork:
             problems = "; ".join(
                 f"{'.'.join(map(str, issue['loc']))}: {issue['msg']}" for issue in error.errors()
             )
-            raise InvalidPayload(f"{called.method}: {problems}") from None
+            raise InvalidPayload(f"invalid arguments for {called.method}: {problems}") from None
         registry, tenant = self._service.cell.registry, caller.project.tenant
         if isinstance(params, Search):
             return await registry.search(params.words, params.capability, params.limit, tenant, caller.person)

@@ -210,7 +210,7 @@ class RestRouter(Router):
 
     def __init__(self, routes: Sequence[Route]) -> None:
         super().__init__(routes)
-        # Group the routes by first path segment, so that each request tries only a few.
+        # Group the routes by first path segment, so that a request is compared with only a few routes.
         names = {_first_segment(route.path) for route in routes}
         self._by_segment = {
             name: Router(

@@ -1,4 +1,4 @@
-"""`aip.routes`: the gateway's routes for chat, approvals and webhooks, as an app that an ASGI application mounts."""
+"""`aip.routes`: the gateway's routes for chat, approvals and webhooks, for mounting in your own ASGI application."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ..storage.settings import Home
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
-# An application's port is usually public, so the operator routes are not served on it.
+# Only these paths are served. The routes for operators are left out, since the host application is usually public.
 PATHS = ("/hooks/", "/v1/chat/", "/v1/approvals/", "/v1/inbox/", "/openai/", "/ag-ui/")
 
 
@@ -46,7 +46,8 @@ class _Routes:
         try:
             if not f"{path}/".startswith(PATHS):
                 raise NotFound(
-                    f"there is no {path[:200]}", hint=f"this application serves {', '.join(PATHS)}"
+                    f"unknown path: there is no {path[:200]}",
+                    hint=f"this application serves {', '.join(PATHS)}",
                 )
             if find(self._platform.home) is None:
                 await asyncio.to_thread(self._platform._await_takeover)
@@ -54,7 +55,7 @@ class _Routes:
         except AIPError as error:
             await problem_response(error)(scope, receive, send)
             return
-        # The gateway matches on full paths, and must not mistake the application's state for its own.
+        # Drop the host application's routing data and state from the ASGI scope, so that the gateway routes the request afresh.
         inner = {
             key: value for key, value in scope.items() if key not in ("router", "route", "app_root_path")
         }

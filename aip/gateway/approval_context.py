@@ -80,7 +80,7 @@ def of_task(home: Home, tenant: str, row: Mapping[str, Any]) -> Context:
     run = row["run"]
     if not _shows_steps(home, run):
         return HIDDEN
-    # An approval's name is the requesting task's name plus a suffix after a dot.
+    # An approval is named `TASK.SUFFIX`. Strip the suffix to get the task that requested it.
     task = row["task"].rpartition(".")[0] or row["task"]
     needs = stored_task(home, run, task)["needs"][-TASKS_MAX:]
     earlier = [_of_earlier_task(stored_task(home, run, need)) for need in needs]

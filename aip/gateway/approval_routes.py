@@ -35,7 +35,7 @@ class Decision(RequestBody):
     comment: Annotated[str, Field(max_length=10_000)] = ""
     answer: Any = None  # The answer to an agent's question.
     arguments: dict[str, Any] | None = None  # The call's arguments, as corrected by the approver.
-    # The running totals of policy rules, as the approver saw them.
+    # The sums that policy rules limit, such as the amount paid today, as they were shown to the approver.
     totals: list[dict[str, Any]] | None = None
 
 

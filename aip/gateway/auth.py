@@ -118,12 +118,12 @@ class Caller:
 
     @property
     def name(self) -> str:
-        """The name under which requests are counted and audited: the id of a key, or a person with a token."""
+        """The caller's name in rate limits and the audit log: their access key's id or, without a key, their user name."""
         return self.key or self.person
 
     @property
     def submitter(self) -> Submitter:
-        """The caller as a run's `Submitter`. It has a role only for a key; otherwise the run looks up the current role."""
+        """The caller's identity to store with a run. Only a key's role is stored; a person's role is looked up when needed."""
         role = str(self.role) if self.key else ""
         return Submitter(self.person, role, dict(self.attributes), self.capabilities)
 
@@ -169,7 +169,7 @@ class Stranger:
     """A client without a credential, who may pay for this request."""
 
     address: str
-    # The callback for a successful payment. Without it, the request is rate-limited as a failed login.
+    # Call this once the client has paid. Until then, the request counts against the rate limit for failed logins.
     paid: Callable[[], None]
 
 
@@ -178,8 +178,8 @@ def _named_user(caller: Caller, headers: Headers) -> Caller:
     if "aip-user" in headers:
         values = (headers.get(name, "") for name in ("aip-user", "aip-role", "aip-app"))
         return caller.as_user(*(value.encode("latin-1").decode(errors="surrogateescape") for value in values))
-    # An application must name the user who approves. Otherwise a user could approve their own request under the application's
-    # name, and so bypass `exclude_requester`.
+    # An application's key may approve only for a named user. Otherwise a user could approve their own request under the
+    # application's name, and so bypass the `exclude_requester` setting.
     if caller.names_users and (caller.role is Role.APPROVER or "aip-role" in headers):
         raise NotAllowed(
             "the request does not name the user for whom the application acts",
@@ -409,7 +409,7 @@ class Tokens:
     def __init__(self, issuers: Sequence[Issuer], people: People | None = None) -> None:
         """Trust the given issuers. More than one issuer requires `people`, which records each person's name."""
         if people is None and len(issuers) > 1:
-            raise UsageError("`people` is required when there is more than one token issuer")
+            raise UsageError("the argument `people` is required when there is more than one token issuer")
         self._people = people
         self._issuers = {issuer.issuer: KeySet(issuer) for issuer in issuers}
         self.of_console = {name: keys for name, keys in self._issuers.items() if keys.issuer.console}
@@ -464,7 +464,7 @@ class Tokens:
         return attributes_in(claims, keys.issuer)
 
     async def bind(self, claims: Mapping[str, Any], issuer: Issuer) -> None:
-        """Bind an admitted person's name to their account. Raises `NotAllowed` if another account bound the name first."""
+        """Store that the user name in `claims` belongs to this account at `issuer`. Raises `NotAllowed` if the name is taken."""
         account = account_in(claims, issuer)
         if self._people is not None and not await self._people.bind(issuer.issuer, account):
             raise self._taken(self._people, issuer, account)

@@ -22,7 +22,7 @@ async def read_bytes(request: Request, most: int, within_s: float = BODY_S) -> b
     """Read the request body. Raises `TooLarge`, `MediaType`, `UsageError`, or `ClientDisconnect` if the body is cut off."""
     coding = request.headers.get("content-encoding", "identity")
     if coding.lower() != "identity":
-        raise MediaType(f"the body is compressed: {coding[:50]}", hint="send it as it is")
+        raise MediaType(f"the body is compressed: {coding[:50]}", hint="send the body uncompressed")
     length = request.headers.get("content-length", "")
     if length.isdecimal() and int(length) > most:
         # Refuse now, so that a client that waits for 100 Continue never sends the body.

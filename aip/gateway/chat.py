@@ -72,7 +72,7 @@ class CallersChat:
         if conversation and not agent:
             agent = (await client.conversation(conversation, 0))["agent"]
         if agent and agent not in await self._offered():
-            self._service.forget_revision()  # The agent may have been deployed within the last second.
+            self._service.forget_revision()  # Drop the cached agent types, in case this one is new.
             if agent not in await self._offered():
                 raise NotFound(
                     f"there is no agent {agent[:80]!r} to chat with", hint="GET /v1/chat/agents lists them"

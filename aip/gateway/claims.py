@@ -55,7 +55,7 @@ def _lacks_trust(claims: Mapping[str, Any], name: str, issuer: Issuer) -> bool:
 
 
 def account_in(claims: Mapping[str, Any], issuer: Issuer) -> Account:
-    """Return the account and the name that a token gives it. Raises `KeyRefused`."""
+    """Return the person's name and permanent account id from a token's claims. Raises `KeyRefused`."""
     if not isinstance(name := claim_in(claims, issuer.person), str) or not name:
         raise KeyRefused(
             f"the token has no claim `{issuer.person}` that names a person",

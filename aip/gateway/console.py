@@ -88,7 +88,7 @@ def callback_url(request: Request) -> str:
     if origin != gateway and urlsplit(origin).hostname not in LOCAL:
         raise UsageError(
             f"a login cannot return to {origin}: the gateway's address is {gateway}",
-            hint="open the console there, or correct `url` in gateway.yaml",
+            hint="open the console at the gateway's address, or correct `url` in gateway.yaml",
         )
     return origin + CALLBACK
 

@@ -65,7 +65,7 @@ async def decision(request: Request) -> Response:
 def _question(request: Request) -> tuple[str, int]:
     number = request.path_params["number"]
     if not _NUMBER.match(number):
-        raise NotFound(f"there is no question {number[:40]!r}", hint="questions have numbers, from 1 on")
+        raise NotFound(f"there is no question {number[:40]!r}", hint="give the question's number, such as 1")
     return request.path_params["council"], int(number)
 
 

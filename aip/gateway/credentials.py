@@ -29,11 +29,11 @@ from .claims import plain_claims
 from .rate_limits import TooOften
 from .settings import CredentialIssuer
 
-# The lifetime of a key. An agent can keep working for at most this long after its credential is revoked.
+# The lifetime of an issued access key. An agent can keep working for at most this long after its credential is revoked.
 KEY_S = 900.0
 # To prevent replay, a used credential presentation is remembered for longer than it is valid.
 REMEMBERED_S = 600.0
-# The maximum number of keys issued in exchange for credentials. The rest of `KEYS_MAX` is left for people's keys.
+# The maximum number of access keys that agents of other platforms may hold, so that room is left for people's keys.
 GIVEN_MAX = KEYS_MAX // 2
 
 
@@ -109,7 +109,7 @@ def give_once(projects: ProjectStore, key: AccessKey, record: Record, now: float
         _forget_old(page.keys, now)
         issued = [other for other in page.keys.values() if other.presentation]
         if any(other.presentation == key.presentation for other in issued):
-            raise ProofRefused("this presentation was used before", reason="replay", hint="make a new one")
+            raise ProofRefused("this presentation was used before", reason="replay", hint="sign a new one")
         if len(issued) >= GIVEN_MAX:
             raise TooOften(
                 f"too many keys were issued in exchange for credentials: the limit is {GIVEN_MAX}",
@@ -123,10 +123,10 @@ def _allowed(by_issuer: object, here: tuple[str, ...]) -> tuple[str, ...]:
     if by_issuer is None:
         return here
     named: list[Any] = by_issuer if isinstance(by_issuer, list) else [by_issuer]
-    condition(CALL, named)  # This raises if an entry is not a capability name.
+    condition(CALL, named)  # Called only to validate: raises if an entry is not a capability name.
     allowed = tuple(name for name in named if not here or is_named(name, frozenset(here)))
     if not allowed:
-        raise ProofRefused("the credential allows nothing that gateway.yaml allows", reason="issuer")
+        raise ProofRefused("the credential and gateway.yaml allow no capability in common", reason="issuer")
     return allowed
 
 

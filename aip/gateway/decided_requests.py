@@ -29,9 +29,9 @@ from ..storage.settings import Home
 
 
 def of_run(home: Home, run: str, gate: str, digest: str, until_s: float) -> Decided | None:
-    """Return the last request that was decided at this gate no later than `until_s`.
+    """Return the last approval request or question that was decided by the time `until_s`, in the waiting task named `gate`.
 
-    `digest` is empty for an answered question, because its audit entry has no digest.
+    `digest` identifies the request. It is empty for a question, whose audit entry has no digest.
     """
     request, decided = None, None
     with suppress(NotFound, FileNotFoundError):  # The run may have been removed meanwhile.

@@ -40,7 +40,7 @@ LISTED_MAX = 500
 EXAMINED = 1_000  # The number of audit entries fetched per query of the audit index.
 # A page ends after this many audit entries were examined, even if it is not full. The next page continues from there.
 EXAMINED_MAX = 20_000
-# The audit kind for an answer to a run's question. Approvals log it too, beside `DECIDED`.
+# The kind of audit entry for an answer to a run's question. An approval writes both this kind and `DECIDED`.
 ANSWERED = "run.decide"
 OF_MESSAGE = "question.answered"
 RESOLVED, RESOLUTION_VOID = "effect.resolved", "effect.resolution_void"
@@ -97,7 +97,7 @@ class Decisions:
     def page(self, limit: int, after: str, of_all: bool) -> tuple[list[DecisionRow], str]:
         """Return a page of decisions, newest first, and the cursor of the next page ("" at the end)."""
         if not 1 <= limit <= LISTED_MAX:
-            raise UsageError(f"a page has 1 to {LISTED_MAX} decisions, not {limit}")
+            raise UsageError(f"invalid limit {limit}: a page has 1 to {LISTED_MAX} decisions")
         place, rows = _place(after), dict[str, DecisionRow]()
         with AuditIndex(self._home.audit) as index:
             index.catch_up()
@@ -130,7 +130,7 @@ class Decisions:
         # A retried task can be decided more than once. Take the newest decision, which comes first.
         last = next((entry for entry in entries if self._row(entry)["id"] == id), None)
         if last is None or not self._reads(last, of_all=True):
-            raise NotFound(f"you have no receipt for {id[:120]!r}", hint="the history lists your decisions")
+            raise NotFound(f"you have no receipt for {id[:120]!r}", hint="see GET /v1/inbox/history")
         if last["index"] >= log.size:
             raise receipt.not_signed_yet(id)
         data = receipt.make(log, id, self._disclosed)
@@ -183,7 +183,7 @@ class Decisions:
     def _project_of(self, run: str) -> str | None:
         try:
             return ownership(self._home, run).project
-        except NotFound:  # The run was removed, so its project is unknown: audit entries do not name it.
+        except NotFound:  # The run was deleted, and audit entries do not record a run's project.
             return None
 
     def _row(self, entry: Entry) -> DecisionRow:
@@ -218,7 +218,7 @@ class Decisions:
 
 
 def _correction(entry: Entry) -> str:
-    """Return the corrected arguments, without the comment that the audit log appends to them."""
+    """Return the call's arguments as the approver edited them, without the comment that the audit log appends."""
     return text_of(entry, "correction").removesuffix(f" ({text_of(entry, 'comment')})")
 
 

@@ -75,7 +75,7 @@ async def _openai(chat: CallersChat, request: Request) -> ASGIApp:
         _only("POST", request)
         return await _complete(chat, request)
     if path != f"{BASE}/models" and not path.startswith(f"{BASE}/models/"):
-        raise NotFound(f"there is no {path[:200]}", hint=f"{BASE} has /models and /chat/completions")
+        raise NotFound(f"unknown path {path[:200]}", hint=f"{BASE} serves /models and /chat/completions")
     _only("GET", request)
     models = {agent["agent"]: completions.model_of(agent) for agent in await chat.agents()}
     name = path.removeprefix(f"{BASE}/models")[1:]
@@ -89,11 +89,12 @@ async def _complete(chat: CallersChat, request: Request) -> ASGIApp:
     name, caller = params.safety_identifier or params.user, request.state.caller
     if caller.names_users and name not in (None, ""):
         chat = chat.of(caller := caller.as_user(name))
-        params.safety_identifier = caller.person  # All spellings of the name map to one user.
+        params.safety_identifier = caller.person  # Replace the user's name with its normalized form.
     is_retry = request.headers.get("x-stainless-retry-count", "0") != "0"
     reply = await completion_turns.begin(chat, params, idempotency_key(request), is_retry, time.time())
     turn = reply.turns[-1]
-    # A disconnect stops the turn only for a stream without an idempotency key. Other clients usually timed out, and will retry.
+    # A disconnect stops the turn only for a stream without an idempotency key. In other cases it is usually a timeout, and the
+    # client will retry.
     stops = bool(params.stream) and not idempotency_key(request)
     leave = partial(chat.leave, turn["conversation"], turn["turn"], stops=stops)
 

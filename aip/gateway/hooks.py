@@ -36,7 +36,7 @@ async def receive(request: Request) -> Response:
     body = await read_bytes(request, BODY_BYTES_MAX)
     try:
         key = await asyncio.to_thread(secret.resolve, trigger.secret, service.home)
-    except AIPError:  # Do not show this error's text to unauthenticated clients.
+    except AIPError:  # Replace the error with a generic one, since the client is not authenticated.
         raise PlatformUnavailable(
             "the trigger's secret cannot be read", hint="store the secret with `aip secret set NAME`"
         ) from None

@@ -26,8 +26,8 @@ from .body import read_bytes
 from .openapi import ANY_OBJECT, Operation
 from .requests import RequestBody, caller_of, json_response, read_body, service_of
 
-# The operator name under which the gateway signs the lifting of a kill order, if one signature is enough. The caller is
-# recorded too.
+# The gateway signs under this operator name when it lifts a kill order that needs only one signature. The name of the person
+# who asked is recorded too.
 OPERATOR = "gateway"
 
 KILL_BYTES_MAX = 16 * 2**10

@@ -13,7 +13,7 @@ PING_EVERY_S = 15.0  # The interval that the HTML standard advises for event str
 HEADERS = [
     (b"content-type", b"text/event-stream"),
     (b"cache-control", b"no-cache, no-transform"),
-    (b"x-accel-buffering", b"no"),  # Without this, nginx would buffer the comments.
+    (b"x-accel-buffering", b"no"),  # Without this, nginx would buffer the stream's keep-alive comments.
 ]
 
 

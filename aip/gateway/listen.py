@@ -25,7 +25,7 @@ from aip.actors.serving import shared_port
 from ..storage.settings import Home
 from .http_server import serving
 
-BACKLOG = 4_096  # Linux's default limit.
+BACKLOG = 4_096  # The length of the queue of unaccepted connections; Linux's default maximum.
 CONNECTIONS = 2_000  # The default limit on open connections.
 
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def _own(request: Request) -> list[PersonalStorage]:
-    # This imports the MCP SDK, which most replicas never need.
+    # This import is deferred because it loads the MCP SDK, which most gateway replicas never need.
     from ..protocols.mcp.personal_login import logins_of
 
     caller = caller_of(request, "agents", request.state.caller.role)
@@ -40,7 +40,7 @@ async def logins(request: Request) -> Response:
 async def begin(request: Request) -> Response:
     storage = _named(request)
     if not storage.row()["needed"] and await _resume(request, storage):
-        # The user had logged in before a crash. `_resume` has now released the waiting agent.
+        # No new login is needed: an earlier one succeeded, but a crash left the agent waiting until now.
         return json_response({})
     return json_response(await storage.begin(callback_url(request)))
 
@@ -53,7 +53,7 @@ async def finish(request: Request) -> Response:
 
 
 async def _resume(request: Request, storage: PersonalStorage) -> bool:
-    """Answer the caller's pending questions that wait for this login. Return whether there were any."""
+    """Resume the agents that wait for the caller to log in at the MCP server of `storage`. Return whether there were any."""
     from ..protocols.mcp.personal_login import DONE
 
     service, caller = service_of(request), request.state.caller

@@ -190,7 +190,7 @@ class Sessions:
                         await self._make_room()  # Evict before the client can use its new session.
                     outgoing[SESSION] = f"{self._replicas.name}.{outgoing[SESSION]}"
                 if message["status"] >= 400 and outgoing.get("content-type") != "application/json":
-                    # The SDK's transport reports this error as plain text, or only by its status.
+                    # Hold back this non-JSON error response of the SDK, to send it as a JSON-RPC error instead.
                     refused = message
                     return
             if refused is not None:

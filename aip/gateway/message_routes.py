@@ -80,7 +80,7 @@ def _messages(request: Request, role: Role = Role.OPERATOR) -> CallersMessages:
 
 
 def _channels(request: Request) -> CallersMessages:
-    """Return the caller's access to the broker for a queue or topic route. This needs ACP's key scope and the role `operator`."""
+    """Return the caller's broker client for a queue or topic route. Requires the key scope `acp` and the role `operator`."""
     return CallersMessages(service_of(request), caller_of(request, acp.SCOPE, Role.OPERATOR))
 
 

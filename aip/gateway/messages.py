@@ -158,7 +158,7 @@ class CallersMessages:
         return await self._broker.take(body.queue, body.count, body.lease_s, body.wait_s, self._tenant)
 
     async def settle(self, id: str, body: SettleBody) -> MessageView:
-        """Settle a leased message. The lease itself proves that the caller took the message."""
+        """Mark a message that was taken from a queue as done or failed. `body.lease` proves that the caller took it."""
         return await self._broker.settle(id, body.lease, body.error, self._tenant)
 
     async def subscriptions(self, topic: str) -> list[SubscriptionView]:

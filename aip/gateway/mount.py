@@ -52,9 +52,10 @@ Lifespan = Callable[["Service"], AbstractAsyncContextManager[ASGIApp]]
 
 @dataclass(frozen=True, slots=True)
 class Mount:
-    """A protocol served at `path` and below, by the app that `lifespan` yields. The gateway enters `lifespan` at startup.
+    """A protocol that is served at `path` and below. `lifespan` is a context manager that yields the protocol's ASGI app.
 
-    A mount with `imports` is entered at its first request, after a thread has imported these modules.
+    The app starts with the gateway. If `imports` is set, it starts at its first request, after a thread has imported those
+    modules.
     """
 
     path: str
@@ -111,7 +112,7 @@ class Mounted:
 
     @asynccontextmanager
     async def _deferred(self, service: Service) -> AsyncIterator[ASGIApp]:
-        """Enter the mount's lifespan at the first request. A single task enters and exits it, as its task groups require."""
+        """Yield an app that starts the real app at its first request. One task starts and stops it, as task groups require."""
         is_wanted, is_tried, is_over = asyncio.Event(), asyncio.Event(), asyncio.Event()
         app: ASGIApp | None = None
 

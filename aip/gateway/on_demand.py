@@ -27,7 +27,7 @@ LOOK_EVERY_S = 1.0
 
 
 class Joined:
-    """The gateway's app while it is connected to a platform. A single task opens and closes it, as its task groups require."""
+    """The gateway's app while it is connected to a platform. One task both starts and stops the app, as task groups require."""
 
     def __init__(self, home: Home, platform_id: str) -> None:
         self.platform_id = platform_id
@@ -97,7 +97,7 @@ class OnDemand:
                 raise PlatformUnavailable(f"no platform runs in {self._home.root}", hint="start it: aip up")
             if self._joined is None:
                 with closing(Platform(self._home, record)) as platform:
-                    # Avoid `connect`, which would start missing actors even on a platform that is shutting down.
+                    # Only probe here. A full `connect` would start missing actors, even on a platform that is shutting down.
                     if not await asyncio.to_thread(platform.answers):
                         raise PlatformUnavailable(
                             "the platform does not respond: it is starting or shutting down"

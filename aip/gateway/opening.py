@@ -63,7 +63,7 @@ def recorded(home: Home) -> Opening | None:
     except FileNotFoundError:
         return None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise Corrupt(f"{_path(home)} cannot be read: {error}", hint="`aip gateway up` replaces it") from None
+        raise Corrupt(f"{_path(home)} cannot be read: {error}", hint="`aip gateway up` rewrites it") from None
 
 
 def _path(home: Home) -> Path:
@@ -82,7 +82,7 @@ def _deploy(home: Home, opening: Opening) -> None:
                 hint="pass PEM files to --cert, --cert-key and --client-ca",
             ) from None
     former = serving.read(home)
-    public = former.public if former else ()  # Keep the types that programs have published (`aip.network`).
+    public = former.public if former else ()  # Agent types made public by `aip.network` stay public.
     url = chosen.url or endpoint.url
     serving.up(
         home, serving.Deployment(APP, (asdict(endpoint),), opening.replicas, opening.serve_port, url, public)

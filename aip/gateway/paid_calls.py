@@ -76,7 +76,7 @@ def _terms(service: Service, offer: str, timeout_s: float) -> Terms:
 
 
 def _refusal(error: AIPError, terms: Terms, payment: Payment | None, url: str) -> Response:
-    """Return the error response, with the payment terms if a payment is needed."""
+    """Return the HTTP response for `error`. If the client must pay first, a header tells it the price and how to pay."""
     refusal = problem_response(error)
     if isinstance(error, PaymentNeeded):
         refusal.headers[REQUIRED] = required(terms, url, f"A call of {url.partition(PATH)[2]}", error.message)

@@ -29,7 +29,7 @@ from .settings import Issuer
 if TYPE_CHECKING:
     from aip.actors.clients.broker import BrokerClient
 
-# Audit entry kinds.
+# The kinds of audit entry that show who has used the platform: a role was granted, a key issued, or a person logged in.
 GRANTED, ISSUED, LOGGED_IN = KINDS = "role.granted", "credential.issued", "login.granted"
 
 
@@ -48,7 +48,7 @@ class People:
             with self._file.changed() as names:
                 names.record(person)
 
-        # Only email addresses have a stored spelling, and not those of an application's users, which `user_of` normalizes.
+        # Only email addresses keep their first spelling. The users of an application are exempt: `user_of` normalizes them.
         if not is_address(person) or issuer_of(person).startswith(f"{APP}/"):
             return folded(person)
         if (await self._names(True)).is_new(person):
@@ -81,7 +81,7 @@ class People:
     async def of_issuer(self, url: str, subject: str) -> str:
         """Return the platform's user name for `subject` at the token issuer `url`.
 
-        Return "" if an earlier AIP version may have used that name without recording its issuer.
+        Return "" if the name is ambiguous, because an earlier AIP version may have stored it without recording its issuer.
         """
 
         def presume() -> None:
@@ -159,7 +159,7 @@ def _evidence(home: Home, page: Page) -> Evidence:
                 granted.add(person)
             elif kind_of(person) != "person":
                 named.add(person)
-            # Count the key as a console login. This is harmless for the platform's owner, who is in `named` anyway.
+            # Assume that a console login issued this key. That is harmless for the platform's owner, who is always in `named`.
             elif "role" in detail:
                 sessions.append(Session(person, project, Role.named(detail["role"])))
         # Index 0 alone does not prove that the audit log is complete, because a log that was lost also restarts at 0.
@@ -168,7 +168,7 @@ def _evidence(home: Home, page: Page) -> Evidence:
         )
     except (AIPError, OSError, ValueError):
         is_complete = False
-    with suppress(AIPError, OSError):  # `aip doctor` reports a damaged ledger.
+    with suppress(AIPError, OSError):  # Skip unreadable spending records; `aip doctor` reports the damage.
         days = stored_ledger(home).spending.days.values()
         seen.update((tenant, person) for rows in days for tenant, person, _ in rows if person)
     return Evidence(named | members | granted, sessions, sorted(seen), is_complete)

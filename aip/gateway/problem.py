@@ -157,7 +157,7 @@ def problem_response(error: BaseException) -> Response:
     if status == 401:
         headers["WWW-Authenticate"] = "Bearer"
     if status == 415:
-        headers |= {"Accept": "application/json", "Accept-Encoding": "identity"}  # RFC 9110, 15.5.16.
+        headers |= {"Accept": "application/json", "Accept-Encoding": "identity"}
     if isinstance(error, WrongMethod):
         headers["Allow"] = ", ".join(error.details["allow"])
     if isinstance(error, AIPError) and "retry_after_s" in error.details:

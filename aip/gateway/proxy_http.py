@@ -29,10 +29,10 @@ if TYPE_CHECKING:
 
 Forward = Callable[["ProxyRequest", "HttpReply"], Awaitable[None]]
 
-# The status for a spent budget. It is not 429, since frameworks always retry that, and a spent budget does not recover.
+# The HTTP status for an exhausted budget. It is not 429, because client libraries always retry that, which cannot help.
 SPENT = 402
 STATUS = {"model.unbounded": 400, "model.unpriced": 400, "payload.invalid": 400}
-# These are Anthropic's error types. OpenAI's clients choose the exception by the status alone.
+# The error `type` for each HTTP status, as Anthropic names it. OpenAI's clients ignore the type and use only the status.
 TYPES = {
     401: "authentication_error",
     402: "billing_error",
@@ -96,7 +96,7 @@ async def pass_on(forward: Forward, request: Request, path: str, body: bytes, se
     rest = re.sub(r"^(/|v1/)+", "", rest)  # Clients disagree on whether a base URL has the `/v1`.
     if vendor not in ROUTES or not rest:
         raise NotFound(
-            f"there is no {path[:200]}",
+            f"unknown path: there is no {path[:200]}",
             hint="the base URL ends in /openai/v1 for OpenAI's clients, and in /anthropic for Anthropic's",
         )
     scope, reply = request.scope, HttpReply(send)

@@ -98,7 +98,7 @@ class UnauthenticatedLimits:
             self._all.spend(now)
 
     def paid(self, address: str, now: float) -> None:
-        """Refund what `failed` charged for a request that had no credential but was then paid for."""
+        """Take a request that had no credential off the rate limits' counts, because the client has paid for it."""
         self._each.give_back(f"{address} ", now)
         self._all.give_back(now)
 

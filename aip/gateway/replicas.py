@@ -65,7 +65,7 @@ class Replicas:
     async def pass_on(self, name: str, scope: Scope, receive: Receive, send: Send) -> None:
         """Forward a request to the named replica, and relay its response. Raises `ReplicaGone`."""
         if not _NAME.match(name) or not self._socket(name).exists():
-            raise ReplicaGone("there is no such session", hint="begin a new one")
+            raise ReplicaGone("there is no such session", hint="begin a new MCP session")
         request = Request(scope, receive)
         body = await request.body()
         await while_connected(request, self._exchange(name, scope, body, send))
@@ -94,7 +94,7 @@ class Replicas:
         try:
             answer = await transport.handle_async_request(request)
         except httpx2.ConnectError:
-            raise ReplicaGone("there is no such session", hint="begin a new one") from None
+            raise ReplicaGone("there is no such session", hint="begin a new MCP session") from None
         except httpx2.TransportError as error:
             raise PlatformUnavailable(
                 "the gateway replica that holds this session exited during the request"

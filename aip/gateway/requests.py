@@ -1,8 +1,8 @@
 """Helpers for `/v1` handlers: they read the caller, body and parameters, and build JSON and streaming responses.
 
-A stream (`follow=true`, a run's `watch`, the parts of an agent's answer) uses Server-Sent Events. Each event holds one JSON
-value, with an id if the stream can be resumed (`Last-Event-ID`). An idle stream sends comments, and the last event is `end` or
-`problem`. Clients may send and request MessagePack instead (`aip/client/http_values.py`).
+Streams (followed logs, a watched run, an agent's streamed answer) use Server-Sent Events. Each event holds one JSON value, with
+an id if the stream can be resumed (`Last-Event-ID`). An idle stream sends keep-alive comments. The last event is named `end` or
+`problem`. Clients may send and request MessagePack instead of JSON (`aip/client/http_values.py`).
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ def _encoded(value: Any, packs: bool) -> tuple[bytes, str]:
             return _pack(value), MSGPACK
     try:
         return _encode(value), JSON
-    except (TypeError, RecursionError):  # The value has keys that JSON lacks, such as None or tuples.
+    except (TypeError, RecursionError):  # A dict has keys that JSON cannot encode, such as None or tuples.
         return _encode(_with_text_keys(value)), JSON
 
 
@@ -156,7 +156,7 @@ def idempotency_key(request: Request) -> str:
 def int_parameter(request: Request, name: str, default: int) -> int:
     text = request.query_params.get(name, str(default))
     if not text.isdecimal() or len(text) > 15:
-        raise UsageError(f"{name} is not a number: {text[:50]!r}")
+        raise UsageError(f"the query parameter {name} is not a number: {text[:50]!r}")
     return int(text)
 
 
@@ -165,7 +165,7 @@ def float_parameter(request: Request, name: str) -> float | None:
     try:
         return float(text) if text else None
     except ValueError:
-        raise UsageError(f"{name} is not a number: {text[:50]!r}") from None
+        raise UsageError(f"the query parameter {name} is not a number: {text[:50]!r}") from None
 
 
 def bool_parameter(request: Request, name: str) -> bool:

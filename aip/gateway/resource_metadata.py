@@ -31,7 +31,7 @@ class ResourceMetadata:
 
     @property
     def paths(self) -> list[str]:
-        """The documents' paths, which need no key."""
+        """The URL path of each protocol's OAuth metadata. These paths need no authentication."""
         return [WELL_KNOWN + mount.path for mount in self._mounts]
 
     def routes(self) -> list[Route]:

@@ -269,7 +269,7 @@ def identity_routes(home: Home, url: str = "") -> list[Route]:
     def document(request: Request) -> Response:
         if not url.startswith("https://"):
             raise NotFound(
-                "this gateway has no public name", hint="set `url:` in gateway.yaml to its https address"
+                "this gateway has no public https URL", hint="set `url:` in gateway.yaml to its https address"
             )
         return JSONResponse(did_document(web_did(url), issuing_key(home).public_key()))
 

@@ -94,7 +94,7 @@ class Resume(RunAction):
 class Retry(RunAction):
     task: str
     all: bool = False  # For a `for_each` task, also retry the finished items.
-    fresh: bool = False  # Run the effects again, even if the task failed with `steps.diverged`.
+    fresh: bool = False  # Discard the task's recorded steps and start over, which repeats its effects.
     keep: bool = False  # Resume from the task's recorded steps, so that no effect runs twice.
 
     def perform(self, platform: Platform, run: str, caller: Caller) -> dict[str, Any]:

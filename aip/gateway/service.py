@@ -113,7 +113,7 @@ class Service:
         self._owners: dict[str, str] = {}
         self._stored = StoredBytes(home)
         self._types: tuple[float, list[TypeRow]] = (0.0, [])
-        # Type names by project and short name, valid while `_types` is fresh.
+        # A cache from (project, short name) to an agent type's full name. It expires together with `_types`.
         self._resolved: dict[tuple[str, str], str] = {}
         self._ready = (float("-inf"), PlatformUnavailable.code)
         self._revision = (float("-inf"), 0)
@@ -260,7 +260,7 @@ class Service:
 
     async def sent(self, sale: str) -> None:
         """Notify the bank that an anonymous client has received the answer that it paid for."""
-        # Ignore a failure: the bank then just keeps the answer available to the client for longer.
+        # A failure here is harmless: the answer then just stays available to the client for longer.
         with suppress(AIPError):
             await self._bank.sent(sale)
 
@@ -307,9 +307,9 @@ class Service:
         self._revision = (float("-inf"), 0)
 
     async def updated(self, after: int) -> Updates:
-        """Return the revision number of the deployed agent types, and the resources that changed since update number `after`."""
+        """Return the deployed agent types' revision number, and the resource URIs that changed since update number `after`."""
         updates = await self.cell.registry.updates(after)
-        # Update the cached revision now, because clients that are notified of a change list the agents immediately.
+        # Refresh the cached revision number now: clients list the agents as soon as they are notified, and must see the change.
         self._revision = (time.monotonic(), updates.revision)
         return updates
 
@@ -390,11 +390,15 @@ class Service:
         )
 
     async def change_registry(self, caller: Caller, method: str, agent: str) -> Announced | None:
-        """Send a heartbeat for an outside agent, or withdraw it. A caller authenticated by a DID may act only for itself."""
+        """Send a heartbeat for an external agent to the registry, or remove the agent from it, depending on `method`.
+
+        A caller that authenticated with a DID (decentralized identifier) may act only for itself.
+        """
         name = caller.person.removeprefix("user:")
         if name.startswith("did:") and name != agent:
             raise NotAllowed(
-                f"{name[:200]} may not act for {agent[:200]}", hint="name your own DID as the agent"
+                f"{name[:200]} may not act for {agent[:200]}",
+                hint="pass your own DID (decentralized identifier) as the agent",
             )
         if method == "heartbeat":
             return await self.cell.registry.heartbeat(agent, caller.project.tenant)
@@ -526,7 +530,7 @@ class Service:
             with tempfile.TemporaryDirectory(prefix="aip-plan-") as place, contextlib.ExitStack() as stack:
                 folder = Path(place)
                 upload = Upload(plan, file, bundle, folder, self.home.code)
-                # A deploy key's code runs as trusted, so write the audit entry before any of it runs.
+                # Code uploaded with a deploy key may run without a sandbox, so write the audit entry before any of it runs.
                 if caller.deploys:
                     stack.enter_context(removed_if_refused(self.home, upload.bundle()[0]))
                     detail = {"person": caller.person, "credential": caller.key, "code": upload.bundle()[0]}
@@ -554,7 +558,7 @@ class Service:
 
     async def submit(self, caller: Caller, spec: RunSpec, *, update: bool) -> str:
         """Submit a run or update a service, and return the run's id. Raises `KeyReused`."""
-        # Call the orchestrator directly, since `platform`'s timeout is too short to install packages.
+        # This update may install packages, which outlasts the platform client's timeout. So call the orchestrator directly.
         if update and caller.deploys:
             await self.check_stored(caller)
             await self._in_thread(self.platform._check_update, spec)
@@ -683,7 +687,7 @@ class Service:
 
 
 def unnamed_agent(caller: Caller, found: TypeRecord) -> str:
-    """Choose the agent for a bare type name: the caller's own if the type keeps conversations, else the shared agent."""
+    """Return the address to call when only a type is named: the caller's own agent for a chat type, else the shared agent."""
     is_personal = found.manifest.get("keeps_conversation")
     return f"{found.name}/{conversation_key(caller.person, '') if is_personal else ANY}"
 
@@ -711,6 +715,6 @@ def allowed(caller: Caller, found: TypeRecord) -> Mapping[str, Any]:
 
 
 def concerns(target: str, tenant: str) -> bool:
-    """Return whether a project may see a kill order on this target."""
+    """Return whether the project `tenant` may see a kill order on `target`. The default project is ""."""
     project = f"tenant:{tenant or DEFAULT}"
     return target in ("platform", project) or not (tenant or target.startswith("tenant:"))

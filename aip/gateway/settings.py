@@ -86,7 +86,7 @@ class ConsoleClient(_Section):
     client_secret: Annotated[str, AfterValidator(_secret)] = ""
     # Scopes besides openid. The default is profile, email and, if supported, groups.
     scopes: Scopes | None = None
-    # Maps each group to ROLE, in the issuer's project, or to PROJECT/ROLE.
+    # Maps each group of the identity provider to a role: `PROJECT/ROLE`, or just `ROLE` for the issuer's `project`.
     groups: dict[
         str, Annotated[str, Field(pattern=r"^([a-z][a-z0-9-]*/)?(user|approver|viewer|operator|admin)$")]
     ] = {}
@@ -126,7 +126,7 @@ class Issuer(_Section):
 
     # The person's attributes for policies (`input.principal.attributes`), as a map from attribute name to claim name.
     attributes: Annotated[dict[str, str], Field(max_length=ATTRIBUTES_MAX)] = {}
-    # If set, the issuer's people who are not members become end users of `project`, or of `default`.
+    # If set, anyone with this issuer's token who is in no project may chat in `project` (if unset, in the default project).
     role: Literal["user"] | None = None
     project: Annotated[str, Field(min_length=1)] | None = None
     console: ConsoleClient | None = None
@@ -138,14 +138,14 @@ class Issuer(_Section):
 
     @property
     def has_staff(self) -> bool:
-        """False if the issuer admits everyone as an end user and none of its groups grants another role."""
+        """Whether this issuer's people may have roles other than `user`, the role that only allows chatting."""
         grants = self.console.groups.values() if self.console else ()
         return not self.role or any(grant.rpartition("/")[2] != "user" for grant in grants)
 
     @model_validator(mode="after")
     def _project_with_role(self) -> Issuer:
         if self.project and not (self.role or self.console):
-            raise ValueError("project needs `role: user`, which makes all people of the issuer its end users")
+            raise ValueError("`project` needs `role: user`, which lets anyone from this issuer chat there")
         return self
 
     @model_validator(mode="after")
@@ -160,7 +160,7 @@ class Issuer(_Section):
     def _has_a_use(self) -> Issuer:
         if not (self.audience or self.console):
             raise ValueError(
-                "the issuer has no use: name an audience for its tokens, or `console` for single sign-on"
+                "the issuer is incomplete: name an audience for its tokens, or `console` for single sign-on"
             )
         if self.console and not re.match(SECURE_URL, self.issuer):
             raise ValueError("`console` needs an issuer with an https URL; http is only for this machine")
@@ -168,7 +168,7 @@ class Issuer(_Section):
 
 
 class CredentialIssuer(_Section):
-    """An issuer of credentials whose agents are admitted, with the rights that they get (`credentials.py`)."""
+    """Another platform whose credentials are trusted, and the rights that its agents get here (`credentials.py`)."""
 
     issuer: Annotated[str, Field(pattern=r"^did:key:z6Mk[1-9A-HJ-NP-Za-km-z]{40,60}$")]
     # The URL of the issuer's gateway, which serves its revocation list. Plain http is allowed only for localhost, since an
@@ -183,7 +183,7 @@ class CredentialIssuer(_Section):
 
 
 class DidRule(_Section):
-    """A rule that admits agents which sign requests with their DID keys, with the rights that they get (`signatures.py`)."""
+    """Grants rights to external agents that sign their requests as the decentralized identifier `did` (`signatures.py`)."""
 
     # The DID of an agent or of a host. `did:wba:agents.partner.example` also covers all DIDs below it.
     did: Annotated[str, Field(pattern=r"^did:(wba|web|key):[A-Za-z0-9._%:-]{1,300}$")]
@@ -198,13 +198,13 @@ class DidRule(_Section):
 
 
 class Token(_Section):
-    """The name and version of a token's contract, which payers include in their signature (EIP-712)."""
+    """The name and version of a cryptocurrency token's contract, which payers include in their signature (EIP-712)."""
 
     name: Annotated[str, Field(min_length=1, max_length=100)]
     version: Annotated[str, Field(min_length=1, max_length=100)]
 
 
-# USDC, by network and contract (`default_assets.py` of x402 2.25).
+# The built-in currencies (USDC), by network and contract address. Source: `default_assets.py` of x402 2.25.
 TOKENS = {
     ("eip155:8453", "0x833589fcd6edb6e08f4c7c32d4f71b54bda02913"): Token(name="USD Coin", version="2"),
     ("eip155:84532", "0x036cbd53842c5426634e7929541ec2318f3dcf7e"): Token(name="USDC", version="2"),
@@ -231,7 +231,7 @@ class Payments(_Section):
     def _known_token(self) -> Payments:
         if self.token is None and (self.network, self.asset.lower()) not in TOKENS:
             raise ValueError(
-                "the token is not known for this `asset`: write `token: {name: …, version: …}` with the values of its contract"
+                "the token is not known for this `asset`: add `token: {name: …, version: …}` from the currency's contract"
             )
         return self
 
@@ -284,11 +284,11 @@ class Limits(_Section):
     # Requests without a valid key: enough for a person who mistypes, too few for a program that guesses.
     strangers_per_s: Annotated[float, Field(gt=0)] = 1.0
     all_strangers_per_s: Annotated[float, Field(gt=0)] = 50.0
-    streams: Annotated[int, Field(ge=1, le=500)] = 100  # Each open stream occupies a thread.
+    streams: Annotated[int, Field(ge=1, le=500)] = 100  # The limit on open streams; each uses a thread.
     # The limit on concurrent requests, including open streams (`overload.py`).
     requests_at_once: Annotated[int, Field(ge=1, le=1_000_000)] = 15_000
     chat_streams: Annotated[int, Field(ge=1)] = 12_000
-    # The default depends on the person's role (`chat_load.py`).
+    # The limit on one person's open chat streams. If it is None, the person's role decides (`chat_load.py`).
     chat_streams_per_person: Annotated[int, Field(ge=1)] | None = None
     request_bytes: Annotated[int, Field(ge=1_024)] = 8 * 2**20  # The default is the size limit of a message.
     call_s: Annotated[float, Field(gt=0)] = 300.0  # The time limit of a call. Longer work belongs in a run.

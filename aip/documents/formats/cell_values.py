@@ -45,7 +45,7 @@ _DAYS_MAX = 2_957_000  # The largest date value, in days, which falls in the yea
 
 
 class _Section(NamedTuple):
-    kind: str  # date, time, duration, percent, word or number
+    kind: str  # One of "date", "time", "duration", "percent", "number" and "word" (a format without digits).
     unit: str
     decimals: int
     # The characters of a format for identifiers, such as `000-0000`, in which "0" and "#" stand for digits.
@@ -193,7 +193,7 @@ def _section(pieces: list[str]) -> _Section:
     is_code = re.fullmatch(r"0{2,}|[^\W\d]+[-/_]0+|\(?[0#]+(?:\)?[- ]+[0#]+)+", shape) and not codes.strip(
         "0#"
     )
-    is_code = is_code and not re.fullmatch(r"[# ]+0", shape)  # These spaces are only thousands separators.
+    is_code = is_code and not re.fullmatch(r"[# ]+0", shape)  # A format like `# ##0` only groups thousands.
     decimals = (
         len(match[1]) if (match := re.search(r"\.(0+)", codes)) and not is_scaled and "^" not in codes else 0
     )

@@ -23,7 +23,7 @@ def markdown(data: bytes) -> str:
     try:
         # The format of a password-protected file cannot be detected, so pick any parser: each of them reports the encryption.
         kind = anydoc.format_from_bytes(data) or "docx"
-        # `ocr="hosted"` would upload the file.
+        # Refuse OCR, because the converter's hosted OCR would upload the file.
         return anydoc.to_markdown_bytes(data, kind, ocr="reject").strip()
     except anydoc.EncryptedError:
         raise Refusal("encrypted") from None

@@ -18,7 +18,7 @@ from aip.documents.formats.word_story import DEPTH_MAX, Parts, Properties, Story
 
 Modifiers = dict[int, bytes]
 
-# Indexes into the FibRgFcLcb97 structure of [MS-DOC].
+# The positions of these data structures in the file's table of offsets (FibRgFcLcb97 in [MS-DOC]).
 _STYLES, _MARGINS, _RUNS, _PARAGRAPHS, _FONTS, _PIECES, _LISTS, _LIST_USES = 1, 11, 12, 13, 15, 33, 73, 74
 # For each kind of note: its reference table, its text table, the size of a reference, and its story (Word's term for a text
 # flow).
@@ -52,7 +52,7 @@ _IN_TABLE, _ROW_END, _DEPTH, _INNER_CELL, _INNER_ROW, _TABLE, _HUGE = (
 _INHERITED = b"\x80"
 _OWN_STYLE = 0  # A pseudo-modifier for the paragraph's style. No real modifier has this code.
 _PARAGRAPH = {_OWN_STYLE: "pStyle", 0x460B: "numPr/numId", 0x260A: "numPr/ilvl", 0x2640: "outlineLvl"}
-# Maps the short codes of the Prm0 structure to full modifier codes.
+# Maps the short codes of formatting properties (Prm0 in [MS-DOC]) to their full codes.
 _SHORT = {
     0x0C: 0x260A,
     0x18: _IN_TABLE,
@@ -150,7 +150,7 @@ class _Doc:
         for at, (start, end) in enumerate(margins):
             kind = "footer" if at % 6 in (2, 3, 5) else "header"
             self._parts.add_margin(kind, self._story(starts[2] + start, min(starts[2] + end, starts[3])))
-        self._parts.add_margin("header", self._story(starts[7], starts[8]))  # The text boxes in headers.
+        self._parts.add_margin("header", self._story(starts[7], starts[8]))  # Add the headers' text boxes.
         return self._parts.document(mime, self._story(0, starts[1]), self._story(starts[6], starts[7]))
 
     def _pages(self, number: int) -> tuple[list[int], list[Modifiers]]:

@@ -21,7 +21,7 @@ CELLS_MAX = (
     # The maximum number of cells per grid, including empty ones. A small file can repeat a cell endlessly.
     12_000_000
 )
-LABEL_CHARS_MAX = 100  # A longer text is not repeated across merged cells.
+LABEL_CHARS_MAX = 100  # The maximum length of a label that is repeated in each cell of a merged range.
 SAMPLED_ROWS = 20  # The number of rows sampled to infer a column's type.
 DOUBTS_MAX = 5  # The maximum number of warnings about uncertain headers per sheet.
 
@@ -148,7 +148,7 @@ class Grid:
         return spans
 
     def _is_year_among_amounts(self, down: list[int], column: int) -> bool:
-        """Return whether a year-like number such as 2000, merged over the rows `down`, has an amount directly above or below."""
+        """Return whether the cell in `column` and the rows `down` has an amount above or below it, and so is probably no year."""
         near = [down[0] - 1, down[-1] + 1] if down[1:] and down[0] - 1 in self.rows else [down[0] - 1]
         return any(_is_amount(self.rows.get(row, {}).get(column, "")) for row in near)
 
@@ -193,7 +193,7 @@ class Grid:
             # Labels that end in a colon indicate a form, which has no header row.
             return True
         numbers = [text for text in cells.values() if _is_amount(text)]
-        # A header row may number its columns 1, 2, 3, for example for months.
+        # A row that counts 1, 2, 3 and so on is a header with numbered columns, such as months, and is not data.
         is_numbered = numbers[2:] and numbers == [str(index + 1) for index in range(len(numbers))]
         if is_numbered or min(cells) > min(self.rows[body[0]], default=0):
             return False

@@ -59,7 +59,7 @@ def _header(raw: str, omissions: Omissions) -> str:
 
 
 def _name(part: Message) -> str:
-    # Only the newer `EmailMessage` policy decodes all file name encodings in use.
+    # Copy the headers into an `EmailMessage`, because the older `Message` class cannot decode all encodings of file names.
     copy = email.message.EmailMessage()
     for key, text in part.raw_items():
         if key.lower() in ("content-type", "content-disposition"):

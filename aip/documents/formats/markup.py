@@ -12,7 +12,7 @@ from typing import NamedTuple
 from aip.documents.document import Document, LeftOut
 
 PLACES_MAX = 10  # The maximum number of locations named in one sentence about omissions.
-RED_MAX = 40  # The maximum number of red numbers listed in one sentence.
+RED_MAX = 40  # The maximum number of amounts in red type (possible losses) that one warning lists.
 CHECKED, UNCHECKED = "☒", "☐"
 UNKNOWN = "\ufffd"
 DELETED = "tracked deletion", "left out: the text is read with all changes accepted"
@@ -69,7 +69,7 @@ def is_red(colour: str) -> bool:
         return True
     if not re.fullmatch("#?[0-9a-fA-F]{6}", colour):
         return False
-    # Office themes use softer reds, such as C0504D.
+    # Accept a range of hues and shades, since Office themes use softer reds such as C0504D.
     hue, light, saturation = rgb_to_hls(*(byte / 255 for byte in bytes.fromhex(colour[-6:])))
     return min(hue, 1 - hue) < 12 / 360 and 0.28 < light < 0.66 and saturation > 0.44
 

@@ -183,7 +183,7 @@ class _OpenDocument:
                 for line in _rows(element):
                     row = self._row(line, row, grid, None)
                 yield from grid.table()
-            case "frame" if len(element):  # Later children repeat the content in other forms.
+            case "frame" if len(element):  # Read only the first child; the others are fallbacks for it.
                 if element[0].tag == "image" and (
                     description := element.findtext("desc") or element.findtext("title")
                 ):
@@ -320,8 +320,8 @@ class _OpenDocument:
                     addresses = re.sub(r"(?:'[^']*'|[^\s:.']*)\.", "", node.get("target-range-address", ""))
                     rules += self._rules(node.iterfind("condition"), areas_of(addresses))
                 case "table":
-                    # Read the rules in styles only if the sheet has no others, because LibreOffice writes each rule in both
-                    # places.
+                    # LibreOffice stores each conditional formatting rule twice, in the sheet and in a cell style. Read the
+                    # styles' copies only if the sheet has no rules.
                     for name, areas in () if rules else self._mapped.items():
                         rules += self._rules(self._styles["table-cell", name].iterfind("map"), areas)
                     apply_rules(rules, grid, node.get("name", ""), self._omissions)

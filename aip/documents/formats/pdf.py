@@ -26,7 +26,7 @@ from aip.documents.formats.pdf_lines import RIGHT_TO_LEFT, Rules, Word
 from aip.documents.formats.pdf_tables import pipe_table
 
 ARRANGED_CHARS_MAX = (
-    4_000_000  # About 1,500 pages. Later pages skip layout analysis, so that parsing ends in time.
+    4_000_000  # About 1,500 pages of text. Layout analysis stops after that, to avoid a timeout.
 )
 # The maximum number of path points read per page. A page with more is a map or a chart.
 PATH_POINTS_MAX = 50_000
@@ -289,7 +289,7 @@ class _Page:
         )
         for end in range(start + 1, stop):
             left, right, baseline = place(end)
-            # How far a character may overlap the previous one, as accents and ligatures do.
+            # `back` is how far a character may overlap the previous one, as accents and ligatures do.
             back = size / 3 if self.text[end] in ".," else size
             if not is_whole and not (abs(baseline - base) < size / 10 and -back < left - x1 < size / 3):
                 return end, x0, x1, base
@@ -307,7 +307,7 @@ class _Page:
             math.hypot(matrix.a, matrix.b) or 1
         )
         turn = round(quarters) % 4 if abs(quarters - round(quarters)) < 0.06 else _ASKEW
-        if size < 1:  # A Type 3 font has its own scale.
+        if size < 1:  # Type 3 fonts can report a tiny size, so measure the character instead.
             box = self._text.get_charbox(index, loose=True)
             size = max(1, box[2] - box[0] if turn % 2 else box[3] - box[1])
         return turn, round(size, 1), bool(_BOLD.search(name.value))
@@ -338,7 +338,8 @@ class _Page:
     def _field(self, widget: Any) -> str:
         """Return the value that a form field displays. A filled-in field is also recorded with its name."""
         kind = raw.FPDFAnnot_GetFormFieldType(self._form.raw, widget) if self._form else -1
-        if kind < 0:  # Tools that merge PDFs drop the form but keep its fields.
+        # PDF merging tools drop the form's definition, so read the field's name and value directly.
+        if kind < 0:
             name, value = (_string(raw.FPDFAnnot_GetStringValue, widget, key) for key in (b"T", b"V"))
         else:
             names = raw.FPDFAnnot_GetFormFieldAlternateName, raw.FPDFAnnot_GetFormFieldName

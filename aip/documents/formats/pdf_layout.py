@@ -104,7 +104,7 @@ class Layout:
                     ]
                     text, above = [], (table, lines[-1])
                     if any(table.header):
-                        # The table's continuation inherits its warnings.
+                        # Remember the table with its warnings, which also apply if it continues further on.
                         self._table = replace(table, doubts=tuple(dict.fromkeys(doubts)))
                 else:
                     text += lines
@@ -171,7 +171,7 @@ def _side_by_side(lines: list[Line], x: float) -> tuple[int, int]:
     if len(prose) < 3:
         return 0, 0
     first, last = 0, len(lines)
-    for at in range(1, len(lines)):  # Exclude page headers and footers, which follow or precede a wide gap.
+    for at in range(1, len(lines)):  # Skip page headers and footers: a wide gap separates them from the body.
         if lines[at].y - lines[at - 1].y > TABLE_PITCH * lines[at].size:
             first = at if at <= max(1, prose[0]) else first
             last = min(last, at) if at >= min(len(lines) - 1, prose[-1] + 1) else last
@@ -211,7 +211,7 @@ def _side_by_side(lines: list[Line], x: float) -> tuple[int, int]:
 
 
 def _runs(lines: list[Line]) -> Iterator[list[Line]]:
-    """Split the lines into groups, each of which may be a table."""
+    """Split the lines into consecutive groups: either a possible table, or a single line of text."""
     start = 0
     while start < len(lines):
         end = start + 1
@@ -224,7 +224,7 @@ def _runs(lines: list[Line]) -> Iterator[list[Line]]:
 
 
 def _is_above_a_name(line: Line, below: Line) -> bool:
-    """Return whether a line's only text aligns with one inner column header in the line below.
+    """Return whether `line` is a single text that aligns with a column header in `below`, other than the first or last.
 
     Text above the first or last column is more likely a title or a unit.
     """
@@ -296,7 +296,7 @@ def _has_facts(line: Line) -> bool:
 
 
 def _is_new_header(lines: list[Line], start: int, at: int) -> bool:
-    """Return whether a line is a new header that follows another table's rows, such as an invoice's address block."""
+    """Return whether line `at` is the header of a new table, rather than another row of the table that begins at `start`."""
     line, earlier = lines[at], lines[start:at]
     if _has_facts(line) or not any(map(_has_facts, lines[at + 1 : at + 3])):
         return False

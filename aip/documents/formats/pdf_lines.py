@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import groupby, pairwise
 from operator import attrgetter
 
-SPACE = 0.1  # A smaller gap does not separate words.
+SPACE = 0.1  # The smallest gap that separates two words, as a fraction of the font size.
 CELL_GAP = 0.7  # A wider gap separates cells; a space in a monospaced font is 0.6.
 NUMBER_GAP = 0.4  # A wider gap (in font sizes) separates two numbers. The space within 1 000 is at most 0.3.
 SAME_LINE = 0.4
@@ -235,7 +235,7 @@ def _cells(words: list[Word], rules: list[float]) -> list[Cell]:
                 groups[-1][-1] = longer
                 continue
             if word.text in ".," and before.text.isdigit() and before.x0 < word.x0:
-                # The separator was drawn after the digits, in the gap left for it.
+                # A decimal point or comma was drawn on top of its number. Compute where it belongs among the digits.
                 at = round(len(before.text) * ((word.x0 + word.x1) / 2 - before.x0) / (before.x1 - before.x0))
                 before.text = before.text[:at] + word.text + before.text[at:]
                 continue
@@ -272,7 +272,7 @@ def _is_apart(words: list[Word], place: int, gap: float) -> bool:
         and word.text.istitle()
     ):
         return False  # This is a double space after a sentence.
-    if CELL_GAP < gap < 2:  # In a justified line, the spaces are wide but all equal.
+    if CELL_GAP < gap < 2:  # Several equal, wide gaps are spaces in justified text, not gaps between cells.
         near = words[max(0, place - 3) : place + 3]
         alike = sum(abs((after.x0 - left.x1) / word.size - gap) < 0.04 for left, after in pairwise(near))
         return alike < 3 or not any(item.text.islower() for item in near)

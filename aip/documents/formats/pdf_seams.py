@@ -234,7 +234,7 @@ def _alignments(cell: Cell, line: Line) -> set[str]:
 
 
 def _names_values(line: Line, below: Line) -> bool:
-    """Return whether most values in the row `below` have a word above them in `line`, whatever its alignment."""
+    """Return whether `line` has text above most amounts in the row `below`, as a header row would."""
     words = [cell for cell in line.cells if not _NO_VALUE.fullmatch(cell.text)]
     named = [
         any(left.x1 < word.x0 < cell.x1 for word in words)
@@ -255,7 +255,7 @@ def _has_names(line: Line) -> bool:
 def _covers(line: Line, below: Line) -> bool:
     """Return whether `line` can be the header of the row `below`.
 
-    It can if it has a cell for each column, apart from the row label's, or if both lines are bold parts of one header.
+    `line` must have a cell for each column, though the first may be missing. Or both lines must be bold header lines.
     """
     has_no_label = line.cells[0].x0 > below.cells[0].x1
     is_upper = _has_names(below) and all(_font(row.cells)[0] for row in (line, below))
@@ -296,7 +296,7 @@ def _begins_grid(lines: list[Line], at: int, rules: Rules) -> bool:
 
 
 def _seam(table: Table, lines: list[Line], rules: Rules, above: Line | None) -> int:
-    """Return the index of the column where a second table seems to begin, or 0 if there is none."""
+    """Return the index of the column at which `table` seems to split into two side-by-side tables, or 0 if there is none."""
     columns, rows, header = table.columns, table.rows, table.header
     if len(columns) < 4 or len(rows) < 2:
         return 0
@@ -328,8 +328,8 @@ def _seam(table: Table, lines: list[Line], rules: Rules, above: Line | None) -> 
             or (is_text and (_has_captions(lines, above, table, at) or _has_other_font(left, right)))
         ):
             return at
-        # A text column after amounts may begin a second table. That needs more evidence, since it is also common within one
-        # table, as in Item, Quantity, Unit, Price.
+        # A text column to the right of an amount column may begin a second table. Require more evidence, since a single table
+        # often has this order too, as in Item, Quantity, Unit, Price.
         if is_text and at - 1 in amounts and max(amounts) > at and not amounts.issuperset(range(at)):
             is_wide = gaps[at - 1] > WIDE_GAP_MIN * max(gaps[: at - 1] + gaps[at:])
             totals = [text.partition(" ")[0] for text in (rows[-1][0], rows[-1][at])]
@@ -374,7 +374,7 @@ def _has_other_font(left: list[list[Cell]], right: list[list[Cell]]) -> bool:
 
 
 def _has_other_rows(left: list[list[Cell]], right: list[list[Cell]]) -> bool:
-    """Return whether the rows of the two sides alternate, or one side continues after the other has ended."""
+    """Return whether a table's `left` and `right` halves fill different rows: they alternate, or one half ends early."""
     kinds = "".join(
         "b" if first and other else "l" if first else "r"
         for first, other in zip(left, right, strict=True)

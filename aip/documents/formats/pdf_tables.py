@@ -20,7 +20,7 @@ from aip.documents.formats.pdf_lines import Cell, Line, Rules, is_amount
 
 HEADER_LINES_MAX = 8
 NAME_CHARS_MAX = 40  # The maximum number of characters of a column name quoted in a warning.
-WRAPPED_PITCH_MAX = 1.5  # The maximum distance between the lines of a wrapped name, in font sizes.
+WRAPPED_PITCH_MAX = 1.5  # The maximum line spacing within a column header that wraps, in font sizes.
 ASTRIDE_SHARE_MAX = 0.2  # A table is irregular if a larger share of its cells spans several columns.
 UNCLEAR_REACH = 'It is a guess which columns of a table the header "{}" stands above.'
 IRREGULAR = "A table or form is irregular, so a value may be in the wrong row or column."
@@ -92,19 +92,19 @@ def _widen(line: Line, after: Line, heads: list[Row], rules: Rules, columns: lis
     `heads` holds the header rows from `line` downwards, and its first row is changed in place. `after` is the next line.
     """
     row, below = heads[0], _merged(heads[1:])
-    first = 1 if len(columns) > 2 else 0  # The label column belongs to no group.
+    first = 1 if len(columns) > 2 else 0  # Headers that span columns never cover the row labels.
     reaches = {
         cell: [at for at, text in enumerate(_row(replace(line, cells=[cell]), columns, repeats=True)) if text]
         for cell, span in zip(line.cells, _spans(line), strict=True)
-        if span == (cell.x0, cell.x1)  # Skip cells whose span is already set by ruling lines on both sides.
+        if span == (cell.x0, cell.x1)  # A cell between two ruling lines already has its full width.
     }
     taken = [at for reach in reaches.values() for at in reach]
     underlines = rules.between(line.y, after.y - after.size / 2)
     repeated, unclear = _repeated(below), []
     names = [{row[at] for at in group} - {""} for group in repeated]
     if any(len(group) != 1 for group in names) or len(set[str]().union(*names)) < len(names):
-        # Repeating column names may be mere units, such as "EUR". They mark column groups only if each group has exactly one
-        # header above it, and these headers all differ.
+        # Column names may repeat only because they are units, such as "EUR". Treat the repeats as groups of columns only if
+        # each group has exactly one header above it, and these headers all differ.
         repeated = []
     for cell, reach in reaches.items():
         under = [
@@ -112,7 +112,7 @@ def _widen(line: Line, after: Line, heads: list[Row], rules: Rules, columns: lis
             for x0, x1 in underlines
             if x0 < cell.x0 + 1 and cell.x1 - 1 < x1 and x1 - x0 > cell.x1 - cell.x0 + line.size
             if abs(x0 + x1 - cell.x0 - cell.x1) < (x1 - x0) / 4
-            # The header must be centred on its underline, or start at the underline's left end.
+            # Use an underline only if the header text is centred on it or starts at its left end.
             or cell.x0 - x0 < line.size
         ]
         middle, is_plain = (cell.x0 + cell.x1) / 2, len(heads) == 2 and len(line.cells) == len(repeated)
@@ -175,9 +175,9 @@ def _is_tier(line: Line, after: Line, named: list[int], columns: range) -> bool:
 def _may_reach_further(
     cell: Cell, after: Line, reach: list[int], free: set[int], below: Row, is_apart: bool
 ) -> bool:
-    """Return whether the header `cell` may also span an adjacent column that has no header on this line (one in `free`).
+    """Return whether the header `cell` may also span a neighbouring column. `free` lists the columns that it could take.
 
-    Otherwise the cell is just the first line of its own column's wrapped name.
+    If not, `cell` is just the first line of a single column's header, which continues in the line `after`.
     """
     beside = [at for at in (reach[0] - 1, reach[-1] + 1) if at in free]
     name_below = below[reach[0]]
@@ -275,8 +275,8 @@ def _columns(lines: list[Line]) -> list[Span]:
         met = columns[hits[0] : hits[-1] + 1]
         left, right = min(met[0][0], span[0]), max(met[-1][1], span[1])
         if len(met) > 1:
-            # Do not merge two columns of amounts, such as debit and credit, even if no row fills both. Do not merge a long text
-            # with the amounts beside it either.
+            # Find the overlapped columns that hold amounts. They must not be merged with each other (as debit and credit might
+            # be), or with a long text.
             with_amounts = [col for col in met if any(col[0] <= x0 and x1 <= col[1] for x0, x1 in amounts)]
             if any(left < x0 and x1 < right for x0, x1 in gaps) or len(with_amounts) > (span in amounts):
                 continue
@@ -438,7 +438,7 @@ def _is_wrapped(lines: list[Line], place: int, row: Row, above: Row) -> bool:
 
 
 def _paired(table: Table, lines: list[Line]) -> Table:
-    """Merge a header-only column with an adjacent values-only column: they are one column, aligned differently."""
+    """Merge a column that has only a header with a neighbour that has only values, since they are one misaligned column."""
     columns, rows = list(table.columns), [table.header, *table.rows]
 
     def kind(at: int) -> str:

@@ -46,8 +46,7 @@ def _slide(package: Package, part: str, number: int, omissions: Omissions, share
     layout = package.first(part, "slideLayout")
     for template in filter(None, (layout, package.first(layout, "slideMaster"))):
         if template not in shared:
-            # A template's fixed text, such as "Amounts in thousands", is output only for the first slide that uses the
-            # template.
+            # Output a template's fixed text, such as "Amounts in thousands", only for the first slide that uses it.
             shared.add(template)
             fixed = (shape for shape in package.xml(template).iter("sp") if _role(shape) is None)
             texts = (text for shape in fixed for text in drawing.paragraphs(child(shape, "txBody")))

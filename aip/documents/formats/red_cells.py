@@ -21,7 +21,7 @@ from aip.documents.formats.markup import PLACES_MAX, Omissions, is_red
 CHECKS_MAX = 2_000_000
 CONDITIONAL, TABLE_STYLE = "Conditional formatting", "The style of a table"
 MAY_BE_RED = "Sheet {}: {} may show numbers of {} in red, which may mean a loss. The text does not show that."
-# The order matches the operator numbers in [MS-XLS] 2.4.42.
+# Keep this order: `.xls` files refer to these operators by position ([MS-XLS] 2.4.42).
 OPERATORS = {
     "between": "between",
     "notBetween": "not-between",

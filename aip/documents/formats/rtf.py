@@ -60,7 +60,7 @@ _SKIPPED = (
     "listtable",
     "listoverridetable",
 )
-# The optional groups (those that begin with `\*`) that this parser reads; it skips all others.
+# RTF marks optional `{…}` groups with `\*`. This parser reads the ones named here, and skips the others.
 _READ = (
     "fldinst",
     "formfield",

@@ -72,7 +72,7 @@ class _Word:
         self._part, self._fields = part, []
         blocks = [block for block in self._blocks(root) if block]
         if not all(field.is_result for field in self._fields):
-            raise ValueError("an unterminated field has swallowed the rest of the text")
+            raise ValueError("the text cannot be read completely: a Word field is never closed")
         return blocks
 
     def _margins(self, root: Element, kind: str) -> list[str]:
@@ -128,7 +128,7 @@ class _Word:
                 yield from self._children(node, *tags)
 
     def _blocks(self, element: Element) -> Iterator[str]:
-        runs: list[Run] = []  # Runs carried over from paragraphs whose end mark is deleted.
+        runs: list[Run] = []  # Text collects here across paragraphs if the break between them was deleted.
         for node in self._children(element, "p", "tbl", "altChunk", "sdt"):
             if node.tag == "p":
                 runs += self._runs(node, value(node, "pPr/pStyle"))
@@ -298,7 +298,8 @@ class _Word:
                 yield drawing.picture(child(element, "docPr").get("descr", ""))
             case "object":
                 self._omissions.count("embedded object")
-            case "floating":  # This tag comes from `.doc` files, which store the text of boxes separately.
+            # The `.doc` parser emits this tag for a floating shape, and reads its text separately.
+            case "floating":
                 self._omissions.count("floating object", "not read, apart from the text in boxes")
             case "imagedata":
                 self._omissions.count("picture")

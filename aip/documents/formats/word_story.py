@@ -35,7 +35,7 @@ class Story:
     def __init__(self) -> None:
         self._paragraph = Element("p")
         self._last: tuple[Properties, list[str]] | None = None
-        # The open cell's blocks at each depth.
+        # The paragraphs and tables of the cell being built, by table nesting depth (0 is outside tables).
         self._blocks: defaultdict[int, list[Element]] = defaultdict(list)
         self._cells: defaultdict[int, list[Element]] = defaultdict(list)
         self._edges: dict[Element, list[int]] = {}
@@ -116,7 +116,7 @@ def form_field(is_check_box: bool, result: int, entries: list[str]) -> Element:
 
 
 class Parts(Package):
-    """An in-memory substitute for a `.docx` archive. Its XML parts have plain names such as `document` and `styles`."""
+    """An in-memory substitute for a `.docx` archive. Its XML files have plain names such as `document` and `styles`."""
 
     def __init__(self) -> None:
         kinds = ("document", "styles", "numbering", "footnotes", "endnotes", "comments")

@@ -106,7 +106,7 @@ class Numbering:
         return self._abstracts.get(value(self._lists.get(id, NOTHING), "abstractNumId"), NOTHING)
 
     def next(self, looks: list[Element]) -> tuple[str, int]:
-        """Count the next list item, and return its label (such as "2.1") and its nesting depth.
+        """Advance the list counter for a paragraph, and return its label (such as "2.1") and its nesting depth.
 
         `looks` holds the paragraph's XML element, followed by the elements of its styles.
         """

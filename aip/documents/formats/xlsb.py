@@ -1,4 +1,4 @@
-"""Parses Excel's binary workbook (.xlsb), whose parts are records instead of XML. Record numbers follow [MS-XLSB] 2.3."""
+"""Parses Excel's binary workbook (.xlsb), a zip archive of binary records instead of XML. [MS-XLSB] 2.3 lists their types."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def _records(package: Package, part: str) -> Iterator[tuple[int, bytes]]:
     data, at = package.open(part).read() if part else b"", 0
     while at < len(data):
         head = []
-        for _ in ("kind", "size"):  # Both are varints with seven bits per byte.
+        for _ in ("kind", "size"):  # Each record begins with its type and size, as two varints.
             value = shift = 0
             while data[at] & 0x80:
                 value, shift, at = value | (data[at] & 0x7F) << shift, shift + 7, at + 1
