@@ -1,13 +1,13 @@
 """Records a call of a framework's tool, node or callback: its result, its changes to the context, and its model usage.
 
-    record          meaning
-    [READ]          READ is the result, in the form in which the model reads it.
+    stored record   meaning
+    [READ]          READ is the call's result, converted to the form that is sent to the model.
     [READ, MORE]    MORE is a dict with any of the keys below.
-    None            A replay runs the call again, and replays the calls within it.
+    None            No result is stored. A replay runs the call again, and replays the calls nested in it.
 
     key of MORE           value
-    value                 the result with its types
-    json                  a small result of the author's own classes as JSON, for policy rules
+    value                 the result, packed so that a replay restores its Python types
+    json                  the result as JSON for policy rules to read, if it is small and of user-defined classes
     raised                the exception that the call raised
     lost                  the reason why the result could not be recorded
     used                  the tokens and money spent
@@ -43,9 +43,9 @@ ATTRIBUTE = "aip_record"
 SHOWN_CHARS_MAX = 500  # The length of the human-readable preview of a result that is recorded with its types.
 FOR_RULES_BYTES_MAX = 64 * 1024
 _FRAMEWORKS = ("agents.", "langchain", "langgraph", "pydantic_ai", "aip.")
-# `as_read` returns `TYPED` to record a result with its types, or `AGAIN` to rerun the call in a replay.
+# An `as_read` callback returns `TYPED` to record a call's result with its Python types, or `AGAIN` to have replays rerun it.
 TYPED, AGAIN = NotImplemented, object()
-_RECORDABLE = "let it give data: JSON-like values, dataclasses or pydantic models, of up to a few MiB"
+_RECORDABLE = "use only recordable data: JSON-like values, dataclasses or pydantic models, of up to a few MiB"
 
 _RUNNING: ContextVar[RecordedCall | None] = ContextVar("aip_recorded_call", default=None)
 # Holds the function that writes to the channels of the running graph task.
@@ -61,7 +61,7 @@ def running_call(contexts: ContextRules) -> RecordedCall | None:
 
 
 class RecordedCall:
-    """One tool, node or callback call in one attempt. If `is_recorded`, its changes to the objects in `roots` are tracked."""
+    """One call of a tool, graph node or callback. If `is_recorded`, the call's changes to the objects in `roots` are tracked."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class RecordedCall:
         self.changes: CallChanges = contexts.of_call(name, what, roots, self.parent and self.parent.changes)
         self.used: Counter[str] = Counter()
         self.sent: list[Any] = []
-        self.raised: dict[str, Any] = {}  # The nested calls that raised (`raised_tools.py`).
+        self.raised: dict[str, Any] = {}  # The errors of nested tool calls, by digest of name and arguments.
         self.results: list[Any] = []  # Holds the result if the call ran in this attempt.
         self.failure: Exception | None = None
         self.is_tool = is_tool
@@ -103,7 +103,7 @@ class RecordedCall:
             return self._record(self.results[0]) if self._is_recorded else None
         except Exception as error:
             self.failure = error
-            vars(error).pop(ATTRIBUTE, None)  # The attribute may belong to a nested call.
+            vars(error).pop(ATTRIBUTE, None)  # Drop any metadata that a nested call attached to the error.
             if self.results or isinstance(error, ENDS_THE_ATTEMPT) or not (more := self._more()):
                 raise
             if self._can_carry(error, more):
@@ -117,7 +117,7 @@ class RecordedCall:
             self.changes.drop()
 
     def outcome(self, record: list[Any] | None, skipped: Callable[[dict[str, Any]], None]) -> Any:
-        """Return the call's result, whether it ran or was replayed. `skipped` receives the record of a replayed call."""
+        """Return the call's result, from this attempt or from `record`. A replay passes the recorded metadata to `skipped`."""
         if self.failure is not None:
             raise self.failure
         if self.results:
@@ -140,7 +140,7 @@ class RecordedCall:
         return value_of(more["value"])[0] if "value" in more else record[0]
 
     def replayed(self, error: BaseException, skipped: Callable[[dict[str, Any]], None]) -> None:
-        """Reapply the changes that the call made before it raised its recorded exception."""
+        """If the call was replayed, reapply the changes that it made before it raised `error`, which carries their record."""
         if self.failure is None and not self.results:
             self._restore(vars(error).pop(ATTRIBUTE, {}), skipped)
 
@@ -199,9 +199,9 @@ class RecordedCall:
 
 
 def _for_rules(result: Any) -> dict[str, Any]:
-    """Return `{"json": …}` with a small result as JSON, for policy rules to read, or else `{}`.
+    """Return `{"json": TEXT}` with `result` as JSON, for policy rules to read. Return `{}` if it is too large or not JSON.
 
-    Framework objects are left out, since they may represent errors.
+    A result that is or lists a framework's own object also gives `{}`, since such an object may represent an error.
     """
     from pydantic_core import to_json
 

@@ -1,8 +1,8 @@
 """Fits a framework's requests into the model's context window (`model_input/window.py`). The framework keeps all its messages.
 
 A `View` is the shortened request. It depends only on the messages and on the known window size (`Room`). A retry must build the
-same request, since a graph's recorded answers are looked up by the request's digest. But a retry skips the graph nodes that
-discovered the window size. So each task or agent loop records the size that it starts with.
+same request, since a graph's recorded answers are looked up by the request's digest. But a retry skips finished graph nodes,
+and so would not learn the window size that they learned. So each task or agent loop records the size that it starts with.
 
 The model's calls of `read_more` and of the tools for linked files (`model_input/reading_tools.py`) are answered here, and the
 framework never sees them.
@@ -24,7 +24,7 @@ from ..models.input.tool_list import ends_the_ask
 from ..models.input.window import FREED_PART, READ, READ_TOOL, Message, Window, room_bytes, size_bytes
 from ..runtime.durable.turn_keys import Scope
 
-# A request below this size is shortened only after the model refuses it. No step records the window size for it.
+# Requests up to this many bytes are shortened only if the model refuses them, so they need no recorded context window size.
 SMALL_BYTES = 8_192
 # Limits a model's consecutive calls of `read_more` and similar tools. The longest tool result has this many pages.
 READS_MAX = 50
@@ -39,19 +39,19 @@ class Room:
 
 @dataclass(slots=True)
 class Views:
-    """Creates the request views of one turn. `room` belongs to the agent and outlives the turn."""
+    """Fits each model request of one turn into the context window. `room`, the window's size, outlives the turn."""
 
     ctx: Context
     capped: Container[str]
     library: Library
     prompt: str = ""
     room: Room = field(default_factory=Room)
-    # The chat's first prompt. Only requests that begin with it show the model `greeting` and a notice of missing turns.
+    # The chat's first prompt. If a request starts with it, the model is also shown `greeting`, and told of any dropped turns.
     first_prompt: str | None = None
     has_gap: bool = False
     greeting: str = ""
     is_cut: bool = False  # Whether the latest answer hit the output token limit.
-    # The context window size known to each part of the turn, by scope name.
+    # The context window size that each concurrent branch of the turn works with, by the name of the branch's `Scope`.
     _rooms: dict[str, Room] = field(default_factory=dict)
     # The model's calls of reading tools such as `read_more`, with their results, by the id of the tool call that followed.
     _reads: dict[str, list[Message]] = field(default_factory=dict)
@@ -68,8 +68,8 @@ class Views:
         view = View(self, arguments, self._rooms.get(name, Room()), self._reads if scope.single else {})
         first = next((msg.get("content") for msg in arguments["messages"] if msg["role"] == "user"), "")
         if first == self.first_prompt:
-            # Omit the greeting if the recorded answer is looked up by the request's digest: earlier releases recorded their
-            # requests without a greeting, so the digests would not match.
+            # Omit the chat's greeting if a replay finds the recorded answer by the request's digest. Earlier AIP releases sent
+            # no greeting, so adding one would change the digest of a request that they recorded.
             view.begin_with(self.has_gap, self.greeting if scope.single else "")
         return view
 
@@ -77,8 +77,8 @@ class Views:
 class View:
     """One request, fitted to the context window.
 
-    `reads` holds the model's earlier calls of reading tools such as `read_more`, which the framework never saw. Each list of
-    calls and results is inserted before the tool call whose id is its key.
+    `reads` holds the model's earlier calls of tools that AIP answers itself, such as `read_more`, with their results. The
+    framework's history lacks those messages, so each list in `reads` is inserted before the tool call whose id is its key.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Limits of one turn: what a framework may do while it works for an AIP agent, and what ends it.
+"""Applies AIP's limits to a third-party agent framework, such as LangGraph, while that framework runs within one turn.
 
 Every call that leaves a framework passes through `TurnLimits`: requests to the plan's models (`chat`, `chat_stream`), calls to
 other agents (`call_tool`), and calls of the author's own tools (`own_tool`). Each is a message from this agent, so the guard,
@@ -9,7 +9,7 @@ AIP's hooks in each framework (`runtime/turns/frameworks.py`) get the `TurnLimit
 
     if a call to another agent …                                what the model receives
     is answered                                                 the answer
-    is refused (Denied, a breaker, a bulkhead)                  `refused: …`
+    is refused by the guard, a circuit breaker or a bulkhead    `refused: …`
     fails                                                       `error: …`
     exceeds a budget, is killed or cancelled, or is in doubt    nothing: the turn ends with that error
 
@@ -18,8 +18,8 @@ remembered: every later call raises it again, and the caller gets it regardless 
 hand-written capability calls the framework, without `agent_of`, the error ends only the outermost framework run (`Run`), and
 the capability may catch it.
 
-Frameworks keep only the fields of OpenAI's format. The extra fields that an endpoint expects back (`ExtraFields`) and the
-pictures returned by tools are stored here and added to the next request.
+Frameworks keep only the message fields of OpenAI's format. So `TurnLimits` stores the other fields that a model's endpoint
+expects back (`ExtraFields`), and the pictures that tools return, and adds both to the next request.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ def current_context() -> Context:
     turn = current_turn()
     if turn is None:
         raise UsageError(
-            "current_context() was called while no agent is answering",
+            "current_context() was called outside a turn, while no agent is answering",
             hint="call it from a tool or a node of an agent",
         )
     context: Context = turn.context
@@ -110,7 +110,7 @@ def current_turn_limits() -> TurnLimits:
     limits = governed_turn()
     if limits is None:
         raise UsageError(
-            "the plan's model was called outside an agent",
+            "the plan's model was called outside an agent's turn",
             hint="wrap the graph with `agent_of`, and call the resulting agent",
         )
     return limits
@@ -118,19 +118,19 @@ def current_turn_limits() -> TurnLimits:
 
 @dataclass(slots=True, eq=False)
 class Run:
-    """One run of a framework's agent or graph. `roots` holds the application's context objects of this and enclosing runs."""
+    """One execution of a framework's agent or graph. `roots` holds the context objects of this and enclosing executions."""
 
     turn: TurnLimits
     outer: Run | None
     roots: Sequence[Any]
-    is_first: bool  # Whether this run executes the top-level agent that `agent_of` wraps.
+    is_first: bool  # Whether this is the execution of the top-level agent that was passed to `agent_of`.
     number: int
     transaction: Transaction
     ended: AIPError | None = None
 
     @contextmanager
     def entered(self) -> Iterator[None]:
-        """Make this the current run for the enclosed code and the tasks that it starts."""
+        """Make this the current framework `Run` within the `with` block, and in the asyncio tasks that the block starts."""
         token = _RUN.set(self)
         try:
             yield
@@ -144,7 +144,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class RunModel:
-    """A plan model bound to one run. It provides the two methods that `openai_client` needs."""
+    """One of the plan's models, bound to a framework `Run`. It provides `chat` and `chat_stream`, which `openai_client` calls."""
 
     run: Run
     model: str
@@ -165,7 +165,7 @@ class NotRun(Exception):
 
 
 def timeless_digest(value: Any) -> str:
-    """Return a digest of an input that ignores message ids and today's timestamps, which differ in each attempt."""
+    """Return a digest of `value`. It ignores message ids and timestamps of today, since both differ in each attempt."""
     from pydantic_core import to_jsonable_python
 
     def bare(node: Any) -> Any:
@@ -228,19 +228,19 @@ class TurnLimits:
         self.earlier: list[Exchange] = []  # The earlier turns of the chat.
         self.state: dict[str, Any] = {}  # The state that the agent saved after the earlier turns.
         self.has_tools = True  # False if the caller set `tool_choice: none`.
-        self.approval = APPROVAL  # The approvers of the framework's approval requests.
-        # True if an earlier release of AIP began this work. That release recorded fewer kinds of calls, so a replay must not
-        # expect records of the others.
+        self.approval = APPROVAL  # Who may approve a tool call that the framework marks as needing approval.
+        # True if this work began under an older AIP release, which did not record a framework's handoffs, graph nodes and
+        # nested calls. A replay must then not expect records of those.
         self.is_older: bool = getattr(turn, "is_older", False)
         self.is_recorded = turn.is_durable and not self.is_older
         self.keeps_threads = (
-            # If true, the graph resumes from LangGraph's checkpointer, so its nodes are not recorded steps.
+            # If true, a retry resumes the graph from LangGraph's checkpointer, so AIP does not record the graph's nodes.
             False
         )
         self.asks_caller = False  # Whether a graph's interrupts become questions to the caller.
-        # The checkpointer threads that this attempt has written to.
+        # The LangGraph threads that this attempt has written to, as (checkpointer id, thread id, namespace).
         self.threads: set[tuple[Any, ...]] = set()
-        self.guarded: Counter[str] = Counter()  # How often each user-defined tool was submitted to the guard.
+        self.guarded: Counter[str] = Counter()  # The number of guard checks, by name of a user-defined tool.
         self.runs = 0  # The number of framework runs started so far.
         self.keys = turn.keys
         assert self.keys.task is not None
@@ -254,10 +254,10 @@ class TurnLimits:
             lambda: (call.raised for call in (self.running.lineage() if self.running else ())),
         )
         self._other_views: dict[str, Views] = {}
-        # For each tool call that the guard allowed in advance, the scopes that hold its idempotency keys, by the digest of the
-        # tool's name and arguments.
+        # The tool calls that the guard allowed before they ran. Maps the digest of a call's name and arguments to one `Scope`
+        # per allowed call, from which that call later gets its idempotency key.
         self._admitted: defaultdict[str, list[Scope]] = defaultdict(list)
-        # By call id: tool name, digest, enclosing call.
+        # The model's tool calls that were passed to user code: call id -> (tool name, digest of the call, enclosing call).
         self._handed: dict[str, tuple[str, str, RecordedCall | None]] = {}
         self._is_first_due = False
         self._workspace_order = asyncio.Lock()
@@ -267,7 +267,7 @@ class TurnLimits:
         return self.is_adapted and not self.model
 
     def activate(self) -> None:
-        """Install this object as the limits of the current `agent_of` turn."""
+        """Make this the current turn's `TurnLimits`, and mark the turn as that of a framework's agent wrapped by `agent_of`."""
         self.keys.adapter, self.is_adapted = self, True
 
     def run(self, context: Any, *others: Any) -> Run:
@@ -299,7 +299,7 @@ class TurnLimits:
 
     @contextmanager
     def unchanged_context(self) -> Iterator[None]:
-        """Fail the turn if the enclosed graph node changes the application's context object.
+        """Fail the turn if the graph node that runs in the `with` block changes the user's context object, `self.context`.
 
         A graph that resumes from its checkpointer skips finished nodes, so the change would be lost.
         """
@@ -327,14 +327,14 @@ class TurnLimits:
         return running_call(self.contexts)
 
     def go_on_from(self, earlier: list[Exchange]) -> None:
-        """Mark this as a chat turn that follows the `earlier` exchanges."""
+        """Mark this turn as part of a chat, whose previous prompts and answers are in `earlier`."""
         self.is_chat, self.earlier = True, earlier
         for message in model_messages(earlier):
             if message["role"] == "assistant" and has_extra(message):
                 self.extra_fields.add(message)
 
     def history(self) -> History:
-        """Return the earlier turns as chat completion messages without extra fields. Tool results include their tool's name."""
+        """Return the chat's history in OpenAI's message format, without vendor-specific fields. Tool results name their tool."""
         names, messages = {}, []
         for message in model_messages(self.earlier):
             plain = {"role": message["role"], "content": message["content"] or ""}
@@ -350,7 +350,7 @@ class TurnLimits:
         return messages
 
     def extra_of(self, answer: Any) -> dict[str, Any]:
-        """Return the extra fields that the endpoint expects back with this answer in later turns."""
+        """Return the vendor-specific fields of the model's `answer`, which later requests must send back with that answer."""
         stored = self.extra_fields.of({"text": answer, "tool_calls": []}) if isinstance(answer, str) else None
         return {name: value for name, value in (stored or {}).items() if name not in ("role", "content")}
 
@@ -567,7 +567,7 @@ class TurnLimits:
                     raise call.failure from call.failure.__cause__
                 if isinstance(error, StepsDiverged):
                     raise
-                # The tool raised `error.__cause__` in an earlier attempt, so raise that exception again.
+                # The tool did not run in this attempt: `error.__cause__` is its replayed exception, so raise that.
                 if not call.results and error.__cause__ is not None:
                     call.replayed(error.__cause__, self._skipped)
                     if may_have_acted(error):
@@ -652,9 +652,9 @@ class TurnLimits:
         scope: str = "",
         kind: str = CALLBACK,
     ) -> Any:
-        """Execute `run`, a graph node or callback, as a recorded step that is identified by `name` and call order.
+        """Execute `run`, a graph node or callback, as a recorded step. A replay finds the step by `name` and by call order.
 
-        `what` describes it in errors. `scope`, if given, replaces the step's name in the idempotency keys of its effects.
+        `what` names the step in errors. Its effects' idempotency keys are built from `scope`, or else from the step's name.
         """
         if not self.is_recorded:
             return await run()
@@ -710,7 +710,7 @@ class TurnLimits:
             self.stop(error)
 
     def stop(self, error: AIPError) -> NoReturn:
-        """End the work with this error, even if the author's code catches it."""
+        """Raise `error`, and remember it so that it ends the turn even if user code catches it."""
         self.keys.refusal = self.keys.refusal or error
         raise error
 
@@ -740,9 +740,9 @@ class TurnLimits:
         return self if self.is_adapted else run
 
     def _scope(self, arguments: Mapping[str, Any], run: Run | None) -> Scope:
-        """Return the `Scope` whose name identifies this model request, so that a replay finds the recorded answer.
+        """Return the `Scope` under whose name a model request is recorded, so that a replay finds the recorded answer.
 
-        The name ignores system messages, which may contain a timestamp.
+        The name does not depend on the system messages in `arguments`, since those may contain a timestamp.
         """
         here = self.keys.scope()
         if self._is_one_loop and not here.name and (self.is_older or (run is not None and run.is_first)):
@@ -796,7 +796,7 @@ class TurnLimits:
     def _address(self, model: str) -> str:
         if not model and self.is_adapted:
             raise UsageError(
-                "this agent called a model of the plan, but is not configured with one",
+                "this agent called a model of the plan, but has no `model` in its configuration",
                 hint="name one of the plan's models: `model: writer`",
             )
         return model if "/" in model or model.startswith("models.") else f"models.{model or 'writer'}"

@@ -101,9 +101,9 @@ class TurnLoop:
         return _result(self._submit(work))
 
     def around(self, function: Callable[[], Any], work: Callable[[Later], Coroutine[Any, Any, T]]) -> T:
-        """Run the coroutine `work(callback)` on the turn's event loop, and block until it ends.
+        """Run `work(callback)` on the turn's event loop, and block the calling thread until that coroutine ends.
 
-        Awaiting `callback()` runs `function` in the blocked thread, where it would also run without AIP.
+        When `work` awaits `callback()`, `function` runs in the calling thread, as it would without AIP.
         """
         calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 
@@ -160,7 +160,7 @@ def _result(waiting: concurrent.futures.Future[T]) -> T:
         return waiting.result()
     except (
         concurrent.futures.CancelledError
-    ):  # Unlike asyncio's, this class is an `Exception`, which user code would catch.
+    ):  # Unlike `asyncio.CancelledError`, this error is caught by a user's `except Exception`, so replace it.
         raise CutOff from None
 
 

@@ -77,7 +77,7 @@ class _Request:
     def __init__(self, turn: TurnLimits, resource: Any, options: Json) -> None:
         self.turn, self.resource, self.options = turn, resource, options
         self.name = str(options.get("model", "")).removeprefix("models/")
-        self.why = UNSERVED  # The reason to report if no model of the plan serves this request.
+        self.why = UNSERVED  # Why the request bypasses the guard, if none of the plan's models answers it.
         self.vectors: list[list[float]] = []
         self.tokens = 0
 
@@ -95,12 +95,12 @@ class _Request:
         return self.reply(send)
 
     def report(self) -> None:
-        """Refuse the request if ungoverned calls are forbidden. If they are allowed, it is reported later, when it is sent."""
+        """Raise if calls that bypass the guard are forbidden. Otherwise do nothing: the bypass is reported when it is sent."""
         if is_refusing(self.turn):
             ungoverned(self.turn, f"model {self.name}", self.why, of_framework=False)
 
     def can_wait(self, *, is_async: bool) -> bool:
-        """Return whether the caller can wait for its turn's event loop. If not, store the reason in `why`."""
+        """Return whether the calling code can wait for work on the turn's event loop. If not, store the reason in `self.why`."""
         task, loop = self.turn.keys.task, self.turn.loop
         if task is None or task.done():
             self.why = "the turn that has started its task or thread has ended"
@@ -130,8 +130,8 @@ class _Request:
 
 async def _embed(turn: TurnLimits, model: str, arguments: Json) -> Any:
     turn.check()
-    # Compute the digest before the budget `limit` is added. That limit depends on the order of parallel calls, so it could
-    # differ in a replay.
+    # Compute the request's digest before the remaining budget is added as `limit`. That amount depends on the order of parallel
+    # calls, so a replay could get another digest and miss the recorded answer.
     scope = Scope(turn.keys.numbered(f"{EMBED}.{digest(model, arguments)}"), single=True)
     if limit := turn._request({"messages": []}).get("limit"):
         arguments = {**arguments, "limit": limit}
@@ -157,8 +157,8 @@ class _OpenAIRequest(_Request):
         return self.resource._client
 
     async def plan_model(self) -> Served | None:
-        # Under `aip/v1`, a request whose client has a real API key is not redirected to a plan's model merely because the model
-        # names match. Redirected answers are recorded, and the vectors might be too large for that.
+        # Under `aip/v1`, a client with a real API key keeps calling the vendor, even if one of the plan's models has the same
+        # name. The answers of a plan's model are recorded, and the vectors might be too large to record.
         key = self.client.api_key
         is_shared = self.turn.keys.is_explicit and key == os.environ.get("OPENAI_API_KEY")
         is_named = is_shared or key == PLACEHOLDER or is_refusing(self.turn)

@@ -56,7 +56,7 @@ class Format:
 
 
 def _chat_message(message: Json) -> Json:
-    """Return a message without the fields that the SDK added to an earlier answer."""
+    """Return a chat message without the null and SDK-only fields that it has if it was copied from an earlier response."""
     fields = {name: value for name, value in message.items() if value is not None or name == "content"}
     if calls := fields.pop("tool_calls", None):
         fields["tool_calls"] = [
@@ -124,7 +124,8 @@ class Responses(Format):
             for call in answer["tool_calls"]
         ]
         reply, usage, history = self._response(output), answer["usage"], list(self._said)
-        if not self._body.get("stream"):  # A stream keeps the id that it sent before the answer was known.
+        # A streamed response has already sent its id, which must not change.
+        if not self._body.get("stream"):
             reply["id"] = RESPONSE_ID + self._id(answer)
         for item in output:
             _add_item(history, item)
@@ -340,7 +341,7 @@ def _block_part(block: Json) -> Json:
 
 
 def _input(call: Mapping[str, Any]) -> Json:
-    """Parse the arguments of a tool call. Anything but a JSON object becomes `{"arguments": TEXT}`, as the guard saw it."""
+    """Parse a tool call's arguments. Text that is not a JSON object becomes `{"arguments": TEXT}`, the form the guard checked."""
     try:
         parsed = json.loads(call["arguments"] or "{}")
     except (ValueError, RecursionError):

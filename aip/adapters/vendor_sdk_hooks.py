@@ -1,9 +1,9 @@
-"""Routes the requests of the vendors' own SDKs through the plan's models, or reports them as ungoverned.
+"""Routes the requests of the vendors' own SDKs through the plan's models, or reports that they bypass the guard.
 
     request of `openai` or `anthropic` within a turn          what happens to it
-    Its model matches the `serves:` of a plan's model.        The plan's model answers it.
-    Its model has the same name as a plan's model.            The plan's model answers it, with the exceptions below.
-    A framework's hook has already reported its model.        It is sent to the vendor unchanged.
+    It names a model listed in a plan model's `serves:`.      The plan's model answers it.
+    It uses the same model name as one of the plan's models.  The plan's model answers it, with the exceptions below.
+    A framework's hook has already reported this bypass.      It is sent to the vendor unchanged.
     Any other request, and every request of `litellm`.        It is refused, or reported and sent unchanged (`ungoverned.py`).
 
 A request that matches only by model name still goes to the vendor in two cases: the client has its own API key, whose account
@@ -40,14 +40,14 @@ from .turn_limits import TurnLimits, governed_turn
 from .ungoverned import is_refusing, passed_models, ungoverned
 from .vendor_formats import FORMATS, RESPONSE_ID, Format
 
-# Modules on the call stack that show that a request comes from a framework. AIP's LangChain hook sees every request to a chat
-# model, whereas its hooks in other frameworks see only the requests of their agents.
+# A request comes from a framework if one of these modules is on the call stack. LangChain is listed separately: AIP's hook sees
+# all requests of its chat models, whereas in the other frameworks AIP sees only the requests that agents make.
 LANGCHAIN_MODELS = "langchain_core.language_models.chat_models"
 LANGCHAIN_IN_THREAD = ("_generate", "_stream")  # A model without async methods runs these in a thread.
 OTHER_MODELS = ("agents.models.", "agents.extensions.models.", "pydantic_ai.models.", "litellm.")
 
 _REPLY: ContextVar[Any] = ContextVar("reply_of_plan")
-# For each turn, maps the id of each earlier response to the conversation up to that response.
+# Resolves OpenAI's `previous_response_id`: for each turn, maps a response's id to the messages up to that response.
 _responses: WeakKeyDictionary[TurnLimits, dict[str, Any]] = WeakKeyDictionary()
 
 
@@ -274,8 +274,8 @@ class _Request:
         """
         if self._previous.startswith(RESPONSE_ID):
             raise UsageError(
-                "previous_response_id names an answer of the plan's model, which the vendor does not know, and the plan's model "
-                f"cannot serve this request: {self.why}",
+                "the vendor cannot serve this request, as `previous_response_id` names an answer of the plan's model; that model "
+                f"cannot serve it either: {self.why}",
                 hint="send the whole conversation as `input`; a response id is valid only in the turn and step that got it",
             )
         what = f"model {self._model}" if self._model else f"{self._sdk} {self._endpoint}"

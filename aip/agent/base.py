@@ -49,7 +49,7 @@ class Agent:
     keeps_conversation: ClassVar[bool] = False
     # Whether the agent stores sensitivity labels (`ctx.data_labels()`) with its data itself, so that AIP need not track them.
     tracks_labels: ClassVar[bool] = False
-    # With "plain", steps and effects return dicts, lists and strings, as calls do, instead of their functions' own types.
+    # "typed": `ctx.step` and `ctx.effect` return their function's own types. "plain": they return dicts, lists and strings.
     step_results: ClassVar[Literal["typed", "plain"]] = "typed"
     capabilities: ClassVar[Mapping[str, Capability]] = {}
     # The type of the agent's configuration in a plan: a pydantic model, or any type that pydantic can validate.
@@ -82,7 +82,8 @@ class Agent:
                     raise UsageError(f"{cls.__name__} has two capabilities named {spec.name!r}")
                 specs[spec.name] = spec
         cls.capabilities = specs
-        for spec in specs.values():  # An undecorated override keeps the capability's effect and approval.
+        # Wrap overrides that lack `@capability` too, so that effect and approval still apply.
+        for spec in specs.values():
             method = inspect.getattr_static(cls, spec.method, None) if spec.terms.is_guarded else None
             if not hasattr(method, "__aip_function__") and (wrapped := guarded(method)) is not method:
                 setattr(cls, spec.method, wrapped)
@@ -183,7 +184,7 @@ def _doc_of(kind: type[Agent]) -> str:
 
 
 def _capability_doc(kind: type[Agent], spec: Capability) -> str:
-    """Return a capability's description. One inherited from a built-in class begins with the docstring of the subclass `kind`."""
+    """Return a capability's description. It begins with the docstring of `kind` if the capability is inherited from AIP."""
     authors = _doc_of(kind) if _is_ours(spec.owner) and not _is_ours(kind) else ""
     if not authors:
         return spec.doc

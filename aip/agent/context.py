@@ -58,7 +58,7 @@ U = TypeVar("U")
 
 # Valid step names. They become part of idempotency keys, which go into headers.
 STEP = re.compile(r"[A-Za-z0-9_.:-]{1,100}\Z")
-# The name and key of the innermost `ctx.effect` whose function is running.
+# `NAME:IDEMPOTENCY_KEY` of the innermost `ctx.effect` call whose function is running, or "" outside of effects.
 ENCLOSING_EFFECT: ContextVar[str] = ContextVar("aip_enclosing_effect", default="")
 
 
@@ -102,7 +102,7 @@ class Context:
         return self._turn.idempotency_key
 
     def key(self, *parts: str | int | UUID | date | Enum) -> str:
-        """Build an idempotency key from `parts`. It belongs to the current message or task, and is the same in every attempt.
+        """Build an idempotency key from `parts`, specific to the current message or task and equal in all its attempts.
 
             await ctx.effect("charge", pay, 10, key=ctx.key(month))
 
@@ -137,7 +137,7 @@ class Context:
     def data_dir(self) -> Path:
         """The folder for the agent's own files, such as an SQLite database. It outlasts runs and updates.
 
-        The plan names it: `agents: {clerk: {use: …, data: books}}`. Raises `UsageError` for an agent without one.
+        The plan names the folder with `data:`, as in `agents: {clerk: {use: …, data: books}}`. Else raises `UsageError`.
         """
         return self._turn.data_dir()
 
@@ -163,7 +163,7 @@ class Context:
             target: An address (`type/key`) or a name in this run's plan. With None the registry picks a live agent.
             timeout_s: Seconds; by default `limits.call_timeout_s` (60). Never longer than this turn has left.
             idempotency_key: Becomes the receiver's `ctx.idempotency_key`. Pass the same key in a retry; `ctx.key` builds one.
-                Under `aip/v2`, an identical call repeated without a key stops the work before the receiver performs an effect.
+                Under `aip/v2`, repeating an identical call without a key stops this work before the receiver performs an effect.
 
         Raises:
             AgentFailed: The receiver's code raised. An `AIPError` arrives as its own class.
@@ -348,7 +348,7 @@ class Context:
         return await (self.step("aip.state", current) if self._turn.is_durable else current())
 
     def handling(self, *errors: type[AIPError]) -> AbstractContextManager[None]:
-        """Let durable code catch these errors, which would otherwise suspend the work.
+        """Let durable code catch `errors` within a `with` block. Elsewhere, these errors suspend the work.
 
             with ctx.handling(aip.EffectInDoubt):
                 try:
@@ -361,7 +361,7 @@ class Context:
         """
         if not errors or not all(isinstance(kind, type) and issubclass(kind, AIPError) for kind in errors):
             raise UsageError(
-                "handling() takes classes of AIP's errors, and got none or something else",
+                "handling() got no argument, or one that is not a subclass of `AIPError`",
                 hint="pass a class such as `aip.EffectInDoubt`",
             )
         return self._turn.keys.handling([kind.code for kind in errors])
@@ -503,7 +503,7 @@ class Context:
                     return answer if adapter is None else validated(adapter, answer, "the answer")
                 except InvalidPayload as wrong:
                     problems = wrong.message
-            # Change text and name, so the invalid answer is not reused.
+            # Ask again with a new text and no name: otherwise the stored invalid answer would match the question again.
             prompt, name = f"{text} ({problems})", ""
 
     async def sample(self, prompt: str, *, system: str = "", tokens_max: int = 1_000, name: str = "") -> str:
@@ -522,7 +522,7 @@ class Context:
         question = Question(kind="sample", text=prompt, system=system, tokens_max=tokens_max, name=name)
         answer = await self._turn.ask_caller(question)
         if not isinstance(answer, str):
-            raise InvalidPayload(f"the answer of the caller's model is a {type(answer).__name__}, not a text")
+            raise InvalidPayload(f"the caller's model answered with a {type(answer).__name__}, not a text")
         return answer
 
     async def roots(self) -> list[dict[str, Any]]:
@@ -563,15 +563,15 @@ class Context:
     async def checkpoint(self, state: Any) -> None:
         """Persist the agent's state for the next activation; returns when it is in the journal.
 
-        Durable code uses `update` instead. Under `aip/v1` it may also call this method, as a step that a replay does not
-        repeat.
+        Durable code should use `update` instead. Under `aip/v1` durable code may still call `checkpoint`, which is then a
+        recorded step that a replay skips.
 
         Args:
             state: Any value that a message can carry. It replaces the last checkpoint, and comes back as `ctx.restored`.
 
         Raises:
             InvalidPayload: The state cannot be serialised, or exceeds `limits.payload_bytes_max` or `checkpoint_bytes_max`.
-            Fenced: A newer incarnation of this agent exists.
+            Fenced: This agent has since been started elsewhere, so this outdated instance may not save.
         """
         from ..runtime.durable.state_marks import marked
 
@@ -608,7 +608,7 @@ class Context:
     async def effect(self, name: str, action: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T: ...
     @overload
     async def effect(self, name: str, action: Mapping[str, Any], **options: Unpack[EffectOptions]) -> Any: ...
-    # If a call has both options and function keywords, only its positional arguments are type-checked.
+    # The remaining overloads cover calls that mix effect options with the function's keywords, and do not check those keywords.
     @overload
     async def effect(
         self, name: str, action: Callable[..., Any], *, key: str | None, **kwargs: Any
@@ -667,9 +667,9 @@ class Context:
         Args:
             name: The connector of a request. With a function, a name of your choice, under which people see the effect.
             action: The request for the connector, or the function that performs the effect.
-            args: With `kwargs`, the arguments of the function. They are recorded, and a repeat stops if they differ.
+            args: With `kwargs`, the arguments of the function. They are recorded, and a retry stops if they differ.
             key: The idempotency key, as from `ctx.key`. This agent does not repeat an effect with the same key for 90 days.
-                Without a key, a second effect with the same name and arguments stops the work (docs/concepts/effects.md).
+                Without a key, a second effect with the same name and arguments stops this work (docs/concepts/effects.md).
             idempotent: Whether the function may run again when its outcome is unknown.
             timeout_s: Seconds. By default a function has the rest of this turn, and a request `limits.call_timeout_s` (60).
             kwargs: The function's keyword arguments. A request takes none.
@@ -696,7 +696,7 @@ class Context:
             if not callable(action):
                 return await self._turn.ask_effect(name, action, key, timeout_s)
 
-            is_own = action is own  # If not, `action` only checks the outcome of an earlier effect.
+            is_own = action is own  # False if `action` is a substitute that checks an earlier effect.
 
             async def record(function: Callable[[], Any]) -> Any:
                 outer = ENCLOSING_EFFECT.get()
@@ -710,7 +710,7 @@ class Context:
 
             if self._turn.is_durable:
                 return await record(action)
-            # A durable turn may have stored a packed result.
+            # The result needs unpacking if an earlier, durable turn performed this effect and stored it with its types.
             from ..runtime.transcripts.typed_values import unpack
 
             return unpack(await keys.rules.unrecorded(name, action, key, record))
@@ -806,7 +806,7 @@ class Context:
         await self._turn.add_tasks(tasks)
 
     async def data_labels(self, *more: str) -> Sequence[str]:
-        """Add the labels `more`, such as `pii`, to this turn's answer. Return all labels that the run or conversation has seen.
+        """Add sensitivity labels (`more`), such as `pii`, to this turn's answer. Return all labels of the run or conversation.
 
         Policies can test labels. But labels stay with the run, or with the conversation if there is no run, and do not follow
         stored data. So an agent that stores data for others should store the labels too, and pass them on to its readers.
@@ -865,7 +865,7 @@ class Context:
 
 
 def _unbroken(turn: Turn) -> Turn:
-    """Return the turn, or raise the error of its earlier violation of an `aip/v2` rule, even if user code caught that error.
+    """Return `turn`, unless it has broken an `aip/v2` rule. Then raise that error again, since user code may have caught it.
 
     Durable turns are skipped, since the code that records their steps makes this check.
     """
@@ -886,7 +886,7 @@ def _bound(
 
 
 def _has_no_effects(target: str | None, capability: str) -> bool:
-    """Return whether a call is free of effects: it goes to a model, or only starts or describes an agent."""
+    """Return whether a call cannot have side effects: it goes to a model, or to a built-in `aip.*` capability."""
     from ..runtime.durable.asked import kind_of
 
     return capability.startswith("aip.") or kind_of(target or "", capability) == "model"
@@ -938,5 +938,5 @@ class Reservation:
 def _whole(amounts: Mapping[str, int], what: str) -> dict[str, int]:
     for unit, amount in amounts.items():
         if not isinstance(amount, int) or isinstance(amount, bool) or amount < 0:
-            raise UsageError(f"{what}({unit}={amount!r}): amounts are whole numbers of the unit, 0 or more")
+            raise UsageError(f"{what}({unit}={amount!r}): the amount must be an integer, 0 or more")
     return dict(amounts)

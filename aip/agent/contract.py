@@ -131,7 +131,8 @@ class Capability:
     _gives_files: bool = False
     _is_for_model: bool = False
     _defaults: Mapping[str, Any] = field(default_factory=dict)  # Parameter defaults other than `Field`s.
-    _is_explicit: bool = False  # True in a copy that `for_model` made for an `aip/v2` agent.
+    # Whether the rules of `aip/v2` apply. Only `for_model` sets this, in its copy.
+    _is_explicit: bool = False
 
     @classmethod
     def of(cls, owner: type, method: str, function: Callable[..., Any], mark: Mark) -> Capability:
@@ -141,7 +142,9 @@ class Capability:
         elif inspect.iscoroutinefunction(function):
             kind = "async"
         elif inspect.isgeneratorfunction(function):
-            raise UsageError(f"{owner.__name__}.{method}: write a streaming capability as an async generator")
+            raise UsageError(
+                f"{owner.__name__}.{method}: a synchronous generator cannot stream; use `async def`"
+            )
         else:
             kind = "sync"
         context_parameter = None

@@ -45,10 +45,10 @@ def files_in(value: Any) -> list[File]:
 
 
 def bytes_as_links(arguments: Any) -> tuple[Any, list[File]]:
-    """Replace each file that was sent as bytes with a link. Return the new arguments and the files.
+    """Replace each file whose bytes are inline in `arguments` with a link. Return the new arguments and the replaced files.
 
-    This prepares a call for an approver when the receiver's parameter types are unknown. All other values are kept, including
-    extra fields in the object that holds a file's bytes.
+    An approver is shown the result if the receiver's parameter types are unknown. All other values are kept, including any
+    extra fields of the dict that held a file's bytes.
     """
     files: list[File] = []
 
@@ -80,7 +80,7 @@ def bytes_as_links(arguments: Any) -> tuple[Any, list[File]]:
 
 
 async def load_files(turn: Turn, value: Any) -> None:
-    """Load the content of the files in `value` that arrived as links. All files count as untrusted input."""
+    """Load the content of each file in `value` that is only a link. Any file marks the turn as having read untrusted input."""
     for file in files_in(value):
         if is_link(file):
             load(file, *(await turn.read_file(file.link, True))[:2])
@@ -89,7 +89,7 @@ async def load_files(turn: Turn, value: Any) -> None:
 
 
 async def answer_with_files(turn: Turn, answer: Any, is_effect: bool = False) -> Any:
-    """Replace the answer's files with links if the caller is an agent, so that no record holds their bytes.
+    """If the caller is an agent, store the files in `answer` and replace them with links, to keep their bytes out of journals.
 
     Other callers get the files themselves.
     """

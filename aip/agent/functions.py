@@ -42,7 +42,7 @@ def add_functions(kind: type[Agent], tools: Any) -> None:
     """Turn the functions in a class's `tools` into capabilities. They replace those inherited from a base class's `tools`."""
     if isinstance(tools, str) or inspect.isfunction(tools):
         if tools and (isinstance(tools, str) or "self" not in inspect.signature(tools).parameters):
-            raise UsageError(f"{kind.__name__}.tools is not a list", hint="write tools = [one, another]")
+            raise UsageError(f"{kind.__name__}.tools is not a list", hint="write `tools = [search, fetch]`")
         return
     specs = {name: spec for name, spec in kind.capabilities.items() if not spec.is_function}
     for tool in tools if isinstance(tools, Collection) else ():
@@ -58,7 +58,9 @@ def add_functions(kind: type[Agent], tools: Any) -> None:
         name = _mark_of(tool).name or capability_name(own_name)
         rename = 'name it: aip.capability("its_name")(function)'
         if not CAPABILITY.match(name) or name == "lambda":
-            raise UsageError(f"{kind.__name__}.tools: {own_name} is not a valid name for a tool", hint=rename)
+            raise UsageError(
+                f"{kind.__name__}.tools: `{own_name}` is not a valid name for a tool", hint=rename
+            )
         if name in specs:
             raise UsageError(f"{kind.__name__} has two capabilities named {name!r}", hint=rename)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
@@ -95,7 +97,7 @@ def _as_method(thing: Any, name: str) -> Any:
     try:
         signature, hints = inspect.signature(thing), typing.get_type_hints(inner, include_extras=True)
     except (NameError, ValueError) as error:
-        raise UsageError(f"{name}: {error}", hint="define the types of its parameters before it") from None
+        raise UsageError(f"{name}: {error}", hint="define its parameter types above the function") from None
     method: Any
     if inspect.isasyncgenfunction(outer):
 

@@ -4,11 +4,11 @@ A capability is *guarded* if it has `effect` or `approval`. The table shows how 
 Under `aip/v2` only the first row applies, and the other calls raise `UsageError`.
 
     kind of call                                       what happens
-    A call outside of a turn, or within the            The function runs directly. This covers `super()`.
-    capability's own call
-    A call of an async capability of the turn's agent  It becomes `ctx.call_own`. The result and an exception keep their types.
-    Any other call (it cannot wait or be recorded)     The function runs directly, unless it needs an approval, or a rule would
-                                                       stop or count it. Then it raises `UsageError`.
+    A call outside a turn, or one that is part of an   The function runs directly.
+    authorised call, such as a `super()` call
+    A call of an async capability of the turn's agent  It becomes `ctx.call_own`. Results and exceptions keep their types.
+    Any other call (it cannot wait or be recorded)     It raises `UsageError` if it needs an approval, or if a policy rule would
+                                                       stop or count it. Otherwise the function runs directly.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from .context import ENCLOSING_EFFECT, Context, turn_of
 Capability = Any  # The real class cannot be imported: `contract.py` imports this module.
 
 PACKED_ERROR_CHARS_MAX = (
-    8_000  # The longest text that error details can hold. A larger exception arrives as `AgentFailed`.
+    8_000  # Limits a packed exception. Callers get `AgentFailed` instead of a larger one.
 )
 _KEY = re.compile(rf"{re.escape(METHOD_CALL)}[0-9a-f]{{16}}-\d+(~\d+)?\Z")
 
 
 class _Admitted(NamedTuple):
-    """An authorised call of a capability with an effect or approval. `entered` lists the functions that the call has entered."""
+    """An authorised call of a capability with an effect or approval. `entered` lists the method and `super()` methods it ran."""
 
     turn: Any
     spec: Capability
@@ -125,7 +125,7 @@ def _in_place(call: _Call | None) -> Iterator[None]:
         return
     if not call.is_admitted:
         call.check()
-    # Extend the list of entered functions, so that a `super()` call counts as part of this call but recursion does not.
+    # Add the function to `entered`. Entering it again is recursion and is checked anew; a `super()` method is not in the list.
     outer = _ADMITTED.get()
     entered = outer.entered if outer and call.is_admitted else ()
     token = _ADMITTED.set(call.spec and _Admitted(call.turn, call.spec, (*entered, call.function)))
@@ -211,7 +211,7 @@ class _Call:
             return None  # The caller runs in another thread, with an event loop other than the turn's.
         resolved = getattr(type(turn.instance), spec.method)
         if not spec.is_function and inspect.unwrap(resolved) is not inspect.unwrap(self.function):
-            return None  # `ctx.call_own` would run a subclass's override instead of this function.
+            return None  # `ctx.call_own` dispatches by name, so it would run a subclass's override instead.
         arguments = self._arguments(with_defaults=False)
         with suppress(AIPError, ValueError):  # Comparing arrays raises `ValueError`.
             bound = spec.bind(codec.decode(codec.encode(arguments)))  # This may add default values.
@@ -221,7 +221,7 @@ class _Call:
 
     @property
     def _has_older_steps(self) -> bool:
-        """Whether an older release of AIP began this work, and may have recorded the method's steps as the caller's own."""
+        """Whether an older AIP release began this work, and may have recorded the steps inside this method as its caller's."""
         takes_context = self.spec is not None and self.spec.context_parameter is not None
         return takes_context and getattr(turn_of(self.turn.context), "ran_methods_in_place", False)
 
@@ -231,8 +231,8 @@ class _Call:
 
         contexts = (value for value in (*self.args, *self.kwargs.values()) if isinstance(value, Context))
         ctx: Context = next(contexts, None) or self.turn.context
-        # Put a digest of the call into its idempotency key. A sequence number is not enough: a retry of non-durable work skips
-        # finished effects and items, so the same number could belong to a different call.
+        # Put a digest of the call into its idempotency key. A call counter is not enough: a retry of non-durable work may skip
+        # calls that already finished, so the same count could then belong to a different call.
         about = f"{self.name} {ENCLOSING_EFFECT.get()}".encode(errors="replace") + digest_of(
             [codec.decode(codec.encode(arguments))]
         )
@@ -252,7 +252,7 @@ class _Call:
             return
         if why := self.turn.objection_to(self.name, self.terms, self._arguments(with_defaults=True)):
             raise UsageError(
-                f"{self.name} was called as a plain function, where it can neither wait nor be counted: {why}",
+                f"{self.name} was called as a plain function, so it can neither await approval nor be counted by a policy: {why}",
                 hint=f"call it from an async capability of its agent: `await ctx.call_own({self.name!r}, {{...}})`",
             )
 

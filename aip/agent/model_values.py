@@ -29,12 +29,12 @@ _ANY: TypeAdapter[Any] = TypeAdapter(Any)
 
 
 def for_model(result: Any, by_alias: bool) -> Any:
-    """Convert a result to JSON values, keeping bytes and files. Raises `InvalidPayload`."""
+    """Convert a tool's result to JSON values for a model, but leave bytes and files unchanged. Raises `InvalidPayload`."""
     try:
         return _converted(result, by_alias)
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidPayload(
-            f"cannot be serialised: {error}",
+            f"the result cannot be serialised: {error}",
             hint="return JSON-like values, bytes, dates, dataclasses or pydantic models",
         ) from None
 

@@ -80,8 +80,8 @@ async def update(
     action = type(described)(apply)
     action.digest, action.shown, action.__module__ = described.digest, described.shown, __name__
     result = await turn.update(name, key, action)
-    # Now that the step is recorded, the checkpoint no longer needs its result. Save the checkpoint at the end of the turn,
-    # since saving here would race with the turn's other asyncio tasks.
+    # The checkpoint holds the function's result only until the step is recorded, so drop that result. Save the checkpoint at
+    # the end of the turn, since saving here would race with the turn's other asyncio tasks.
     if mark in memory.updates:
         del memory.updates[mark]
         turn.keys.at_end = functools.partial(_save_again, turn)
@@ -105,7 +105,7 @@ async def _save(turn: Turn, memory: Memory, state: bytes | None, results: Mappin
 
 
 async def _save_again(turn: Turn) -> None:
-    """Save the checkpoint again, without the results of the `ctx.update` calls whose steps are now recorded."""
+    """Save the checkpoint again, to drop the `ctx.update` results that it held only until their steps were recorded."""
     memory, lock = _memory(turn)
     async with lock:
         with suppress(AIPError):  # This is only cleanup, which the next `ctx.update` also does.
@@ -117,7 +117,7 @@ def _memory(turn: Turn) -> tuple[Memory, asyncio.Lock]:
     if memory.declared is None:
         raise UsageError(
             f"{kind.__name__} declares no State",
-            hint="write `State = Books` in the class, with a dataclass or a pydantic model whose fields have defaults",
+            hint="set the class attribute `State` to a dataclass or a pydantic model whose fields have defaults",
         )
     memory.updating = memory.updating or asyncio.Lock()
     return memory, memory.updating

@@ -128,7 +128,7 @@ class Principal:
 
     @property
     def issuer(self) -> str:
-        """The source of the identity: an additional token issuer's name, `app/NAME`, `webhook`, `cron`, or otherwise ""."""
+        """Who issued this id: `app/NAME`, `webhook`, `cron`, the name of a secondary token issuer, or "" in all other cases."""
         return issuer_of(self.id)
 
     @property

@@ -36,8 +36,8 @@ ANY = "any"  # The key in `type/any`: the address that callers use if any agent 
 LAST = "last"  # Selects the newest run on the command line.
 OWN_CODE = "aip."  # The prefix of built-in classes in the `use:` of a plan's agents.
 WELL_KNOWN = {"memory": "aip.memory:Memory"}  # Built-in agents with well-known addresses: type -> class.
-# The built-in agent class behind each of the settings `knowledge` and `skills` (`aip/agent/folders.py`). These agents share a
-# process with the memory agents.
+# Maps the agent settings `knowledge` and `skills` to the built-in agent class that serves the folder which the setting names
+# (`aip/agent/folders.py`). Those agents run in the same process as the built-in `memory` agents.
 SERVED_BY = {"knowledge": "aip.memory.knowledge:Knowledge", "skills": "aip.memory.skills:Skills"}
 # The name and the class of the agent that `workspace: true` adds to a plan.
 WORKSPACE, WORKSPACE_CLASS = "aip-workspace", "aip.compute.workspace.agent:Workspace"
@@ -147,16 +147,16 @@ def well_known(name: str, project: str = "") -> str:
 
 
 def served_key(run: str, name: str, key: str) -> str:
-    """Return the key in the full address of a service's agent, which clients call by the short form `PLAN.NAME/KEY`.
+    """Return the address key `RUN.NAME:KEY` of the agent that a service's clients call by the short address `PLAN.NAME/KEY`.
 
     Raises `UsageError` if `key` is too long.
     """
-    # Dots are escaped, because a dot begins the suffix that `spawn` adds.
+    # Escape the dots in `key`, since `ctx.spawn` appends a dot and a suffix to an agent's key to name its children.
     served = f"{run}.{name}:{key.replace('.', '=2E')}"
     if not KEY.match(served):
         raise UsageError(
             f"the key {key[:80]!r} is too long for an address of the agent `{name}`",
-            hint=f"write up to {127 - len(run) - len(name) - 1} characters; a dot counts as three",
+            hint=f"use up to {127 - len(run) - len(name) - 1} characters; a dot is escaped, and counts as three",
         )
     return served
 
@@ -235,8 +235,8 @@ def person_name(person: str) -> str:
 def owner_of_memory(address: str) -> str:
     """Return the normalised name of the person who owns the memory agent at `address`, or "" if no person owns it.
 
-    A memory belongs to a person if its name is a person's id: `user:ada`, or an e-mail address. A conversation's memory gives
-    "", because the guard already checks access to conversations separately (`aip/runtime/guard/conversations.py`).
+    A memory belongs to a person if its name is a person's id: `user:ada`, or an e-mail address. For the memory of a
+    conversation the result is "", because the guard checks access to those separately (`aip/runtime/guard/conversations.py`).
     """
     if not is_well_known(address) or _OF_CONVERSATION.search(address):
         return ""
@@ -313,7 +313,9 @@ def run_named(typed: str, runs: Iterable[str]) -> str:
         raise NotFound(f"no run {typed!r}", hint="see `aip run list`")
     if len(matches) > 1:
         listed = ", ".join(matches[:4]) + (", …" if len(matches) > 4 else "")
-        raise UsageError(f"{typed!r} fits {len(matches)} runs: {listed}", hint="type more of the id")
+        raise UsageError(
+            f"ambiguous id: {typed!r} fits {len(matches)} runs: {listed}", hint="type more of the id"
+        )
     return matches[0]
 
 
@@ -323,7 +325,7 @@ def project_of(address: str) -> str:
 
 
 def project_account(tenant: str) -> str:
-    """Return the account that pays for calls to a project's agents. A run's accounts begin with the run id instead."""
+    """Return the id of the budget account that pays for calls to the agents of the project `tenant`."""
     return f"{PROJECT_PAYS}{tenant or 'default'}"
 
 
@@ -333,7 +335,7 @@ def is_standing(address: str) -> bool:
 
 
 def record_name(address: str) -> str:
-    """Return the name under which an agent's reputation is stored: its address if it belongs to no run, else its type."""
+    """Return the name under which an agent's reputation is stored: its type if it is in a run or `type/any`, else its address."""
     return address if is_standing(address) and not address.endswith(f"/{ANY}") else type_of(address)
 
 

@@ -1,15 +1,15 @@
 """Ids of principals, on whose behalf work is done. An id encodes the principal's kind and issuer.
 
     id                            kind      issuer     used for
-    user:ada                      person               users of API keys, certificates, or the first token issuer
+    user:ada                      person               users of API keys, certificates, or the first configured token issuer
     user:customers/7              person    customers  users of an additional token issuer, here `customers`
-    user:/q83v/Ej+R               person               a user of the first issuer whose name has a slash or is already taken
+    user:/q83v/Ej+R               person               a first-issuer user with a name that has a slash or is already taken
     user:app/shop/7               person    app/shop   a user named by an application
-    user:did:wba:example.com      agent                an agent that has signed with the key of its DID
+    user:did:wba:example.com      agent                an outside agent, authenticated by its decentralized identifier (DID)
     user:webhook/desk.orders      trigger   webhook    a webhook; a cron trigger has the issuer `cron`
 
 Every id begins with `user:`, because stored keys, addresses and policies contain that prefix. E-mail addresses are compared
-without regard to case. `projects/names.py` assigns the names.
+without regard to case. `projects/names.py` decides which id a user gets.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def issuer_of(id: str) -> str:
 
 
 def subject_of(id: str) -> str:
-    """Return the name that the issuer has given: the inverse of `person_of_issuer`."""
+    """Return a principal's id without `user:` and without the issuer's name: `user:customers/7` gives `7`."""
     return id.removeprefix("user:").removeprefix(f"{issuer_of(id)}/")
 
 
@@ -100,16 +100,16 @@ def unlisted_spelling(ids: Sequence[str]) -> str:
 
 
 def address_parts(texts: Iterable[str]) -> tuple[str, ...]:
-    """Return the e-mail addresses and address fragments in a policy's texts, including its patterns, shortest first."""
+    """Return the words in `texts`, the strings of a policy, that contain `@` or begin with `user:`, shortest first."""
     words = {word.rstrip(".") for text in texts for word in _WORD.findall(text.replace("\\", ""))}
     parts = (word for word in words if "@" in word or word.startswith("user:"))
     return tuple(sorted(parts, key=lambda part: (len(part), part)))
 
 
 def spellings_by(parts: Iterable[str], id: str) -> list[str]:
-    """Return `id`, and its variants in the letter case of each of `parts`, the e-mail fragments that a policy contains.
+    """Return `id` and its case variants. Each of `parts` that occurs in an e-mail `id`, ignoring case, gives one variant.
 
-    Each variant builds on the previous one, so the last matches as many of the fragments as possible.
+    A variant is the previous one with that part's letter case copied in, so the last one matches as many `parts` as possible.
     """
     spellings = [id]
     lower = id.translate(_LOWER)

@@ -143,7 +143,7 @@ def announce(session: Session, card: Path, once: bool) -> None:
         show_value(session, announcement, lambda: session.say(f"{announcement['agent']} is announced"))
         while not once:
             time.sleep(announcement["heartbeat_s"])
-            # Announcing the card again is the heartbeat, and also restores the card if the registry lost it.
+            # Repeating the announcement acts as a heartbeat, and registers the agent again if the registry has lost it.
             platform.announce(document)
 
 
@@ -152,7 +152,7 @@ def announce(session: Session, card: Path, once: bool) -> None:
 )
 @click.argument("agent", metavar="DID")
 def withdraw(session: Session, agent: str) -> None:
-    """Remove an announced agent of another platform."""
+    """Remove another platform's agent that was registered here with `aip agents announce`."""
     with session.platform() as platform:
         platform.withdraw(agent)
     show_value(session, {"withdrawn": agent}, lambda: session.say(f"{agent} is withdrawn"))
@@ -321,8 +321,8 @@ def type_of(platform: PlatformAPI, address: str) -> Mapping[str, Any]:
         kind = resolve(address, types).partition("/")[0]
     except NotFound:
         return {}
-    # The type may be missing from the list, since a memory agent is deployed only at its first message. An entry from an older
-    # gateway has no `schemas`.
+    # `kind` may be missing from `types`, since the built-in memory agent is deployed only at its first message. An older
+    # gateway returns entries without `schemas`.
     for entry in types:
         if entry["type"] == kind:
             schemas = entry.get("schemas") or {name: {} for name in entry["capabilities"]}
@@ -350,7 +350,7 @@ def split_target(target: str, capability: str | None) -> tuple[str, str]:
 
 
 def input_schema(target: str, capability: str, manifest: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return a capability's input schema, or {} if the agent declares no schemas. Raises `UnknownCapability`."""
+    """Return the input schema of `capability` from the agent's `manifest`, or {} if it has none. Raises `UnknownCapability`."""
     capabilities = manifest.get("capabilities") or {}
     if capabilities and capability not in capabilities:
         raise UnknownCapability(
@@ -370,7 +370,7 @@ UPGRADE_COLUMNS = (
 
 
 def _let_target_be_missing(ctx: click.Context, _: click.Parameter, source: str | None) -> str | None:
-    """Make the target argument optional when `--from` is given. Omitting the target selects all classes of the release."""
+    """Make TARGET optional when `--from` (`source`) is given. Without TARGET, all agent classes in that source are upgraded."""
     if source is not None:
         ctx.default_map = {**(ctx.default_map or {}), "target": ""}
     return source
@@ -448,7 +448,7 @@ def upgrade(
         )
     if state and not (back or watch):
         raise UsageError(
-            "--state needs --back or --watch",
+            "--state needs --back or --watch, since it applies only to a rollback",
             hint=f"to roll back: aip upgrade {target} --back --state {state}",
         )
     if watch and share == 100:
@@ -476,7 +476,7 @@ def upgrade(
 
 
 def _new_code(target: str, source: str | None) -> tuple[Path | str, str]:
-    """Return the folder or URL of the new code, and `module:Class` if the target names a single class."""
+    """Return `(folder or URL of the new code, entry)`. The entry is `target` if that has the form `module:Class`, else ""."""
     entry = target if ":" in target else ""
     if source is not None:
         from ..client.deployment.releases import url_of

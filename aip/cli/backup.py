@@ -96,7 +96,7 @@ def restore(
 
     if hold + resume + drill > 1 or (drill and dry_run):
         raise UsageError(
-            "the given options exclude each other",
+            "the given options of `aip restore` exclude each other",
             hint="give at most one of --hold, --resume and --drill; do not combine --drill with --dry-run",
         )
     if drill:

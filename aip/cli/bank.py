@@ -181,7 +181,7 @@ def _account(project: str) -> str:
     from ..governance.projects import ProjectStore
 
     if project.startswith(SLOTS):
-        # This name is not a project, but the account that collects what runs pay for capacity on one kind of node.
+        # A name with this prefix is already an account: it collects the fees that runs pay for one kind of node.
         return project
     return account_of(ProjectStore(current_session().home).page().project(project).name)
 

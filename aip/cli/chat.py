@@ -167,7 +167,7 @@ class Talk:
         self._followed: list[str] = []
         self._open: list[Json] = []  # The turns that were still unfinished when this command started.
         self._is_conversing = False
-        self._background: dict[str, Json] = {}  # Turns that await other approvers, each with its last event.
+        self._background: dict[str, Json] = {}  # The last event of each turn that waits for another approver.
         self.attached: list[str] = []  # Links to the files attached to the next message.
 
     def attach(self, *paths: str) -> None:
@@ -188,7 +188,7 @@ class Talk:
             self._session.say("no tool has returned a file")
 
     def go_on(self, conversation: str, *, recalls: bool) -> None:
-        """Resume a conversation. If `recalls`, reprint its last turns on a terminal, and wait for unfinished turns."""
+        """Resume a conversation. With `recalls`, also reprint its last turns (on a terminal) and follow its unfinished turns."""
         history = self._api.conversation(conversation, last=READ_MAX)
         if self._agent not in ("", history["agent"]):
             raise UsageError(
@@ -389,7 +389,7 @@ class Talk:
             NotFound,
             InvalidPayload,
             Denied,
-        ) as error:  # If the request is still pending, the user is prompted again.
+        ) as error:  # Do not raise: a question or approval that is still pending is prompted for again.
             # If the request asked the user to log in somewhere, the login itself has already answered it, so the error is
             # expected.
             if LOGIN_FIELD not in (interrupt["schema"] or {}):

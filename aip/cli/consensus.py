@@ -123,11 +123,11 @@ def _replace(session: Session, platform: Platform, member: str) -> ConsensusStat
         group = platform.get(platform.orchestrator.consensus())
         without_majority = 0 if group["holds"] else without_majority + 1
         if without_majority > NO_MAJORITY_LOOKS:
-            raise NoMajority(f"the group has lost its majority, and {member} is not replaced yet")
+            raise NoMajority(f"the Raft group has lost its majority before {member} could be replaced")
         if group["holds"]:
             if all(row["member"] != member for row in group["members"]):
                 return group
-            if not group["next"]:  # The orchestrator restarted and lost the request, so repeat it.
+            if not group["next"]:  # No change is planned: a restarted orchestrator has lost the request.
                 platform.get(platform.orchestrator.replace_member(member))
             elif last_status != (last_status := group["problem"] or group["next"]):
                 session.say(last_status)

@@ -87,7 +87,7 @@ def login(
         remote = platform.about()
     if remote["api"] != "v1":
         raise Unavailable(
-            f"{url} has the API {remote['api']}, and aip {VERSION} supports v1",
+            f"{url} uses API version {remote['api']}, but aip {VERSION} supports only v1",
             hint=f"install the platform's version: {remote['aip']}",
         )
     contexts = platforms.load()

@@ -128,7 +128,7 @@ class Facts:
     token_mode: int | None
     settings_problem: str
     signers_lacking: str  # A warning if there are too few operator keys to lift a kill order, or else "".
-    record_state: str  # absent | running | guest | stale | corrupt
+    record_state: str  # absent | running | guest (running on another program's Ray) | stale | corrupt
     other_rays: int
     difference: str  # How the running platform's versions differ from this installation's.
     ray_open_files: int | None  # The open-file limit of the running Ray's processes.
@@ -700,7 +700,7 @@ def _settings_of(home: Home) -> tuple[str, str]:
 
 
 def _platform(home: Home) -> tuple[PlatformRecord | None, str, int]:
-    """Return the running platform's record, the state of that record, and the number of raylets that are not AIP's."""
+    """Return the running platform's `PlatformRecord` or None, its `Facts.record_state`, and the number of non-AIP raylets."""
     record, state, ours = None, "absent", set[int]()
     try:
         record = read_record(home)

@@ -246,7 +246,7 @@ def read_config(path: Path) -> EffectsConfig:
             return parse_yaml(file.read(FILE_BYTES_MAX + 1))
     except OSError as error:
         raise UsageError(
-            f"cannot read {path}: {error.strerror}", hint="docs/guides/effects.md has an example"
+            f"cannot read {path}: {error.strerror}", hint="see docs/guides/effects.md for an example file"
         ) from None
 
 
@@ -272,7 +272,7 @@ def connectors_in_force(session: Session) -> Iterator[InForce]:
             try:
                 connectors = platform.get(platform.effects.connectors.once())
             except AWAY:
-                pass  # The gateway has not started yet, and will read the file.
+                pass  # The effect gateway has not started yet, so fall back to effects.yaml below.
             else:
                 yield InForce(connectors, platform)
                 return
@@ -288,7 +288,7 @@ def _kept(found: InForce) -> Mapping[str, Json]:
     try:
         return found.platform.get(found.platform.broker.kept.once())
     except AWAY:
-        return {}  # The broker has not started yet, so nothing is queued.
+        return {}  # The broker, which queues effects, has not started yet, so no effect is queued.
 
 
 def _describe(connectors: Mapping[str, Json], name: str, request: Any) -> str:

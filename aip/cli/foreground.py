@@ -142,7 +142,7 @@ def _start(home: Home, options: LaunchOptions, say: Callable[[str], None]) -> Pl
         if can_stay:
             refuse_unmet(running, options, has_other_idle_stop=False)
             say("adopting the running platform")
-        else:  # A command such as `aip submit` started a platform before the process manager did.
+        else:  # The platform hangs, or has an idle timeout since a command like `aip submit` started it.
             say("restarting the running platform, which would stop when idle or does not answer")
             launcher.stop(home, on_progress=say, drain_s=DRAIN_S)
             running = None

@@ -13,7 +13,7 @@ from typing import Protocol
 
 from ...errors import BudgetExceeded
 
-# Work without a known price reserves a million dollars, which exceeds any budget.
+# A million dollars, more than any budget. Trying to reserve this amount shows whether a money limit applies.
 UNPRICED_USD_MICRO = 10**12
 _MICRO = "_micro"
 # A periodic limit is named by its path in the plan, such as `per_person.per_day.usd_micro`. Units never contain a dot.
@@ -26,7 +26,7 @@ def unit_of(limit: str) -> str:
 
 
 def usd_a_day(limits: Mapping[str, int]) -> int | None:
-    """Return the maximum that a run under these limits can spend in a day, in micro-dollars."""
+    """Return the most micro-dollars that a run can spend in one day under `limits`, or None if they do not limit money."""
     names = ("usd_micro", f"{PER_DAY}.usd_micro", f"{PER_MONTH}.usd_micro")
     return min((limits[name] for name in names if name in limits), default=None)
 
@@ -64,7 +64,7 @@ def spending(spent: Mapping[str, int], limits: Mapping[str, int]) -> str:
 
 
 def per_million(total: int) -> int:
-    """Convert a sum of `tokens * price per million tokens` to micro-dollars, rounding up once for the whole sum."""
+    """Convert `total`, a sum of `tokens * micro-dollars per million tokens`, to micro-dollars, rounding up."""
     return -(-total // 1_000_000)
 
 

@@ -68,7 +68,7 @@ def number(value: float) -> str:
 
 
 def _large(value: int) -> str:
-    """Format a large integer. Raise unless it is the canonical form of a double, as 10000000000000000 is for 1e16."""
+    """Format a large integer. Raise `NotCanonical` if converting it to a double and printing that would change its digits."""
     spelt = number(float(value)) if abs(value) < 10**21 else ""
     if spelt != str(value):
         raise NotCanonical(f"a double cannot hold the integer {value}", hint="write it as a string")

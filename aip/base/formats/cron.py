@@ -59,7 +59,7 @@ def cron_times(cron: str, timezone: str, after: float) -> Iterator[int]:
 
 
 def next_day(first: float, every_s: float, timezone: str, after: float) -> int:
-    """Return the first time after `after` that is a whole number of periods from `first`, in local time."""
+    """Return the earliest timestamp later than `after` in the series `first + n * every_s`, counted in local wall-clock time."""
     place = zone(timezone)
     wall = datetime.fromtimestamp(int(first), place).replace(tzinfo=None, fold=0)
     walls = (

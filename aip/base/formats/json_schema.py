@@ -126,10 +126,10 @@ class UntrustedSchema:
     __slots__ = ("_patterns", "schema")
 
     def __init__(self, schema: Any, *, patterns: bool = False) -> None:
-        """Raise `SchemaUnusable` if the schema is invalid or exceeds a limit."""
+        """Raise `SchemaUnusable` if `schema` is invalid or exceeds a limit. `patterns` enables its regular expressions."""
         _check_size(schema)
         if wrong := next(_schema_violations(schema, _draft_of(schema), ()), None):
-            raise SchemaUnusable(f"it is not a JSON Schema: {json_path(wrong[0])} {wrong[1]}")
+            raise SchemaUnusable(f"the schema is not a JSON Schema: {json_path(wrong[0])} {wrong[1]}")
         if patterns:
             _check_patterns(schema)
         self.schema = schema
@@ -154,7 +154,8 @@ class _TooManySteps(Exception):
 class _Check:
     """Validates one value against a schema.
 
-    With `exact`, the value is fully known and every keyword is evaluated. Otherwise only definite violations are reported.
+    With `exact`, every keyword is evaluated. Without it the value may have `UNKNOWN` parts, and only the violations that hold
+    for any value of those parts are reported.
     """
 
     __slots__ = ("_anchors", "_draft", "_exact", "_id", "_patterns", "_steps")
@@ -245,7 +246,7 @@ class _Check:
             and isinstance(target, Mapping)
             and target.get("$dynamicAnchor") == reference[1:]
         ):
-            # The outermost document that has the same dynamic anchor may replace the target.
+            # A `$dynamicRef` resolves to the outermost schema document in `scope` that has a `$dynamicAnchor` of this name.
             named = (self._anchors_of(document).get("dynamic " + reference[1:]) for document in scope)
             target = next((anchor for anchor in named if anchor is not None), target)
         elif (
@@ -547,20 +548,20 @@ def _draft_of(schema: Any) -> int:
 def _check_size(schema: Any) -> None:
     """Raise `SchemaUnusable` if the schema is not JSON, is too large, or refers to another document."""
     if not isinstance(schema, dict):
-        raise SchemaUnusable("it is not a JSON object")
+        raise SchemaUnusable("the schema is not a JSON object")
     for node, depth in _nodes(schema):
         if depth > SCHEMA_DEPTH_MAX:
-            raise SchemaUnusable(f"it is more than {SCHEMA_DEPTH_MAX} levels deep")
+            raise SchemaUnusable(f"the schema is more than {SCHEMA_DEPTH_MAX} levels deep")
         for keyword in ("$ref", "$dynamicRef", "$recursiveRef") if isinstance(node, dict) else ():
             target = node.get(keyword)
             if isinstance(target, str) and not target.startswith("#"):
-                raise SchemaUnusable(f"it refers to another document: {target[:100]}")
+                raise SchemaUnusable(f"the schema refers to another document: {target[:100]}")
     try:
         size = len(json.dumps(schema))
     except (TypeError, ValueError, RecursionError):
-        raise SchemaUnusable("it is not JSON") from None
+        raise SchemaUnusable("the schema is not JSON") from None
     if size > SCHEMA_BYTES_MAX:
-        raise SchemaUnusable(f"it has {size} bytes; the limit is {SCHEMA_BYTES_MAX}")
+        raise SchemaUnusable(f"the schema has {size} bytes; the limit is {SCHEMA_BYTES_MAX}")
 
 
 def _nodes(schema: Any, id_keyword: str = "") -> Iterator[tuple[Any, int]]:

@@ -43,8 +43,8 @@ def _read(value: Any, schema: Any, root: Schema, levels: int, scalars: bool) -> 
         if not scalars and not isinstance(meant, list | dict):
             return value
         value = meant
-    # Keep all alternatives of the schema that accept this type. A string inside the value then stays unparsed if any of them
-    # allows a string there.
+    # Pass on every schema alternative that accepts the value's type, not just the first. A string nested in the value is then
+    # parsed as JSON only if no alternative allows a string at that position.
     taking = [option for option in options if takes_type(option, value)]
     if isinstance(value, list):
         return [

@@ -17,7 +17,7 @@ from pydantic_core import SchemaError, SchemaValidator, ValidationError, core_sc
 
 CHARS_MAX = 4_000
 STATES_MAX = 20_000  # Limits a pattern's automaton. Typical patterns have dozens or hundreds of states.
-# The number of automaton states that the matcher visits per microsecond, in the worst case.
+# The number of automaton states that the regex engine visits in one step of `cost`, which takes at most a microsecond.
 STATES_A_STEP = 32
 KEPT_MAX = 256
 

@@ -53,6 +53,6 @@ def shortened(name: str) -> str:
 
 
 def spelled(capability: str) -> dict[str, str]:
-    """Return a capability's audit log fields: its normalised name, and the sender's spelling if that differs."""
+    """Return audit log fields: `capability` holds the normalised name, and `spelled` the original name if that differs."""
     normal = normal_name(capability)
     return {"capability": normal} if normal == capability else {"capability": normal, "spelled": capability}

@@ -75,7 +75,7 @@ def decoded(data: bytes) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Stray:
-    """A look-alike character. `column` counts from 1."""
+    """A character that parsers reject although it looks valid, such as a curly quote. `column` counts from 1."""
 
     column: int
     message: str
@@ -83,7 +83,7 @@ class Stray:
 
 
 def stray(line: str) -> Stray | None:
-    """Return the first look-alike character in a line, ignoring quoted strings and comments."""
+    """Return the first character in `line` that only looks valid, such as a curly quote. Strings and comments are skipped."""
     if line.startswith("```"):
         return Stray(1, "a Markdown fence (```)", "delete the lines that begin with ```")
     bare = _QUOTED.sub(lambda match: "x" * len(match[0]), line)
@@ -97,9 +97,9 @@ def stray(line: str) -> Stray | None:
 
 
 def stray_in(lines: Sequence[str], number: int) -> Stray | None:
-    """Call `stray` on the line with this 1-based number.
+    """Return the first character that only looks valid, such as a curly quote, in line `number` (from 1) of `lines`.
 
-    The number may be out of range, because YAML treats more characters as line ends.
+    Return None if `number` is out of range. That can happen because a YAML parser counts more characters as line ends.
     """
     return stray(lines[number - 1]) if 0 < number <= len(lines) else None
 

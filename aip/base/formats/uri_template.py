@@ -51,10 +51,10 @@ class UriTemplate:
                     hint="write variables as {name}, and percent-encode characters that a URI may not contain",
                 )
         if len(set(variables)) < len(variables):
-            raise UsageError(f"{text!r} has a variable twice", hint="give each one a name of its own")
+            raise UsageError(f"{text!r} uses a variable twice", hint="give each variable a name of its own")
         if not all(set(literal) & set(_RESERVED) for literal in literals[1:-1]):
             raise UsageError(
-                f"{text!r} does not say where one variable ends and the next begins",
+                f"the URI template {text!r} is ambiguous: it does not say where one variable ends and the next begins",
                 hint="put a / or another reserved character between them",
             )
         pattern = re.compile(_VALUE.join(map(re.escape, literals)))

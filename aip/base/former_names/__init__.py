@@ -394,7 +394,7 @@ class FormerNames:
         if current(name) == name:
             return None
         parent = name.rpartition(".")[0]
-        # Always use the alias. Any file with this name is a stub for type checkers.
+        # A former name under `aip.` always resolves to the renamed module: a file of that name is only a type checker stub.
         if name.startswith("aip."):
             ours = True
         elif parent in MODULES:

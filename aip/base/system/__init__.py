@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 SOCKET_PATH_BYTES_MAX = (
     107 if sys.platform == "linux" else 103
-)  # The size of sun_path without its terminating zero.
+)  # The longest path of a Unix socket: the size of `sun_path` without its terminating zero.
 # A clock that keeps running during suspend. On macOS CLOCK_MONOTONIC does so, although `time.monotonic` does not.
 BOOT_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - only Linux has it; its users check what they find there

@@ -42,7 +42,7 @@ def tap(handler: logging.Handler) -> None:
 
 
 def printed_record() -> logging.LogRecord | None:
-    """Return the record that the application's handlers are printing in this thread, which the taps will also receive."""
+    """Return the log record that the application's own handlers are emitting in this thread right now, or None."""
     return getattr(_thread, "record", None)
 
 
@@ -68,14 +68,14 @@ def _call_with_taps(logger: logging.Logger, record: logging.LogRecord) -> None:
 
 @contextmanager
 def without_log_files() -> Iterator[None]:
-    """Redirect non-temporary log files to the null device, so that code can be imported where it may not write files."""
+    """Redirect log files outside the temporary folder to the null device, so that imports work without write access."""
     open_file = logging.FileHandler._open
 
     def open_allowed(self: logging.FileHandler) -> TextIOWrapper:
         if self.baseFilename.startswith(tempfile.gettempdir() + os.sep):
             with suppress(OSError):
                 return open_file(self)
-        # Rotating handlers leave device files alone, so this is safe for them too.
+        # The null device is safe for rotating handlers too, since they never rename a device file.
         self.baseFilename = os.devnull
         return open_file(self)
 

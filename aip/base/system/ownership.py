@@ -1,4 +1,4 @@
-"""Releases the locks and sockets of an actor that has no process of its own, as the kernel does when a process ends."""
+"""Releases an actor's locks and sockets when it ends. This is for embedded actors, which end while their process lives on."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def owned(resource: T, release: Callable[[T], None]) -> T:
 
 
 def owned_client(client: T, close: Callable[[T], Awaitable[None]]) -> T:
-    """Register `close` to be awaited after the current actor's tasks have ended. Call this on the actor's event loop."""
+    """Return `client`, and have `close(client)` awaited when the current actor ends. Call this on the actor's event loop."""
     if (owner := OWNER.get()) is not None:
         owner.clients[client] = close
     return client

@@ -64,7 +64,7 @@ def private_file(
 
 @lru_cache(FOLDERS_MAX)
 def _remove_old_drafts(folder: Path) -> None:
-    """Remove old drafts left by killed writers. Runs once per process and folder, because a folder may have many files."""
+    """Remove old temporary files of killed writers. Each process does this once per folder, since listing one can be slow."""
     # Cleanup must not fail a write, and this user may lack access to the folder or a draft.
     with suppress(OSError):
         for path in folder.iterdir():

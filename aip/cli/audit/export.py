@@ -72,8 +72,8 @@ def export(
     """Write entries to a file, with a proof that they are from the log.
 
     The proof, FILE.proof.jsonl, contains the signed checkpoint, the hashes of omitted entries, the policy revisions in force
-    and a statement of completeness. `aip audit verify-export` checks both files without a platform. Personal values stay
-    encrypted; --personal writes them decrypted to a separate file, keyed by entry number.
+    and a statement of how complete the export is. `aip audit verify-export` checks both files without a platform. Personal
+    values stay encrypted; --personal writes them decrypted to a separate file, keyed by entry number.
     """
     from ...governance.audit.signed_log import SignedLog
     from ...governance.audit_export.export import ExportRequest, proof_path, write_export
@@ -329,7 +329,7 @@ def _root_of(folder: Path, origin: str) -> tuple[str, ShardProof, str]:
     from ...governance.audit.merkle_tree import Unverified
     from ...governance.audit.root_log import LEAVES, RootFolder
 
-    if not (folder / LEAVES).is_file():  # Check first: `RootFolder` would create the missing files.
+    if not (folder / LEAVES).is_file():  # Check now, since opening a `RootFolder` creates missing files.
         raise NotFound(
             f"--root: {folder} has no root checkpoint that combines audit logs",
             hint="create one with `aip audit root LOG --memory DIR`",

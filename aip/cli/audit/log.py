@@ -134,10 +134,10 @@ class LogReader:
 
     def __init__(self, path: Path, first: int = 0) -> None:
         self._path = path
-        # An entry index: at first where reading starts, and later where the segment being read begins.
+        # The index of the audit entry at which reading starts. It advances to the first entry of each new log segment.
         self._first = first
         self._first_line = b""
-        self._inode = 0  # The inode of the current segment while it is the active file.
+        self._inode = 0  # The inode of the log segment being read; 0 if that segment is closed to writes.
         self._offset = 0
 
     @classmethod

@@ -180,12 +180,12 @@ def _find_in_index(log: Path, selection: Selection, limit: int) -> list[dict[str
     from ...governance.audit.index import LIMIT_MAX, AuditIndex, Query, index_path
 
     if selection.agent:
-        raise _NotIndexed("the index does not contain every agent that an entry names")
+        raise _NotIndexed("the index cannot filter by --agent, as it omits some of an entry's agents")
     if limit > LIMIT_MAX:
         raise _NotIndexed(f"the index returns at most {LIMIT_MAX:,} entries")
     # Never build a missing index: that takes longer than reading the log once, and a copy of a log must not be changed.
     if log != log_path(log.parent) or not index_path(log).is_file():
-        raise _NotIndexed("it has no index; only a running platform builds one")
+        raise _NotIndexed("it has no index, and only a running platform builds one")
     question = Query(
         since=selection.since,
         until=selection.until,
@@ -201,9 +201,9 @@ def _find_in_index(log: Path, selection: Selection, limit: int) -> list[dict[str
             index.catch_up()
             answer = index.search(question)
     except (sqlite3.Error, OSError, UsageError) as error:
-        raise _NotIndexed(f"its index cannot be used ({error})") from None
+        raise _NotIndexed(f"the log's index cannot be used ({error})") from None
     if not answer.complete and len(answer.entries) < limit:
-        raise _NotIndexed("the index would have to scan too many entries")
+        raise _NotIndexed("the index search reached its scan limit before it found enough entries")
     return answer.entries[::-1]
 
 
@@ -229,7 +229,7 @@ def find_messages(session: Session, log: Path, selection: Selection, limit: int)
     results: list[Json] = []
     records, gone, salt = MessageRecords(log), 0, None
     if log.parent == session.home.audit and (session.home.platform / KEY_FILE).exists():
-        # Go on without the salt if the data directory cannot be decrypted, since the log must stay readable even then.
+        # The salts of payload hashes are optional: the log must stay readable even if the data directory cannot be decrypted.
         with suppress(AIPError):
             salt = credentials_of(session.home).salt
     for entry in reversed(flushes):
@@ -256,7 +256,7 @@ def find_messages(session: Session, log: Path, selection: Selection, limit: int)
 
 
 def message_fields(message: Envelope, salt: Salt | None = None) -> Json:
-    """Return a dict of the non-empty fields of a message from the audit log. `salt` derives the salt of its payload hash."""
+    """Return the non-empty fields of a logged `message` as a dict. `salt` maps a message id to the salt of its payload's hash."""
     from ...base.formats.spelling import spelled
 
     fields = {

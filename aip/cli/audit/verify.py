@@ -69,7 +69,7 @@ def verify(session: Session, path: Path | None, keys: tuple[str, ...], checkpoin
     show_value(session, {"path": str(log), **asdict(report)}, render)
     if not report.ok:
         raise Corrupt(
-            f"the audit log {log} is not what was written",
+            f"the audit log {log} failed verification: its content is not what was written",
             hint="compare it with a backup, or with a checkpoint from another place",
             problems=report.problems[:PROBLEMS_SHOWN_MAX],
         )
@@ -139,7 +139,7 @@ def key(session: Session, path: Path | None, witnesses: bool) -> None:
             hint="a platform runs witnesses on its first nodes: `aip up`",
         )
     if not keys:
-        raise NotFound(f"the log {log} has no key yet", hint="a platform creates it when it starts: `aip up`")
+        raise NotFound(f"the log {log} has no signing key yet", hint="run `aip up`, which creates the key")
     rows: list[Json] = [
         {"key": str(verifier), "name": verifier.name, "id": verifier.key_id.hex()} for verifier in keys
     ]
@@ -165,9 +165,9 @@ def key(session: Session, path: Path | None, witnesses: bool) -> None:
 def witness(session: Session, path: Path | None, memory: Path, keys: tuple[str, ...]) -> None:
     """Check that the log extends the last checkpoint that this witness saw, and cosign the log's new checkpoint.
 
-    Run it regularly, preferably on another machine with a copy of the log. A log that was truncated, restored or rewritten since
-    then is refused with exit code 8, and both checkpoints are kept as evidence. Without --trust the witness accepts the key
-    beside the log the first time, and no other key later.
+    Run this regularly, preferably on another machine with a copy of the log. A log that was truncated, restored or rewritten
+    since the last run is refused with exit code 8, and both checkpoints are kept as evidence. Without --trust, the first run
+    trusts the public key stored next to the log, and later runs accept only that key.
     """
     from ...governance.audit import signed_note
     from ...governance.audit.merkle_tree import consistency_proof
@@ -193,7 +193,7 @@ def witness(session: Session, path: Path | None, memory: Path, keys: tuple[str, 
         if before > log.size:
             folder.evidence(log.origin, previous or "", log.note)
             raise Inconsistent(
-                f"{log.origin} was rolled back: it had {before} entries, and now signs {log.size}"
+                f"the log {log.origin} was rolled back: it had {before} entries, but its checkpoint now covers {log.size}"
             )
         line = Witness(signer, folder).add_checkpoint(before, proof, log.note, log_key, int(session.clock()))
     except (Inconsistent, NotTheLog) as error:

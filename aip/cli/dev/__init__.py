@@ -68,8 +68,8 @@ def dev(path: Path, inputs: tuple[tuple[str, str], ...], port: int | None, no_op
     collect_inputs(inputs)  # Reject invalid inputs before anything starts.
     with contextlib.suppress(KeyboardInterrupt), _ended_by_signals(), contextlib.ExitStack() as stack:
         stack.enter_context(serving())
-        # Publish the plan's folder before the platform starts, since services resume at once and may need secrets from the
-        # folder's `.env`. This also creates the data directory.
+        # Store the path of the plan's folder in the data directory (creating it) before the platform starts. Services resume as
+        # soon as it starts, and may need secrets from that folder's `.env`.
         stack.enter_context(offer(session.home, "folder", str(file.parent.resolve())))
         managed = stack.enter_context(_OwnPlatform(session))
         from .gateway import access_key, gateway

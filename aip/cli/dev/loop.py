@@ -73,7 +73,8 @@ class Loop:
         while True:
             is_working = self._is_working
             edited = edits.poll()
-            if was_working or is_working:  # Ignore other files, which may be the run's own output.
+            # A running plan may write files itself, so react only to code and config.
+            if was_working or is_working:
                 edited = [
                     name for name in edited if name.endswith((".py", *NAMES)) or name == self._file.name
                 ]
@@ -88,7 +89,7 @@ class Loop:
         """Whether the plan has tasks and its run may still be executing them."""
         return bool(self.run_id) and not self._is_service and not (self._view and self._view.at_rest)
 
-    # Versions
+    # Loading an edited version of the plan
 
     def _take(self, edited: Sequence[str]) -> None:
         began_s = time.monotonic()
@@ -257,12 +258,12 @@ class Loop:
         self._check_platform()
         if not self.run_id:
             return
-        # Keep the platform alive: the user may not save for longer than its idle timeout.
+        # Reset the platform's idle timer, so that it does not stop during a long pause between the user's edits.
         self._platform.get(self._platform.orchestrator.expect())
         json = self._platform.run(self.run_id)
         old, self._view = self._view, read(json)
         if self._is_service and (old is None or old.state == "accepted") and not self._view.terminal:
-            return  # The printed addresses already show that the service is up.
+            return  # Do not report a service's start: its printed addresses already show that.
         self._show_log()
         for line in changes(old, self._view):
             self._say({"event": "change", "run": self.run_id, "text": line}, line)
@@ -276,7 +277,9 @@ class Loop:
         record = find(self._platform.home)
         if record is None or record.platform_id != self._platform.record.platform_id:
             self._is_own = False
-            raise PlatformUnavailable("the platform has ended", hint="start `aip dev` again")
+            raise PlatformUnavailable(
+                "the platform has stopped while `aip dev` was using it", hint="start `aip dev` again"
+            )
 
     def _say(self, event: Json, words: str) -> None:
         if self._session.machine:

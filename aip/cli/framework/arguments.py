@@ -103,7 +103,7 @@ class RunAddressType(click.ParamType):  # type: ignore[type-arg]  # Generic in n
         try:
             return self._completions(session.client.stored_runs(session.home), incomplete)
         except (AIPError, OSError):
-            return []  # The command itself will report the error.
+            return []  # Offer no completions. The error is reported when the command is run.
 
     def _completions(self, known: TaskReader, incomplete: str) -> list[CompletionItem]:
         run, slash, task = incomplete.partition("/")
@@ -335,7 +335,7 @@ def _parse_json(name: str, path: Path, content: str) -> Any:
     # The JSON is nested too deeply, or has an integer with thousands of digits.
     except (RecursionError, ValueError) as error:
         what = "nested too deeply" if isinstance(error, RecursionError) else str(error)
-        raise UsageError(f"{name}: {path}: {what}", input=name) from None
+        raise UsageError(f"{name}: {path}: invalid JSON: {what}", input=name) from None
 
 
 def _parse_yaml(name: str, path: Path, content: str) -> Any:

@@ -177,12 +177,12 @@ class LocalClient:
         )
 
     def _manifests_of(self, folder: Path, entries: Sequence[str]) -> Path | None:
-        """Return the file that caches the manifests of the agents in `folder`, or None. `aip submit` shares this cache."""
+        """Return the path of the cache file for the agent manifests of `folder`, or None if they cannot be cached."""
         from ...compute.bundle import digest_of, files_of
 
         if not self._home.code.is_dir() or any(entry.startswith(OWN_CODE) for entry in entries):
-            # Use no cache if no plan was ever submitted to this data directory, or if an entry names a built-in agent, whose
-            # code is not in `folder`.
+            # The cache, shared with `aip submit`, is keyed by the digest of `folder`, so it cannot cover built-in agents. Its
+            # directory is missing until a plan is first submitted.
             return None
         try:
             return self._home.code / f"{digest_of(folder, files_of(folder))}.manifests.json"

@@ -135,7 +135,7 @@ class Session:
 
     @contextmanager
     def saying_warnings(self, name: str = "aip.submit", *, is_silent: bool = False) -> Iterator[None]:
-        """Print the warnings that `PlatformAPI` methods log to the named logger, or drop them if `is_silent`."""
+        """Within the block, print the messages of the logger `name` as warnings on stderr, or drop them if `is_silent`."""
         import logging
 
         say = self.say
