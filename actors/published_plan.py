@@ -4,11 +4,11 @@ A published plan is an agent type, like a deployed class (`aip/client/deployment
 can call agents can start its runs: as a tool of an MCP client, through `/v1`, or from the command line. The plan is checked and
 its code is packed when it is published.
 
-    the caller                         the run
+    if the caller                      then the run
     waits                              reports its progress
-    cancels, or exits                   is cancelled
+    cancels, or exits                  is cancelled
     has set a deadline, which passes   continues, and the error names the run
-    calls again with the same key      is reused
+    repeats an idempotency key         is reused, and no second run starts
     waits only briefly (MCP clients)   continues; the answer names the run, so that the caller can wait again (`long_runs.py`)
 
 **Gates.** Questions from the run's approval gates and agents go to the caller (`aip/runtime/guard/question.py`). The call
@@ -83,7 +83,7 @@ _encode = msgspec.msgpack.Encoder().encode
 class PublishedPlanConfig(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    template: str  # The id under which the specification of its runs is stored.
+    template: str  # The id of the stored `RunSpec` from which each run of this plan is built.
     folder: str  # The base folder for relative paths in the arguments.
     manifest: dict[str, Any]
 
@@ -137,8 +137,9 @@ class PublishedPlan(Agent):
         try:
             return await self._outcome_in_time(await asyncio.shield(submitted), wait.seconds, ctx)
         except asyncio.CancelledError:
-            if not self._is_leaving and ctx.remaining_s > 0:  # A deadline cancels only the turn, not the run.
-                with contextlib.suppress(AIPError):  # The run was refused, or has ended.
+            # Cancel the run too, unless a shutdown or deadline ended this turn.
+            if not self._is_leaving and ctx.remaining_s > 0:
+                with contextlib.suppress(AIPError):  # The run may have ended, or never have been accepted.
                     run = await self._revived(await submitted, "cancel")
                     await run.act("cancel", ctx.principal.id, reason="its caller no longer waits")
             raise
@@ -204,9 +205,9 @@ class PublishedPlan(Agent):
         )
 
     async def _outcome(self, run: str, ctx: Context) -> Any:
-        """Wait for the run and return its outputs. Raise its error if it fails, and `InputNeeded` for a gate's question."""
+        """Wait for the run and return its outputs. Raise its error if it fails, or `InputNeeded` if it needs an approval."""
         reported: tuple[float, str] | None = None
-        left_open: set[str] = set()  # Gates that the caller did not decide.
+        left_open: set[str] = set()  # The pending approvals that the caller did not decide.
         async for view in views(self._peers, self._home, run):
             if reported != (reported := progress(view)):
                 await ctx.progress(*reported)
@@ -219,7 +220,7 @@ class PublishedPlan(Agent):
         return outputs_of(view, run)
 
     async def _decide(self, run: str, gate: GateView, name: str, ctx: Context) -> bool:
-        """Ask the caller a gate's question and submit the answer.
+        """Ask the caller to decide the pending approval or question `gate`, whose unique id is `name`, and submit the answer.
 
         Return False if the caller is not allowed to decide, or declines to answer.
         """
@@ -244,7 +245,7 @@ class PublishedPlan(Agent):
         return True
 
     async def _revived(self, run: str, verb: str) -> RunClient:
-        """Revive a run if it is passivated, so that it can take this command, and return its client."""
+        """Return a client for `run`, first restarting the run's process if it must run to handle the command `verb`."""
         await OrchestratorClient(self._peers, timeout_s=ACT_S).revive(run, verb, is_bound=True)
         return RunClient(self._peers, run, timeout_s=ACT_S)
 

@@ -21,10 +21,10 @@ from aip.governance.session_labels import Fact, SessionLabels
 
 
 class LabelSync:
-    """Keeps this process's session labels up to date with other nodes.
+    """Fetches other nodes' label records, each of which says that a conversation or other session has seen labelled data.
 
-    `ask(node, n)` fetches that node's label records, except the first `n`. `folder` stores how many records were fetched from
-    each node. It is shared by this node's processes, and lasts as long as the platform.
+    `ask(node, n)` fetches that node's records, except the first `n`. `folder` stores how many records were fetched from each
+    node. This node's processes share that folder, which lasts as long as the platform.
     """
 
     def __init__(
@@ -38,13 +38,13 @@ class LabelSync:
         self.labels = labels
         self._node = node
         self._ask = ask
-        self._known: dict[str, int] = {}  # The number of label records fetched from each node.
+        self._known: dict[str, int] = {}  # Node name -> how many of its data labels were fetched.
 
     def position(self) -> tuple[str, int]:
         return self._node, self.labels.count()
 
     async def catch_up(self, position: tuple[str, int]) -> None:
-        """Fetch the missing label records of another node. `position` is (node, its number of records). Errors propagate."""
+        """Fetch another node's new data labels. `position` is (node name, length of its list of labels). Errors propagate."""
         node, count = position
         if count <= self._known.get(node, 0) or node == self._node:
             return

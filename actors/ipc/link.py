@@ -186,7 +186,7 @@ class _ServerConnection(_PacketProtocol):
         handler = self._handlers.get(method)
         try:
             if handler is None:
-                raise NotFound(f"no method {method!r} here")
+                raise NotFound(f"no method {method!r} here: this process has no handler of that name")
             answer = await handler(payload)
         except Exception as error:  # noqa: BLE001 - every handler error is sent to the caller
             self.write(request, FAIL, b"", _records.encode(_record_of(error)))
@@ -332,7 +332,7 @@ class Connection(_PacketProtocol):
             self.close()
 
     def _begin(self) -> None:
-        """Release the requests that are waiting for the challenge. Also called when the connection is lost."""
+        """Wake the requests that wait for the server's authentication challenge, which has arrived or never will."""
         challenged, self._challenged = self._challenged, None
         if challenged is not None and not challenged.done():
             challenged.set_result(None)

@@ -42,7 +42,7 @@ from .paths import CONTROL
 if TYPE_CHECKING:
     from .label_sync import LabelSync
 
-# The node agent's methods that forward a request and return data labels.
+# The names of two node agent methods: one forwards a request, and the other returns the node's data labels.
 RELAY, SIGHTINGS = "relay", "sightings"
 NAMESPACE = "aip"
 CLIENT = "client-"
@@ -92,7 +92,7 @@ _handles: dict[str, Any] = {}
 
 
 def host_of(name: str, hosts: int) -> str:
-    """Return the name of the shared process that hosts the run `run-RUN`, unless the run has its own process."""
+    """Return which of the `hosts` shared processes hosts the run `name` (`run-ID`), if the run has no dedicated process."""
     return f"{RUN_HOST}{zlib.crc32(name.encode()) % hosts}"
 
 
@@ -109,7 +109,7 @@ class Peers:
         self._prover = prover
         self._node = node
         self._clock = clock
-        # Returns the node of a cell, if it is known. The process that holds the membership sets this.
+        # Returns a cell's node, or None if unknown. A process that has the orchestrator's table of cells replaces this.
         self.where: NodeOf = lambda cell: None
         self.run_hosts = DEFAULT_LIMITS.run_hosts
         self.label_sync: LabelSync | None = None
@@ -186,7 +186,7 @@ class Peers:
             try:
                 return await self.request(name, method, payload)
             except again as error:
-                # Start the timeout only now, so that time spent waiting for a frozen process is not taken from its replacement.
+                # Start the timeout at the first failure: a frozen process may have used it all up before being replaced.
                 if not failures:
                     deadline = time.monotonic() + timeout_s
                 failures += 1
@@ -279,10 +279,10 @@ class Peers:
 async def through_ray(
     name: str, method: str, payload: bytes, seal: bytes, position: Position, host: str = ""
 ) -> tuple[bytes, Position]:
-    """Make one call to a named actor on any node, and return the answer with the actor's `Position`.
+    """Call the Ray actor `name` once. Return its answer and its `Position`: its node, and that node's number of data labels.
 
-    `seal` is the request's signature, and `position` the caller's own. Raises `NotSent`, `CellLost`, or the actor's typed
-    error.
+    `seal` is the request's signature, and `position` the caller's `Position`. `host` is the actor to call if none is named
+    `name`. Raises `NotSent`, `CellLost`, or the actor's typed error.
     """
     request = _encode((method, payload, seal, position, *([name] if host else [])))
     return _served.decode(await by_name(name, lambda actor: actor.serve_encoded.remote(request), host))
@@ -312,9 +312,9 @@ async def by_name(name: str, ask: Callable[[Any], Awaitable[Any]], host: str = "
         if isinstance(cause, NotOpen) or (
             isinstance(cause, PeerNotAuthenticated) and cause.details.get("untimely")
         ):
-            # The actor was not ready, or rejected the signature's time (a busy machine, a changed clock). A retry signs again.
+            # The actor was not ready, or found the signature stale (a busy machine, a clock change). `NotSent` allows a retry.
             if host:
-                _handles.pop(name, None)  # Look the actor up again: the run may have left the shared process.
+                _handles.pop(name, None)  # Drop the cached actor: the run may have left `host`.
             raise NotSent(name) from error
         raise cause if isinstance(cause, AIPError) else from_record(to_record(cause)) from None
 

@@ -46,7 +46,7 @@ IDENTITY_FILE = "identity.pem"
 
 
 def platform_key(home: Home) -> bytes:
-    """Return the platform's stamp key, creating it on first use. Raise `Denied` if others can read it."""
+    """Return the platform's root key, creating it on first use. Raise `Denied` if other users can read its file."""
     path = home.platform / KEY_FILE
     if not path.exists():
         _keep_first(path, os.urandom(KEY_BYTES))
@@ -66,7 +66,7 @@ def read_private(path: Path) -> bytes:
             f"others can read {path}, so signatures made with that key cannot be trusted",
             hint=f"chmod 600 {path}; if a third party may have read it, remove it instead: a new key voids the old signatures",
         )
-    # The stamp key is random bytes, which may happen to begin like an encrypted file.
+    # A file of exactly this size is an unencrypted key, even if its random bytes begin like an encrypted file.
     return path.read_bytes() if path.stat().st_size == KEY_BYTES else read_file(path)
 
 
@@ -109,7 +109,7 @@ def forget_key(home: Home) -> None:
 
 
 def cell_stamp_key(home: Home, cell: str, generation: int, issued: int = 0) -> bytes:
-    """Return the key with which a cell signs its effect requests. `issued` is the current epoch of the kill orders."""
+    """Return the key with which a cell signs its effect requests. `issued` is the number of the newest kill order."""
     return cell_key(platform_key(home), cell, generation, issued)
 
 
@@ -124,9 +124,9 @@ def link_key_of(key: bytes) -> bytes:
 
 
 def credentials_of(home: Home, epoch: Callable[[], int] = lambda: 0) -> Credentials:
-    """Return the object that issues and verifies this platform's credentials.
+    """Return the object that issues and verifies credentials. `epoch` returns the number of the newest kill order.
 
-    Its key is derived for this purpose only, and can neither sign effect requests nor authenticate a process.
+    The signing key is derived for credentials only, and can neither sign effect requests nor authenticate a process.
     """
     key = hmac.digest(platform_key(home), b"aip credentials\x01", "sha256")
     return Credentials(key, f"user:{getpass.getuser()}", epoch)

@@ -120,7 +120,10 @@ class Request(Generic[P, R]):
 
 
 class _AnnotationNamespace(dict[str, Any]):
-    """The namespace for annotations. A name imported only for type checking must be a `TypedDict` or in `late_types`."""
+    """Resolves names in type annotations. A name that `module` lacks is imported as `late` says, or else means `Any`.
+
+    So a name imported only for type checking must be a `TypedDict`, or be listed in `Client.late_types`.
+    """
 
     def __init__(self, module: Mapping[str, Any], late: Mapping[str, str]) -> None:
         super().__init__({**module["__builtins__"], **module})

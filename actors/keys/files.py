@@ -45,13 +45,13 @@ _DAMAGED = "restore that file from a backup of this data directory"
 
 class RecoveryRecord(msgspec.Struct, frozen=True):
     recovery: Recovery
-    id: str  # The id serves as a checksum: shares encrypted for a damaged key could never be decrypted.
-    owner_keys: dict[str, bytes] = {}  # By key id.
+    id: str  # A checksum of the recovery key: data encrypted for a damaged key could never be decrypted.
+    owner_keys: dict[str, bytes] = {}  # Key id -> the data directory's key, encrypted for the recovery key.
     format: Literal[1] = 1
 
     def __post_init__(self) -> None:
         if self.id != self.recovery.id:
-            raise ValueError("the id does not fit the key in this recovery record")
+            raise ValueError("this recovery record is damaged: its `id` does not match its key")
 
 
 def record_of(home: Home, name: str) -> KeyRecord | None:

@@ -39,7 +39,7 @@ class NodeHolder:
         folder, request = msgspec.msgpack.decode(payload, type=tuple[str, msgspec.Raw])
         path = lasting_folder(self._control_home, folder) / SHARES
         try:
-            # If the holder's folder is lost, create a new holder, since a restart would not find the old identity.
+            # If `holder.key` was deleted, create a new identity at once, since the cached one would not survive a restart.
             if self._holder is None or self._holder[0] != folder or not (path / "holder.key").exists():
                 holder = Holder(HolderFolder(path), self._clock, os.urandom, unseals=self._unseals)
                 self._holder = folder, holder

@@ -92,13 +92,13 @@ class Keeper:
         self._log = log
         self._coordinator = Coordinator(self._request, os.urandom, self._report, log)
         self._changing = asyncio.Lock()  # Held during a poll of the holders, and during an entire key change.
-        # Held while holders sign or deal, so that they see checkpoints in order.
+        # Locked while the nodes sign or distribute key shares, so that they see the audit log's checkpoints in order.
         self._acting = asyncio.Lock()
         self._started_at = time.monotonic()
-        self._settings: tuple[str, float] | None = None  # The holders' folder, and `replace_after_s`.
-        self._records: dict[str, KeyRecord] = {}  # The records that the holders were last shown.
+        self._settings: tuple[str, float] | None = None  # (key share folder, `replace_after_s` setting)
+        self._records: dict[str, KeyRecord] = {}  # Key name -> its public record, as last sent to the nodes.
         self._leaving: Collection[str] = ()
-        # For each key, the last time that all its holders were present, or that a repair was attempted.
+        # Key name -> when all nodes with a share of it last answered, or when replacing a missing node was last tried.
         self._whole_at: dict[str, float] = {}
         self._signatures: dict[bytes, bytes] = {}
         self._reported: set[tuple[bytes, str]] = set()
@@ -197,7 +197,7 @@ class Keeper:
         )
 
     async def _look(self, *, everywhere: bool) -> None:
-        """Find the holders, and synchronise their key records with those in the data directory."""
+        """Find the nodes that hold key shares, and synchronise the keys' public records. `everywhere` asks all ordinary nodes."""
         self._settings = self._settings or (folder_of(self._home), settings_of(self._home).replace_after_s)
         records = await asyncio.to_thread(files.records_of, self._home)
         if (is_news := records != self._records) and self._process.replicas is not None:
@@ -220,7 +220,7 @@ class Keeper:
         }
         for path in whole_issuer_files(self._home):
             if did_of(whole_issuing_key(path).public_key()) in dids:
-                # Rename it first: a crash must not leave a zeroed file under a key's name.
+                # Rename the key file before it is overwritten with zeros, so that a crash leaves no zeroed file under its name.
                 path.rename(path.with_name(f".{path.name}.erased"))
         for path in list(self._home.platform.glob(".issuer.*.erased")):
             shred(path)
@@ -274,7 +274,7 @@ class Keeper:
                 "keys.holder_lied" if fault.is_lie else "audit.disputed", name_of(holder), detail
             )
 
-    # Changes
+    # Distributing new key shares
 
     async def _finish_change(
         self, action: str, holders: int, without: Sequence[str], by: str

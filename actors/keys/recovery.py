@@ -60,7 +60,7 @@ def deal_shares(
 
 
 def keep_owner_key(home: Home) -> None:
-    """Make the owner's key recoverable, if the data directory was encrypted after its recovery shares were created."""
+    """Let the recovery shares restore the data directory's encryption key too, if that key was set after they were created."""
     before = files.recovery_record(home)
     if before is not None and (after := _with_owner_key(home, before)) != before:
         files.write_json(home.root / RECOVERY_RECORD, after)

@@ -118,7 +118,7 @@ class Progress:
 
 class KillSwitch(Process):
     role = "kill"
-    watches_node_agent = True  # A second watcher is needed, since the orchestrator may be frozen too.
+    watches_node_agent = True  # The orchestrator watches the node agent too, but may itself freeze.
 
     async def opened(self) -> None:
         storage = DiskStorage(stores.KILL.at(self.site.home), holder=f"{self.name}#{self.generation}")
@@ -128,14 +128,14 @@ class KillSwitch(Process):
         # The epoch of the last order given to the audit feed, which may not be in the log yet.
         self._noted = 0
         self._reserve = Reserve(self.site.home)
-        # An AIP without notifications wrote this journal. Do not notify its orders.
+        # If this journal predates the notification feature, treat its audited kill orders as already notified.
         if self._progress.noticed < 0:
             self._progress.noticed = self._progress.audited
         self._identity = self.fence.identity()
         home = self.site.home
         self._settings = LiveSettings(home, settings.NAME, KillSettings(), self.feed.note)
         self._receivers = LiveSettings(home, notify_settings.NAME, NotifySettings(), self.feed.note)
-        # This process always runs, so it watches the proxy settings for all processes that use them.
+        # The proxy settings are only watched here, to audit their changes for all processes, since this one always runs.
         self._proxy = LiveSettings(home, PROXY, ProxySettings(), self.feed.note)
         self._headquarters = Headquarters(home, self.fence, self.feed.note)
         self._detectors = triggers.Detectors(self._settings.value.triggers)
@@ -247,7 +247,7 @@ class KillSwitch(Process):
                     await self._orders_changed.wait_for(lambda: self.fence.revision() != known)
             waited_s = time.monotonic() - began_s
             grant = msgspec.structs.replace(await self._issue_lease(renewal), waited_s=waited_s)
-        if renewal.node in self._renewing:  # The node may have signed off while this renewal waited.
+        if renewal.node in self._renewing:  # Skip the report of a node that shut down during the wait.
             self._nodes.store(renewal.node, renewal.census)
         return grant
 
@@ -302,7 +302,7 @@ class KillSwitch(Process):
             try:
                 await self._audit()
             except AIPError:
-                # Without a quorum the log is not broken, but is waiting for replicas. The write is retried shortly.
+                # Report an audit failure only if most replicas are reachable. Otherwise the log is merely waiting for them.
                 if self._has_quorum:
                     await self._feed(triggers.AuditAnswered(confirmed=False))
             await next_tick(LOOK_EVERY_S)
@@ -356,7 +356,7 @@ class KillSwitch(Process):
         try:
             members = await OrchestratorClient(self.peers).membership.once()
         except (AIPError, NotSent, CellLost):
-            return  # The orchestrator is being restarted.
+            return  # The orchestrator is restarting, so its list of cells is unavailable.
         nodes = {cell.cell_id: cell.node for cell in members.cells()}
         self.peers.where = nodes.get
         open_now: set[str] = set()
@@ -376,8 +376,8 @@ class KillSwitch(Process):
 
     async def _feed(self, event: triggers.Event) -> None:
         if isinstance(event, triggers.AuditAnswered) and not event.confirmed and self._reserve.is_low():
-            # A full disk makes the audit log fail. Hide that from the detectors: new work is refused anyway, and their kill
-            # order would outlast the problem.
+            # Report success if a full disk made the audit log fail. A failure could trigger an automatic kill order that
+            # outlasts the full disk, and new work is refused anyway.
             event = triggers.AuditAnswered(confirmed=True)
         if isinstance(event, triggers.QuorumSeen):
             self._has_quorum = event.held

@@ -66,7 +66,10 @@ def _unreachable(home: Home, nodes: Sequence[Node]) -> list[str]:
 
 
 def behind(home: Home, target: str, ended: Collection[str], issued_at: float = math.inf) -> Reach:
-    """Report what a new order may not reach, ignoring `ended` processes. Unreadable files are reported, not raised."""
+    """Report what a new kill order on `target` may miss: unreachable nodes and processes, and effects of unknown outcome.
+
+    The processes named in `ended` are left out. Unreadable files are reported, not raised.
+    """
     # Skip archived segments, since an emergency stop must be fast and running effects began in recent segments.
     segments = unarchived_segments(log_path(home.audit))
     nodes = NodeReports(stores.KILL.at(home)).nodes()
@@ -85,7 +88,7 @@ def behind(home: Home, target: str, ended: Collection[str], issued_at: float = m
 
 
 def _touches(target: str, row: dict[str, Any]) -> bool:
-    """Return whether this effect may belong to the target. Its audit entry names no tenant, capability, plan, pool or node."""
+    """Return whether the effect in `row` may belong to `target`. True for any `kind:name` target, which `row` cannot rule out."""
     return (
         target == PLATFORM
         or ":" in target
@@ -115,7 +118,7 @@ def similar_names(home: Home, target: str, issued_at: float = math.inf) -> list[
     unreadable files.
     """
     if target in (PLATFORM, DRILL) or operations.fence_of(home).follows() is not None:
-        return None  # A drill or the platform always exists. Other names are stored only on the control node.
+        return None  # The built-in targets always exist, and only the control node can check any other name.
     # Of an agent address `type/key`, only the type is checked: any key is valid, since agents start when they are called.
     wanted = target if target.startswith("run/") else type_of(target)
     known: set[str] = set()

@@ -36,8 +36,8 @@ class WaitingWork:
         self._runs = OpenRuns(process)
         self._broker = BrokerClient(self._peers, timeout_s=ASK_S)
         self._orchestrator = OrchestratorClient(self._peers, timeout_s=ASK_S)
-        # The messages that wait for a person. A full read lists them all. Later polls keep only those for which `is_due` is
-        # true.
+        # The messages that wait for a person. Between full reads of the broker's list, this keeps only those that are still due
+        # for a notification.
         self._held: list[Waiting] = []
         self._after, self._whole_at = "", 0.0
 

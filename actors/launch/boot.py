@@ -42,7 +42,8 @@ def boot(home: Home, platform: record.PlatformRecord, idle_stop_s: float | None 
             from .replicas import refuse_unfinished
 
             refuse_unfinished(home)
-        if (home.root / RECOVERY_RECORD).exists():  # This file always exists with `at_rest: {key: nodes}`.
+        # A data directory whose key the nodes hold always has this file.
+        if (home.root / RECOVERY_RECORD).exists():
             from . import keys
 
             keys.refuse_unfinished(home)

@@ -55,7 +55,7 @@ def holding(
     refuse_later_home(home)
     if home.is_replicated or home.shared_keys or keys.needs_nodes(home):
         raise Unavailable(
-            f"{home.root} has replicas, or keys that nodes hold, and an application has no nodes", hint=TO_RAY
+            f"cannot embed the platform: {home.root} has replicas or key shares on other nodes", hint=TO_RAY
         )
     with ExitStack() as opened:
         with locked(home), ExitStack() as starting:
@@ -147,8 +147,8 @@ def drop_inherited(home: Home, record: PlatformRecord) -> None:
     for descriptor in map(int, os.listdir("/dev/fd")):
         with suppress(OSError):
             if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
-                # Save the blocking mode: with a default timeout set, wrapping the duplicate makes the original non-blocking
-                # too.
+                # With a default socket timeout, `socket.socket` below makes the duplicate non-blocking, and so the original
+                # too. Save the original's mode, to restore it.
                 was_blocking = os.get_blocking(descriptor)
                 with socket.socket(fileno=os.dup(descriptor)) as copy:
                     os.set_blocking(descriptor, was_blocking)

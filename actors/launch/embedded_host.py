@@ -162,13 +162,13 @@ class EmbeddedHost(ProcessHost):
         self._code = code
         self._hosted: dict[str, _Hosted] = {}
         self._is_closed = False
-        self._deployed = asyncio.Event()  # This event belongs to the cells' loop.
+        self._deployed = asyncio.Event()  # Set once the plan is deployed. Only the cells' loop may use it.
         self.earlier_bundles: set[str] = set()  # Earlier code versions that runs and schedules still use.
         self.has_failed = False  # Whether the platform has to be closed and reopened.
         self._control, self._cells = _LoopThread("aip-control"), _LoopThread("aip-agents")
         self._cells.loop.set_default_executor(executor_of(site.limits))
         contain(self._cells.loop)
-        inherit(CURRENT, processes=False)  # Threads inherit their turn's context, so that they are guarded.
+        inherit(CURRENT, processes=False)  # This subjects threads that agents start to the guard too.
         self._stop_listening = listening(site.home.runs, self.clock(site))
         EMBEDDED[site.platform_id] = self
 
@@ -210,7 +210,7 @@ class EmbeddedHost(ProcessHost):
         return self
 
     async def adopt(self, name: str) -> Living | None:
-        """Adopt nothing, since no process outlives the orchestrator here. Kill any process that its supervisor abandoned."""
+        """Return None, since no embedded process survives a restart to be adopted. First kill any leftover process `name`."""
         if (hosted := self._hosted.get(name)) is not None:
             hosted.kill()
             await asyncio.wrap_future(hosted.ended)
@@ -309,7 +309,7 @@ class EmbeddedHost(ProcessHost):
 
     def _load(self, pool: PoolSpec, kind: AgentType) -> None:
         if Path(pool.code_root).name not in self.earlier_bundles:
-            self.check_pool(pool)  # Refuse another program's code, whose classes may have the same names.
+            self.check_pool(pool)  # This refuses foreign code, whose class names may clash with ours.
         kind.cls = self._code.load(kind.entry)
 
     async def until_deployed(self) -> None:
@@ -324,14 +324,14 @@ def pools_of(run: RunSpec) -> list[PoolSpec]:
 def check_settings(run: RunSpec) -> None:
     """Raise `Unavailable` if the run needs Ray or a separate process."""
     if run.rehearsal:
-        raise Unavailable("a rehearsal needs processes of its own, which an application lacks", hint=TO_RAY)
+        raise Unavailable("an embedded platform cannot start the processes of a rehearsal", hint=TO_RAY)
     for pool in pools_of(run):
         _check_pool_settings(pool)
 
 
 def _check_pool_settings(pool: PoolSpec) -> None:
     wanted = {
-        # Tool servers have no `code_root`.
+        # Only pools with user code (`code_root`) are refused, so that tool servers may keep this setting.
         "isolation: process": pool.isolation == "process" and pool.code_root,
         "node": pool.node,
         "runtime_env": pool.runtime_env,
@@ -340,6 +340,6 @@ def _check_pool_settings(pool: PoolSpec) -> None:
     if settings := [f"`{name}`" for name, value in wanted.items() if value]:
         agents = ", ".join(name for names in pool.names.values() for name in names) or "an agent"
         raise Unavailable(
-            f"{agents} has {' and '.join(settings)}, which cannot be obeyed inside an application",
+            f"{agents} has {' and '.join(settings)}, which a platform inside an application does not support",
             hint=f"remove that setting, or {TO_RAY}",
         )

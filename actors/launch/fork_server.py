@@ -43,8 +43,8 @@ from .worker import FORK_SERVER, TAKEN, WORKER
 
 # Other commands of `ray`. Their imports take three times as long as those of `ray start`.
 UNUSED_COMMANDS = ("ray.serve.scripts", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli")
-# The actor modules that most processes need. The other actor modules import libraries that a cell does not need, and of which a
-# plan's code may require another version.
+# The actor modules that the fork server preloads, since most processes need them. The others are left out: they import
+# libraries that a cell does not need, and that could conflict with the versions that a plan's code requires.
 ACTORS = (
     "base.ray_host",
     "cell.process",
@@ -84,7 +84,7 @@ OOM_SCORE = "1000"
 # together with its raylet.
 RAYLET_PID = "RAY_RAYLET_PID"
 JOB = "RAY_JOB_ID"
-NO_JOB = "ffffffff"  # As in a worker that Ray prestarts, the first task sets the job id.
+NO_JOB = "ffffffff"  # Ray's nil job id. A worker that starts with it takes its job id from its first task.
 
 
 def serve(listener: socket.socket, parent: int) -> NoReturn:
@@ -96,7 +96,7 @@ def serve(listener: socket.socket, parent: int) -> NoReturn:
     for module in (*(f"aip.actors.{name}" for name in ACTORS), POLICY_ENGINE, *INSPECTION, WORKER):
         importlib.import_module(module)
     for module in LATE_IMPORTS:
-        with contextlib.suppress(ImportError):  # Another version of Ray may lack it.
+        with contextlib.suppress(ImportError):  # Another version of Ray may not have this module.
             importlib.import_module(module)
     if "AIP_HOME" in os.environ:
         _analyse_policy(Home.find())
@@ -154,7 +154,7 @@ def _run(connection: socket.socket) -> NoReturn:
         os.environ.clear()
         os.environ.update(environment)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        os.setpgid(0, 0)  # Ray ends the process group of a worker together with the worker.
+        os.setpgid(0, 0)  # Leave the fork server's process group, since Ray kills a worker's whole group.
         Path("/proc/self/oom_score_adj").write_text(OOM_SCORE)
         connection.send(TAKEN)
         sys.argv = [module, *arguments]

@@ -24,7 +24,7 @@ _INSTALLATION = f"{sys.prefix}:{os.path.realpath(inspection.__file__)}:{inspecti
 
 @contextmanager
 def forked_inspections(temp_dir: str) -> Iterator[None]:
-    """Within the block, run this thread's inspections in the fork server of the platform that owns `temp_dir`."""
+    """Within the block, this thread reads new code's manifests through the fork server whose socket is in `temp_dir`."""
     token = inspection.SERVER.set(inspection.SERVER.get() or partial(_request, temp_dir))
     try:
         yield

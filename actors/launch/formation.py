@@ -67,7 +67,7 @@ async def form(site: NodePaths, mode: str, replicas: int, folder: str) -> None:
     listed = await asyncio.gather(*(on_node(node, folders.find) for node in nodes), return_exceptions=True)
     for node, members in zip(nodes, listed, strict=True):
         if isinstance(members, BaseException):
-            # The node that failed may hold a group's data, in which case no new group may be created.
+            # This node could not be searched and may hold replicas, so fail unless this is a restore, which creates none.
             if mode != RESTORE:
                 raise members
             continue
@@ -88,7 +88,7 @@ async def form(site: NodePaths, mode: str, replicas: int, folder: str) -> None:
     elif not groups:
         raise NotFound(
             f"no node has a replica in {where}",
-            hint="let the nodes of the members join this Ray; if the lost data directory had another path or a "
+            hint="join the nodes that hold the replicas to this Ray; if the lost data directory had another path or a "
             "`consensus.folder`, name that folder in aip.yaml",
         )
     elif len(groups) > 1:
@@ -103,7 +103,7 @@ async def form(site: NodePaths, mode: str, replicas: int, folder: str) -> None:
 
 async def _take_over(site: NodePaths, replicas: int, folder: str) -> None:
     folders, deadline = MemberFolders(site.root, folder), time.monotonic() + TAKE_OVER_WITHIN_S
-    by_node: dict[str, list[tuple[str, int]]] = {}  # The members stored on each node.
+    by_node: dict[str, list[tuple[str, int]]] = {}  # Node -> (group id, member id) of each replica on it.
     while time.monotonic() < deadline:
         nodes = ordinary_nodes(site)
         if not (joined := [node for node in nodes if node not in by_node]):
@@ -121,7 +121,7 @@ async def _take_over(site: NodePaths, replicas: int, folder: str) -> None:
             try:
                 await _restore(site, folders, GroupRecord(group, replicas, folder), places, TAKE_OVER)
                 return
-            except NoMajority:  # Some replicas found may be replaced or non-voting, so wait for more nodes.
+            except NoMajority:  # Too few of the replicas found can vote, so wait for more nodes.
                 if is_complete:
                     raise
             except NotFound as error:
@@ -161,7 +161,7 @@ async def _nodes(site: NodePaths, count: int) -> list[str]:
 async def _restore(
     site: NodePaths, folders: MemberFolders, record: GroupRecord, places: Mapping[int, str], mode: str
 ) -> None:
-    external_ray.end_all_actors()  # A Ray backed by Redis keeps the lost platform's actors.
+    external_ray.end_all_actors()  # Kill the lost platform's actors, which Ray may have kept in Redis.
     key = os.urandom(32)
 
     async def start(id: int, node: str) -> None:

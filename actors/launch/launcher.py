@@ -149,7 +149,7 @@ def stop(
         refuse_embedded(find(home))
         _make_room(home)
         if drain_s is None:
-            mark_as_asked(record)  # Mark the drain as begun, or Ray's head would start one on SIGTERM.
+            mark_as_asked(record)  # Pretend that a drain has begun, or SIGTERM would start one.
         elif find(home) is not None:
             drain(record, drain_s, on_progress)
         if drain_s is not None and home.is_replicated and find(home) is not None:
@@ -167,7 +167,7 @@ def stop(
 
 
 def clear_for_start(home: Home, on_progress: Progress) -> dict[str, float]:
-    """Check a data directory before a start, clean up after its previous platform, and return its limits."""
+    """Check a data directory before a start, and clean up after its previous platform. Return the `limits` of aip.yaml."""
     refuse_half_restored(home)
     _make_room(home)
     _refuse_shared_nodes(home)

@@ -50,7 +50,7 @@ from .ray_head import (
 from .worker import FORK_SERVER
 
 NOTES = "notes.json"
-OBJECT_STORE_BYTES = 80 * 2**20  # Ray's floor is 75 MiB. Large values are artifacts on disk.
+OBJECT_STORE_BYTES = 80 * 2**20  # Near Ray's minimum (75 MiB), since AIP keeps large values on disk.
 
 
 def start(
@@ -266,7 +266,7 @@ def write_autoscaler_config(platform: PlatformRecord, options: LaunchOptions) ->
 
 def autoscaled_head_settings() -> Mapping[str, str]:
     return {
-        "RAY_enable_autoscaler_v2": "1",  # Autoscaler v1 met only two of four demands, and never scaled down.
+        "RAY_enable_autoscaler_v2": "1",  # In trials, v1 ignored half the node requests and removed no node.
         "AUTOSCALER_UPDATE_INTERVAL_S": str(AUTOSCALER_LOOK_EVERY_S),
         **instance_settings(HEAD, HEAD),
     }

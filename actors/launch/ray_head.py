@@ -108,11 +108,11 @@ class LaunchOptions:
     # A non-loopback address lets nodes on other machines join if they have `token`. No local nodes are started in that case.
     node_ip: str = LOOPBACK
     token: str = field(default="", repr=False)  # Ray's auth token. If empty, a new token is generated.
-    # The options from here on also apply when joining a running Ray (see `replicas.py`).
+    # Unlike the Ray options above, the replica options below also apply when joining a running Ray (`replicas.py`).
     replicas: int = 0  # 0 uses the number in aip.yaml, or else that of the last start.
     restore: bool = False  # Restore the data directory from the replicas before starting.
     restore_if_lost: bool = False  # Restore only if the data directory is empty and the nodes have replicas.
-    # Restore as soon as a majority of the replicas has joined, or create a group if there are no replicas.
+    # Restore the data directory once a majority of its replicas is reachable, or create replicas if none exist.
     take_over: bool = False
 
     @property

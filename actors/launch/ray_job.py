@@ -102,7 +102,7 @@ class Job:
                     if broken > RECONNECTS_MAX:
                         raise PlatformUnavailable(
                             f"job {self.name} cannot be watched any more: {error}",
-                            hint="only the connection was lost: its run continues",
+                            hint="only the connection was lost: the job continues on the cluster",
                         ) from error
                 time.sleep(RECONNECT_EVERY_S)
 

@@ -81,7 +81,7 @@ def refuse_change(home: Home, options: LaunchOptions) -> None:
 
 
 def refuse_unfinished(home: Home) -> None:
-    """Raise `UsageError` if the last start was killed while it was creating the group or restoring the data directory."""
+    """Raise `UsageError` if the last start was killed while it was creating the replicas or restoring from them."""
     if (group := group_of(home)) is not None and group.unfinished:
         raise UsageError("the last start was interrupted", hint="run `aip down`, and repeat the start")
 

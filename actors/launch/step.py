@@ -25,7 +25,7 @@ from ..records.platform import PlatformRecord, driver_environment
 from ..records.running import find, sockets_of
 from .ray_head import LOG_TAIL_LINES, Progress, import_path
 
-NODES_WITHIN_S = 600.0  # A cloud takes minutes to start machines.
+NODES_WITHIN_S = 600.0  # How long to wait for nodes to join. A cloud takes minutes to start machines.
 
 
 class _Line(msgspec.Struct, omit_defaults=True):
@@ -36,7 +36,7 @@ class _Line(msgspec.Struct, omit_defaults=True):
 def run(
     home: Home, platform: PlatformRecord, module: str, arguments: Sequence[object], on_progress: Progress
 ) -> None:
-    """Run a step in a subprocess, forward its progress messages, and raise its error if it fails."""
+    """Run the startup step `module` in a subprocess, forward its progress messages, and raise its error if it fails."""
     with (
         tempfile.TemporaryFile() as log,
         subprocess.Popen(  # noqa: S603 - our own interpreter and module

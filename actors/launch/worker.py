@@ -17,7 +17,7 @@ FORK_SERVER = "AIP_FORK_SERVER"  # The environment variable with the path of the
 WORKER = "ray._private.workers.default_worker"
 TAKEN = b"+"
 PLAIN_ENVIRONMENT = "--runtime-env-hash=0"
-# This variable marks a gateway's worker. It can be forked, since its runtime environment only sets environment variables.
+# This variable marks a gateway's worker, which the fork server may create: its Ray `runtime_env` changes no packages.
 SERVE = "AIP_GATEWAY"
 
 

@@ -145,7 +145,7 @@ class NodeAgent(Process):
         self.task(self._enforce())
         self.fence.allocate_ahead()
         if self.name == CONTROL:
-            # Only other nodes need a lease to prove that their kill orders are current.
+            # This is the control node, whose kill orders are always current, so it needs no lease to prove that.
             self.fence.lease.waive()
             self.methods |= handlers_of(NodeSyncServer(self.site.home))
             may_read = OrchestratorClient(self.peers).may_read
@@ -169,12 +169,12 @@ class NodeAgent(Process):
             self.task(self._file_sync.run())
 
     async def closing(self) -> None:
-        """Send the last logs and delete the platform's key, since the last cell on this node has exited."""
+        """On a worker node, send the last logs and delete the local copy of the platform's key before this agent exits."""
         if self.name != CONTROL:
             await asyncio.to_thread(forget_key, self.site.home)
             await self._file_sync.leave()
             self._lease_renewal.cancel()
-            # If this message is lost, the node is reported as missing for a day.
+            # Announce this node's shutdown. If that fails, the kill switch reports the node as missing for a day.
             with contextlib.suppress(TimeoutError, AIPError, NotSent, CellLost):
                 async with asyncio.timeout(ASK_TIMEOUT_S):
                     await KillClient(self.peers).good_bye.once(self.name)
@@ -214,7 +214,7 @@ class NodeAgent(Process):
         try:
             return await KillClient(self.peers).lease.once(renewal)
         except NotSent:
-            # A clock change on the control node makes our signatures look stale.
+            # The request may have been refused as stale because the control node's clock changed, so synchronise again.
             if self._clock_sync is not None:
                 await self._clock_sync.sync()
             raise
@@ -271,7 +271,7 @@ class NodeAgent(Process):
             return None
 
     def _covered_by_page(self, page: Health) -> list[str]:
-        """If a cell is unresponsive and under a kill order, return a list that names the violator. Otherwise return [].
+        """Return [violator] if the cell that `page` describes is unresponsive and under a kill order, and otherwise [].
 
         The violator is the agent that blocks the cell's loop, or else the cell's pool.
         """
@@ -291,15 +291,14 @@ class NodeAgent(Process):
             async with asyncio.timeout(ASK_TIMEOUT_S):
                 members = await OrchestratorClient(self.peers).membership.once()
         except (TimeoutError, AIPError, NotSent, CellLost):
-            members = None  # Without the membership, assume that the cell may host any target.
+            members = None  # With None, `may_host` assumes that the cell may host any kill order's target.
         return [target for target in self.kill_check.standing if may_host(pool, target, members)]
 
     def _end_by_order(self, page: Health, agents: list[str]) -> None:
         """Kill a cell whose `agents` ignore a kill order. Only SIGKILL ends a process that is stuck in native code."""
         detail = {"pid": page.pid, "silent_s": round(page.beat_age_s, 1), "blocked_by": page.blocked_by}
-        if (
-            self.host.is_embedded
-        ):  # SIGKILL would end the whole application. The guard still refuses the agent's calls.
+        # Only report the cell, since SIGKILL would end the whole application. The guard still refuses the agent's calls.
+        if self.host.is_embedded:
             self._obeys.add((page.name, page.generation))
             self.feed.note("cell.outlived_order", page.name, detail | {"agents": agents})
             logging.getLogger("aip.embedded").error(
@@ -324,7 +323,7 @@ class NodeAgent(Process):
 
 
 def may_host(pool: str, target: str, members: Membership | None) -> bool:
-    """Return whether this pool's cells may host the kill order's target. Returns True when in doubt."""
+    """Return whether `pool` may host a kill order's `target`, by the table of cells `members`. Return True when in doubt."""
     kind, colon, name = target.partition(":")
     if members is None or target == PLATFORM or target.startswith("run/"):
         return True
@@ -373,7 +372,7 @@ class LeaseRenewer:
                 was_failing = bool(why)
                 self._note("lease.not_renewed" if why else "lease.renewed", self._node, {"error": why})
             if why:
-                # Pretend that the link is slow, so the retry is no long poll.
+                # Assume the longest round trip, so that the retry asks for an immediate answer instead of a long poll.
                 self._holder.way_s = lease.ASK_TIMEOUT_S
                 await asyncio.sleep(RENEW_AGAIN_S)
 

@@ -47,8 +47,8 @@ if TYPE_CHECKING:
 
 LOOK_EVERY_S = 1.0
 LINGER_S = 15.0  # How long a node agent outlives its last cell, in case another cell follows soon.
-LEAVE_S = 16.0  # The time that cells need to stop before their node ends, plus one second.
-# The timeout for attestation evidence. The kernel retries for a minute if the processor is busy.
+LEAVE_S = 16.0  # Cells are stopped this long before their node shuts down: the time they need, plus 1 s.
+# The timeout for a node's hardware attestation report. Its kernel retries for a minute if the security processor is busy.
 EVIDENCE_WITHIN_S = 90.0
 REFUSED_AGAIN_S = 30.0  # Retry slowly: a person has to act first, and each attempt starts a process.
 ENDED_ON_PURPOSE = frozenset({1, 3, 4})  # `NodeDeathInfo` reasons: shut down, drained, and drained as idle.
@@ -86,7 +86,7 @@ class ClusterNodes:
         self._nodes_with_cells = nodes_with_cells
         self._starting_until: dict[str, float] = {}  # Node -> deadline of a cell that is starting there.
         self._needed_at: dict[str, float] = {}  # Node -> when it last had a cell.
-        self._holding: list[str] = []  # Nodes whose agents the key keeper needs.
+        self._holding: list[str] = []  # Nodes that must keep a node agent running, to store key shares.
         self.living: dict[str, dict[str, Any]] = {}  # Name -> Ray's description of the node.
         self._reading = asyncio.Lock()  # This keeps an older node list from overwriting a newer one.
         self.refused: dict[str, str] = {}  # Node -> why it does not get the platform's key.
@@ -156,7 +156,7 @@ class ClusterNodes:
             del self.leaving[name]
 
     async def admit_cell(self, cell: Any) -> None:
-        """Admit a new cell, wherever Ray placed it."""
+        """Have a node agent started on the node where Ray placed the new actor `cell`, which needs that agent to start."""
         self._keep_nodes([await cell.node_name.remote()])
 
     async def keep_agents(self, nodes: list[str], everywhere: bool) -> tuple[list[str], list[str]]:
@@ -175,7 +175,7 @@ class ClusterNodes:
         self._keep_nodes(name for name in actors if name.startswith("node-"))
 
     def _keep_nodes(self, nodes: Iterable[str]) -> None:
-        """Keep agents on these nodes until a cell runs there or its start times out."""
+        """Keep a node agent running on each of `nodes` until a cell runs there, or that cell's start times out."""
         self._starting_until |= dict.fromkeys(nodes, time.monotonic() + ADMITTED_WITHIN_S)
 
     def room(self) -> int:
@@ -227,7 +227,7 @@ class ClusterNodes:
             evidence = await asyncio.wait_for(agent.attest.remote(challenge), EVIDENCE_WITHIN_S)
         except TimeoutError:
             raise Unavailable(
-                f"the machine has given no evidence within {EVIDENCE_WITHIN_S:g} s", hint="see `dmesg` there"
+                f"the node sent no attestation report in {EVIDENCE_WITHIN_S:g} s", hint="see its `dmesg`"
             ) from None
         for path in wanted:
             data = signed_data(challenge, public)

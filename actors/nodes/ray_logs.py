@@ -18,7 +18,7 @@ import psutil
 EVERY_S = 60.0
 ENDED_KEPT_MAX = 100  # The number of exited processes whose logs, about 30 KB each, are kept.
 HEAD_BYTES = 4_096
-OURS = b":actor_name:aip:"  # See `Process.__repr__`.
+OURS = b":actor_name:aip:"  # Marks the logs of our workers: Ray writes `Process.__repr__` into them.
 
 _OUTPUT = re.compile(r"worker-([0-9a-f]{56})-(?:[0-9a-f]+-)?([0-9]+)\.out\Z")
 _WORKER = re.compile(r"[0-9a-f]{56}")

@@ -1,13 +1,13 @@
 """File synchronisation between the control node (`NodeSyncServer`) and the other nodes (`NodeSyncClient`, in each node agent),
 twice a second.
 
-    to a node        policies     versions, bundles and trusted keys, all of them whenever one has changed
-                     spawns       which agent spawned which: an order on an agent includes its descendants (semantics K6)
-                     code         bundles by digest, when the first cell of their pool starts there
-    to the control   spawns       of the node's own agents
-                     logs         what the node's agents log for their runs
+    sent to each node      policies   their versions, bundles and trusted keys, all resent whenever one file changes
+                           spawns     which agent spawned which, since a kill order covers descendants too (semantics K6)
+                           code       a pool's code bundle, when the pool's first cell starts on that node
+    sent to control node   spawns     which agents the node's own agents have spawned
+                           logs       what the node's agents log for their runs
 
-So policies, kill orders on descendants, and logs work on every node after a short delay. Kill orders and labels must take
+So policies, kill orders on descendants, and logs work on every node after a short delay. Kill orders and data labels must take
 effect at once, and use other channels. Spawns and logs are append-only files, so a byte offset marks what is new. After a crash
 a line may be sent and stored twice, which is better than losing it. A node deletes its copy of a log that is fully sent, idle
 and closed, so an exchange does not scan the logs of old runs.
@@ -94,7 +94,7 @@ class NodeSyncServer:
         return packed.getvalue()
 
     def _new_spawns(self, node: str, known: Mapping[str, int]) -> Iterable[Piece]:
-        """Yield the spawn records that `node` lacks. The control node's own files get its name as a prefix."""
+        """Yield the parent-child records of agents that `node` lacks. Local files are sent with the name prefix `CONTROL`."""
         folder = lineage_of(self._home)
         files = (path.name for path in _files(folder))
         names = {name: name if is_others(name) else f"{CONTROL}.{name}" for name in files}
@@ -156,7 +156,7 @@ def is_others(name: str) -> bool:
 def _name(name: str) -> str:
     if "/" in name or name.startswith("."):
         raise UsageError(
-            f"{name[:80]!r} is not a file of spawns: the name must not contain '/' or start with '.'"
+            f"{name[:80]!r} is an invalid file name for a log of spawned agents: it must not contain '/' or start with '.'"
         )
     return name
 
@@ -184,7 +184,7 @@ def put(path: Path, piece: Piece) -> None:
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
     try:
-        start = min(piece.start, os.fstat(descriptor).st_size)  # Never leave a hole.
+        start = min(piece.start, os.fstat(descriptor).st_size)  # Leave no gap after the file's end.
         os.pwrite(descriptor, piece.data, start)
         if start == 0:
             os.ftruncate(descriptor, len(piece.data))
@@ -262,11 +262,11 @@ class NodeSyncClient:
                 with path.open("rb") as file:
                     fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     if path.stat().st_mtime_ns == status.st_mtime_ns:
-                        # Reset the offset first, so that a new log of this name is sent from its start.
+                        # Reset the count of sent bytes before deleting, so that a new log of this name is sent from its start.
                         self._sent.forget("logs", name)
                         path.with_name(OLD_LOG_FILE).unlink(missing_ok=True)
                         path.unlink()
-                        with contextlib.suppress(OSError):  # This fails if a new log already exists.
+                        with contextlib.suppress(OSError):  # The folder stays if it has a new log.
                             path.parent.rmdir()
                         return True
         return False

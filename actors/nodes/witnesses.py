@@ -134,7 +134,7 @@ class Cosigner:
         try:
             signed = await asyncio.wait_for(self.holders(note, size), ANSWER_TIMEOUT_S)
         except (AIPError, TimeoutError):
-            return ""  # The key keeper reports dishonest holders and disputes itself.
+            return ""  # The key keeper has already audited any false answer or dispute from a node.
         if signed is None:
             return ""
         line, key = signed
@@ -147,7 +147,7 @@ class Cosigner:
         except Conflict as conflict:
             known = conflict.details["size"]
             if not 0 <= known <= size:
-                raise  # The witness has seen more entries than this log has.
+                raise  # The witness has cosigned a longer audit log than ours, so a retry cannot succeed.
             return await self._request_from(name, note, known, size)
 
     async def _request_from(self, name: str, note: str, known: int, size: int) -> str:

@@ -1,4 +1,4 @@
-"""The state in the orchestrator's journal: pools, runs, schedules, successor versions, removals, and its term."""
+"""The state in the orchestrator's journal: pools, runs, schedules, code upgrades, removals, and its start count (term)."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ class Kind(IntEnum):
     RUN_ENDED = 4
     RUN_RESTS = 5
     SUCCESSOR = 6  # Records which older versions a type replaces. Their agents move to that type.
-    COLOCATED = 7  # The node on which a group of pools runs together.
+    COLOCATED = 7  # Records the node of a group of pools that must all run on one node.
     KEYS_FILED = 8  # Idempotency keys of ended runs have moved to the run catalog.
     REMOVAL = 9
     REMOVED = 10  # The removal is complete.
-    TO_FORGET = 11  # Ended services and expired conversations whose agents the shard must still delete.
+    TO_FORGET = 11  # Ended services and expired conversations whose agents' state is still to be deleted.
     FORGOTTEN = 12
     CODE_REMOVED = 13  # Agent types and pools were removed.
-    PLAIN_RESULTS = 14  # Written once: the pools whose code expects maps from steps (`plain_results.py`).
+    PLAIN_RESULTS = 14  # Lists the pools whose old code expects step results as dicts. It is written once.
     SCHEDULE = 21
     SCHEDULE_PROGRESS = 22
     SCHEDULE_REMOVED = 23

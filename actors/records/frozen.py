@@ -42,7 +42,7 @@ GAP_S_MAX = 3.0  # The maximum time counted between two checks. Any excess means
 GRACE_S = 5.0  # This lets a cell's own watchdog act first, since it can report more.
 SIGKILL_GRACE_S = 5.0  # The kernel takes milliseconds, except in an uninterruptible wait.
 GONE_EVERY_S = 0.01
-# This is long enough that a merely busy process does not take the platform out of its load balancer.
+# A process is reported as unresponsive after this long without a heartbeat. With less, a busy one would fail health checks.
 SILENT_S = 5.0
 GATEWAY = "gateway-"
 GATEWAY_SHARE = (
@@ -54,16 +54,15 @@ SHARED = ("cell-", RUN_HOST)  # Processes in which one agent or run can hold up 
 
 @dataclass(frozen=True, slots=True)
 class Patience:
-    """How long a process may go without a heartbeat, and the weight with which its CPU time counts towards that limit."""
+    """How long a process may go without a heartbeat. While it computes, a CPU second counts as `cpu_weight` seconds."""
 
     limit_s: float
     cpu_weight: float = 1.0
 
 
 def patience_with(pulse: Pulse, limits: Limits) -> Patience:
-    if pulse.name.startswith(
-        SHARED
-    ):  # CPU time counts fivefold, so a blocked process that gets a fifth of a CPU is still caught on time.
+    # Count CPU time fivefold, so that an endless loop is detected on time even if it gets only a fifth of a CPU.
+    if pulse.name.startswith(SHARED):
         return Patience(limits.loop_fatal_s + GRACE_S, cpu_weight=5.0)
     # Ignore CPU time here: a run gets a dedicated process so that its steps may compute for a long time (R15).
     if pulse.name.startswith(RUN) and pulse.working_on:

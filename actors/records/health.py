@@ -32,7 +32,7 @@ _RUN_BYTES = 128
 _RUN = slice(_TEXT_AT + _TEXT_BYTES, _TEXT_AT + _TEXT_BYTES + _RUN_BYTES)
 STALE_AFTER_S = 2.0  # Ten missed heartbeats.
 READ_TRIES = 100
-BEAT_S = 0.2  # The heartbeat interval, which matches the audit feed's tick.
+BEAT_S = 0.2  # The heartbeat interval. A process sends its audit events at the same interval.
 
 T = TypeVar("T")
 
@@ -105,7 +105,7 @@ class HealthPage:
             self._page = mmap.mmap(fd, mmap.PAGESIZE)
         finally:
             os.close(fd)
-        # Writes through this view are atomic per word, whereas `struct` clears its target first.
+        # This view writes each 64-bit word atomically. `struct.pack_into` would zero it first, and readers could see that.
         self._words = memoryview(self._page).cast("Q")
         self._sequence = self._words[0] & ~1
 

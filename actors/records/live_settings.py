@@ -61,14 +61,14 @@ class LiveSettings(Generic[M]):
             self._kept.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_private(self._kept, loaded.model_dump_json(), replace=True, sync=False)
         except OSError as error:
-            # The new settings apply even though saving a copy failed. Only a process that starts with an invalid aip.yaml needs
-            # it.
+            # The new settings still apply. The unsaved copy is only a fallback for a process that starts while aip.yaml is
+            # invalid.
             self._note("settings.not_kept", FILE, {"section": self._name, "error": str(error)})
         return True
 
 
 def _changes(old: Section, new: Section) -> dict[str, Any]:
-    """Return the changed settings by name. Only numbers are shown, since a receiver's address may be as secret as a key."""
+    """Map each changed setting to its new value if that is a number, or else to "changed", since a URL may be secret."""
     before, after = flat(old.model_dump(mode="json")), flat(new.model_dump(mode="json"))
     return {
         name: after.get(name) if isinstance(after.get(name), int | float) else "changed"

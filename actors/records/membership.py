@@ -19,14 +19,14 @@ def decode(payload: bytes) -> Membership:
 
 
 def adopt(placement: Placement, cell: Cell, membership: Membership | bytes) -> bool:
-    """Adopt a membership, and notify the cell of other cells that have ended. Return False if a newer one is already known."""
+    """Apply a new table of cells (`membership`), and tell `cell` which cells have ended. Return False if it is outdated."""
     if (gone := offer(placement, membership)) is not None:
         cell.moved(gone)
     return gone is not None
 
 
 def offer(placement: Placement, membership: Membership | bytes) -> list[str] | None:
-    """Adopt a membership, and return the cells that have ended. Return None if a newer membership is already known."""
+    """Give `placement` a new table of cells, `membership`. Return the cells that have ended, or None if it is outdated."""
     old = placement.membership
     if not placement.offer(decode(membership) if isinstance(membership, bytes) else membership):
         return None

@@ -54,7 +54,8 @@ def resolve_type(name: str, types: Sequence[Type], project: str) -> str:
         )
         choices = ", ".join(labels) + (", …" if len(newest) > SHOWN_MAX else "")
         raise UsageError(
-            f"{len(newest)} agents are of the class {name}: {choices}", hint="call one by its own name"
+            f"ambiguous name: {len(newest)} agents are of the class {name}: {choices}",
+            hint="call one by its own name",
         )
     return str((meant or newest)[-1]["type"])
 

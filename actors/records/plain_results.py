@@ -24,7 +24,7 @@ from aip.storage.settings import Home
 from .pool import PoolSpec
 from .run_spec import PoolUse
 
-SHARD_VERSION = 4  # The version of the shard's journal format at commit b1c29a8d.
+SHARD_VERSION = 4  # The checkpoint journal's format at commit b1c29a8d, when step results were dicts.
 
 
 class _Spec(msgspec.Struct, frozen=True):
@@ -32,7 +32,7 @@ class _Spec(msgspec.Struct, frozen=True):
 
     pools: list[PoolUse]
     plans: dict[str, _Spec] = {}
-    bundle: str | None = None  # Later versions always write this field.
+    bundle: str | None = None  # None means an old AIP, since newer versions always write this field.
     updated_by: str = ""
     elders: dict[str, list[str]] = {}
 

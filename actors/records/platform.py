@@ -28,15 +28,13 @@ from aip.errors import Corrupt, PlatformUnavailable, UsageError
 from aip.storage.settings import DEFAULT_LIMITS, VERSION, Home, Limits
 
 MARKER = "AIP_PLATFORM_ID"
-EMBEDDED = (
-    "embedded:"  # The address prefix of a platform inside an application. The process's `PID:BIRTH` follows.
-)
+EMBEDDED = "embedded:"  # A platform inside an application has the address `embedded:PID:START_TIME`.
 LOOPBACK = "127.0.0.1"
 TLS_SETTINGS = ("RAY_USE_TLS", "RAY_TLS_SERVER_CERT", "RAY_TLS_SERVER_KEY", "RAY_TLS_CA_CERT")
 LOCK_WAIT_S = 120.0  # The timeout for the launch lock, longer than any successful start or stop.
 POLL_S = 0.02
 RESTORING = ".restoring"  # This folder exists in the data directory until `aip restore` finishes.
-# A file in a Ray node's session folder, with the suffix `_<node id>`.
+# Ray stores an agent's port in the session folder, in a file with this name followed by `_<node id>`.
 PORT_FILE = "dashboard_agent_listen_port"
 
 
@@ -147,7 +145,7 @@ def holder_lock_path(home: Home) -> Path:
 
 
 def refuse_implicit_start(home: Home) -> None:
-    """Raise `PlatformUnavailable` if an application owns the data directory: a platform on Ray would block its restart."""
+    """Raise `PlatformUnavailable` if an application embeds this platform: starting it on Ray would lock that application out."""
     if holder_lock_path(home).exists():
         raise PlatformUnavailable(
             f"the application that embeds the platform of {home.root} is not running",
@@ -227,7 +225,7 @@ def refuse_half_restored(home: Home) -> None:
     """Raise `UsageError` if a restore into the data directory has not finished."""
     if (home.root / RESTORING).exists():
         raise UsageError(
-            f"the restore of a backup into {home.root} has not ended",
+            f"{home.root} is not usable yet: the restore of a backup into it has not ended",
             hint="wait for `aip restore`, or repeat it if it was interrupted",
         )
 

@@ -37,10 +37,10 @@ CELL_START_S = 1_200.0  # The time limit for starting a cell. An autoscaler may 
 INSTALL_S = 600.0  # The time limit for installing a runtime environment, equal to Ray's own.
 ARRIVES_WITHIN_S = 5.0  # The time within which a new cell receives and reports its first agent.
 SPARE_S = 60.0  # How long a cell must be superfluous before it is drained, since more work may follow soon.
-# The idle timeout for cells whose code an update has replaced. It allows for their heartbeats, which come once a second.
+# The idle timeout for cells whose code an update has replaced. It covers two heartbeats, in which cells report their agents.
 REPLACED_IDLE_S = 2.0
-SPARE_SHARE = 0.8  # Draining must leave the other cells at most this full.
-SPARE_BUSY = 0.5  # Draining must leave the other cells at most this busy.
+SPARE_SHARE = 0.8  # A cell is removed only if its agents leave the other cells at most 80 % full.
+SPARE_BUSY = 0.5  # A cell is removed only if its work leaves the other cells busy at most half the time.
 
 
 # The maximum number of agent names kept per type, which is more than a plan has. The oldest names, from ended runs, are
@@ -80,9 +80,9 @@ class PoolSpec(msgspec.Struct, frozen=True):
     outside: frozenset[str] = frozenset()  # The agent types that forward requests to external systems.
     node: str = ""  # The kind of node that the pool's cells need, or "" for an ordinary node.
     together: str = ""  # Pools with the same value run on one node.
-    # The name of the agents' data folder. If unset, it does not affect the pool's id.
+    # The name of the agents' data folder. UNSET is not serialised, so it leaves the hash that names the pool unchanged.
     data: str | msgspec.UnsetType = msgspec.UNSET
-    # For a rehearsal's pool, the run and the side of the comparison. Such cells cannot perform effects.
+    # In a rehearsal, (its run id, "rehearsed" for the new code or "control" for the old). Such cells cannot perform effects.
     rehearses: tuple[str, str] | msgspec.UnsetType = msgspec.UNSET
     # Whether the pool's code is so old that it expects dicts as step results (`plain_results.py`). Edited code gets a new pool,
     # without this flag.
@@ -93,7 +93,7 @@ class PoolSpec(msgspec.Struct, frozen=True):
     repeated_tools: tuple[str, ...] | msgspec.UnsetType = (
         msgspec.UNSET
     )  # The plan's `repeat_framework_tools`.
-    is_explicit: bool | msgspec.UnsetType = msgspec.UNSET  # True for plans of `apiVersion: aip/v2`.
+    is_explicit: bool | msgspec.UnsetType = msgspec.UNSET  # Whether the plan uses the `aip/v2` format.
     # The fields of the plan's `Environment` (`aip/compute/environment.py`).
     environment: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
 
@@ -120,11 +120,11 @@ class PoolSpec(msgspec.Struct, frozen=True):
     @property
     def run(self) -> str:
         """The id of the service run whose process hosts these agents instead of cells, or "" for any other pool."""
-        kind = next(iter(self.types), "")  # Any type will do, since a service's types share one run.
+        kind = next(iter(self.types), "")  # In a service's pool, every type's config names the same run.
         return str(self.configs[kind]["run"]) if self.types.get(kind) == SERVICE else ""
 
     def joined(self, more: PoolSpec) -> PoolSpec:
-        """Return this spec merged with `more`, a newer spec of the same pool. For a service's pool, `more` replaces it."""
+        """Return this spec merged with the newer spec `more` of the same pool. If either belongs to a service, return `more`."""
         if self.run or more.run:
             return more
         names = {
@@ -176,15 +176,15 @@ class Pool:
         self.load: dict[str, int] = {}  # cell -> its number of agents, by its last heartbeat
         # Cell -> the fraction of the time in which it was running or waiting for a CPU
         self.busy: dict[str, float] = {}
-        # The number of calls from the pool's runs that wait at the rate limiters of model vendors.
+        # How many model calls of this pool's runs are waiting for a vendor's rate limit.
         self.waiting = 0
-        self.waiting_since: float | None = None  # The time since which calls have been waiting continuously.
-        # Until this time, more agents do not cause new nodes to be requested, since a model vendor's rate limit may be the
-        # bottleneck (`root/spreading.py`).
+        self.waiting_since: float | None = None  # Since when `waiting` has been above zero without a break.
+        # Until this time the pool requests no new nodes for more agents: a model vendor's rate limit may be the bottleneck, and
+        # more nodes would not help (`root/spreading.py`).
         self.vendor_bound_until: float | None = None
-        # Maps each wanted node cell to the time at which it was last running, or was first wanted.
+        # The wanted cells that make model and tool calls for one node, each with when it last ran or was first wanted.
         self.node_cells: dict[str, float] = {}
-        self.local: dict[str, dict[str, str]] = {}  # node -> type -> its node cell
+        self.local: dict[str, dict[str, str]] = {}  # Node -> agent type -> the cell serving it there.
         self.with_sessions: set[str] = set()  # Types of tool servers that keep state for a session.
         self.pins: dict[str, str] = {}  # address -> its dedicated cell
         self.runs: set[str] = set()  # Runs that need the pool, even if none of their agents is running.
@@ -193,7 +193,7 @@ class Pool:
         self.idle_since = now
         # When a message last arrived for an agent that belongs to no active run.
         self._messages_at = -math.inf
-        self._awaited_at = -math.inf  # When such a message was last waiting for its cell to start.
+        self._awaited_at = -math.inf  # When a message for an agent outside active runs last awaited a cell.
         self.draining: set[str] = set()  # Cells whose agents are moving to others.
         self.successors: dict[str, str] = {}  # New dedicated cell that is starting -> its agent
         self._on_leaving_nodes: set[str] = set()  # Cells whose node is about to shut down.
@@ -207,7 +207,7 @@ class Pool:
     def hold(self, run: str, agents: int) -> None:
         """Keep the pool alive for a run that starts with this many `agents`."""
         self.runs.add(run)
-        # `expected` sizes shared cells. `want` requests dedicated cells.
+        # Count only agents that share cells. Agents with a process of their own are passed to `want` instead.
         if self.spec.isolation != "process":
             self.expected[run] = agents
 
@@ -233,12 +233,12 @@ class Pool:
             self._messages_at = now
 
     def coming(self, cells_max: int) -> int:
-        """Return how many more shared cells will be wanted once all expected agents have started."""
+        """Return how many cells must be added for the agents that runs are expected to start, up to `cells_max` in total."""
         needed = -(-sum(self.expected.values()) // self.density)
         return max(0, min(needed, cells_max) - len(self.serving()))
 
     def wake(self, address: str, now: float) -> bool:
-        """Mark a cell as wanted for an agent that has messages. Return True if the cell was not wanted before."""
+        """Request a cell for the agent at `address`, which has messages waiting. Return True if that request is new."""
         self.idle_since = now
         if run_of(address) not in self.runs:
             self._messages_at = self._awaited_at = now
@@ -269,7 +269,7 @@ class Pool:
             self._spare_since = None
             self.grow(needed - len(serving))
             return True
-        # A cell that starts draining in this call ends only after the next membership is published.
+        # End empty cells before draining another, so that a cell ends only after other processes were told that it drains.
         ended = self._end_drained()
         self._drain_spare(serving - self._on_leaving_nodes, self._agents(), now)
         return ended
@@ -325,7 +325,7 @@ class Pool:
             self.draining.add(
                 min(serving, key=lambda cell: (cells_by_node[self._node(cell)], -_number(cell)))
             )
-            # Halve the wait before the next cell is drained. That still happens only after this cell has ended.
+            # Halve the wait before draining another cell. That drain also waits until this cell has ended.
             self._spare_since = now - SPARE_S / 2
 
     def replace_cells_on(self, nodes: Mapping[str, float], now: float) -> bool:
@@ -344,7 +344,7 @@ class Pool:
                 successor = self._own_cell(address, after=cell)
                 self.successors[successor] = address
                 self.wanted.add(successor)
-                if successor in self.members:  # The previous orchestrator started it.
+                if successor in self.members:  # It already runs, started before the orchestrator restarted.
                     self._succeed(successor)
         late = {cell for cell in self._on_leaving_nodes if nodes[self.members[cell].node] <= now}
         for successor, address in list(self.successors.items()):
@@ -373,7 +373,7 @@ class Pool:
         self.pins[address] = successor
 
     def _end_drained(self) -> bool:
-        """End drained cells that are empty."""
+        """End the draining cells that have no agents left. Return whether there were any."""
         empty = {cell for cell in self.draining if not self.load.get(cell, 0)}
         self.wanted -= empty
         self.draining -= empty
@@ -399,7 +399,7 @@ class Pool:
         leaving = cells & self.wanted
         self.wanted -= cells
         for cell in cells - self.members.keys():
-            # This cell never started, so `left` will not be called to unassign its agent.
+            # Unassign the cell's agent here: `left` does that when a cell exits, but this cell never started.
             self._unpin(cell, is_active)
         return bool(leaving)
 
@@ -413,7 +413,7 @@ class Pool:
     def left(self, cell: str, is_active: Callable[[str], bool]) -> None:
         self.members.pop(cell, None)
         self.busy.pop(cell, None)
-        self.load.pop(cell, None)  # A drained cell that has ended is empty.
+        self.load.pop(cell, None)  # Forget the cell's agent count, so that `_end_drained` sees it as empty.
         self._unpin(cell, is_active)
 
     def _unpin(self, cell: str, is_active: Callable[[str], bool]) -> None:

@@ -106,7 +106,7 @@ def carries_marker(process: psutil.Process, value: str, marker: str = MARKER) ->
 def owned_processes(record: PlatformRecord) -> list[psutil.Process]:
     """Return all running processes that provably descend from the record's head, the head first, except this process."""
     if record.is_embedded:
-        return []  # The application and its children are never signalled.
+        return []  # An embedded platform owns no process: its host application must never be killed.
     if record.is_guest:
         return _guests(record)
     candidates = [process for process in all_processes() if process.pid != os.getpid()]
@@ -254,7 +254,7 @@ def end(home: Home, record: PlatformRecord, grace_s: float) -> Stopped:
     began_s = time.monotonic()
     names: dict[int, str] = {}
     killed: dict[int, str] = {}
-    # Ray unlinks its object store's file at once, so even kill -9 leaves nothing of it behind.
+    # Collect the shared memory files, to report any that survive. Ray's object store never does: Ray unlinks it at once.
     shared = {path for process in owned_processes(record) for path in shared_memory_files(process)}
     for sweep in range(SWEEPS_MAX):
         ours = owned_processes(record)
@@ -308,7 +308,7 @@ def wait_until_gone(targets: list[psutil.Process], deadline_s: float) -> list[ps
 def _remove_files(home: Home, record: PlatformRecord) -> None:
     """Remove the platform's temporary folder, token and record. The record goes last, so that a retry finds the rest."""
     shutil.rmtree(record.temp_dir, ignore_errors=True)  # `end` reports any files that could not be removed.
-    # In a copied folder, `token_path` points to the original.
+    # Do not use `record.token_path`: in a copied data directory it names the original's token.
     (home.platform / "token").unlink(missing_ok=True)
     record_path(home).unlink(missing_ok=True)
 

@@ -46,15 +46,15 @@ class Submitter(msgspec.Struct, frozen=True):
 class Rehearsal(msgspec.Struct, frozen=True):
     """The settings of a run that rehearses new code on recorded cases. See `aip/client/deployment/rehearsal.py`."""
 
-    cases: list[str]  # The ids of the transcripts to rehearse.
+    cases: list[str]  # The ids of the recorded transcripts on which the new code is tried.
     versions: dict[str, RunSpec]  # Maps "rehearsed" to the new code's spec, and "control" to the old code's.
     config: dict[str, Any]  # The configuration of the policy that judges the rehearsed calls.
     has_new_rules: bool
-    rules_only: bool  # If set, model answers also come from the recording.
-    view: dict[str, Any]  # The `rehearsal` field of the run's view.
+    rules_only: bool  # If set, no model is called: its recorded answers are replayed.
+    view: dict[str, Any]  # The data that the run's status shows under `rehearsal`.
     allows_side_effects: bool = False  # If set, the plan's code runs without a sandbox.
-    unread: list[str] = []  # Cases that are skipped because the submitter may not read them.
-    keeps_policy: bool = False  # If set, only the plan's own rules differ from the active policy.
+    unread: list[str] = []  # The transcripts that are skipped because the submitter may not read them.
+    keeps_policy: bool = False  # Whether `config` equals the active policy's configuration.
 
 
 class OnTrial(msgspec.Struct, frozen=True):
@@ -92,7 +92,7 @@ class RunSpec(msgspec.Struct, frozen=True):
     idempotency_key: str = ""
     plans: dict[str, RunSpec] = {}  # Other plans that its tasks run, by the path in the plan.
     budget: dict[str, int] = {}  # The budget from the parent run; the limits of the plan apply too.
-    rank_by: str = "measured"  # How ready tasks are ordered: by measured time, or by "hops".
+    rank_by: str = "measured"  # Tasks on the longest path start first, by "measured" time or by "hops".
     project: str = ""  # The run's project, or "" for the default project.
     demand: Demand = Demand()  # The resources that count against the project's quota while the run is active.
     plan: str = ""  # The plan's name, for kill orders on all its runs.
@@ -104,7 +104,7 @@ class RunSpec(msgspec.Struct, frozen=True):
     # For an updated service, this maps each agent's name to its previous types, newest first.
     earlier: dict[str, list[str]] = {}
     updated_by: str = ""
-    untrusted: str = ""  # The `untrusted` setting inherited from the parent run's plan.
+    untrusted: str = ""  # The parent plan's setting for calls made after reading untrusted data.
     # A service's schedules, as pairs of an encoded `Schedule` and the spec of the runs that it starts. The spec is None if the
     # schedule fires a trigger instead. `triggers` holds each `Trigger` as a dict.
     schedules: list[tuple[bytes, RunSpec | None]] = []
@@ -124,7 +124,7 @@ class RunSpec(msgspec.Struct, frozen=True):
         return {name: by_type[kind] for name, kind in self.types.items()}
 
     def folders(self) -> dict[str, str]:
-        """Return the addresses of the implicit agents that serve `knowledge` and `skills`, by name."""
+        """Map the name of each built-in agent that serves a plan's `knowledge` or `skills` folder to its address."""
         kinds = {
             kind
             for use in self.pools
@@ -186,7 +186,7 @@ def spec_version(home: Home, run: str) -> tuple[int, int]:
 
 
 class Ownership(msgspec.Struct, frozen=True):
-    """The fields of a run specification that describe its owner and its quota demand."""
+    """The fields of a `RunSpec` that say who submitted the run, and how much of its project's quota it needs."""
 
     submitted_by: str
     submitted_at: float
@@ -273,7 +273,9 @@ def keys_of(plan: Plan, inputs: Any) -> dict[str, str]:
             try:
                 keys[name] = key_of(str(value) if is_name else "")
             except UsageError as error:
-                raise UsageError(f"agents.{name}.key is {error.message}", hint=error.hint) from None
+                raise UsageError(
+                    f"invalid key: agents.{name}.key is {error.message}", hint=error.hint
+                ) from None
     return keys
 
 
@@ -287,7 +289,7 @@ def renamed(use: PoolUse, old: str, new: str) -> PoolUse:
 
 
 def child_id(parent: str, key: str) -> str:
-    """Derive a child run's id: the timestamp part of the id `parent`, followed by a hash of `parent` and `key`."""
+    """Return the id of the child run that `key` identifies within the run `parent`: the parent's timestamp, then a hash."""
     alphabet = "0123456789abcdefghjkmnpqrstvwxyz"
     number = int.from_bytes(hashlib.sha256(f"{parent}\0{key}".encode()).digest()[:8], "big")
     digits = "".join(alphabet[number >> 5 * place & 31] for place in range(8))

@@ -23,7 +23,7 @@ def find(home: Home) -> PlatformRecord | None:
 
 def head_is_alive(record: PlatformRecord) -> bool:
     """Return whether the recorded pid still belongs to this platform's head, joined raylet or embedding application."""
-    if record.is_embedded:  # Check the folder too: the application may still run after closing its platform.
+    if record.is_embedded:  # An application may outlive its platform, so check `temp_dir` as well as the pid.
         return record.address.endswith(f":{birth_of(record.pid)}") and Path(record.temp_dir).is_dir()
     if record.is_guest:
         return has_argument(record.pid, f"--node_id={record.host_node_id}")

@@ -59,7 +59,7 @@ def open_ledger(home: Home, holder: str) -> tuple[PlatformLedger, StateJournal]:
                 CHANGE, encode((time.time(), Forget("")))
             )  # This record changes nothing, but the snapshot below needs at least one record.
             journal.journal.compact(ledger.snapshot())
-        # Delete the old journals only at a later start: readers may be using them, and replicas need the snapshot first.
+        # Delete the migrated journals only at a later start, once readers are done with them and replicas have the snapshot.
         else:
             for store in FORMER:
                 shutil.rmtree(store.at(home), ignore_errors=True)
@@ -92,7 +92,7 @@ def _take_former(home: Home, ledger: PlatformLedger) -> None:
     changes = decode(snapshot.state) if (snapshot := proxy.newest_snapshot()) else []
     changes += [decode(record.payload) for record in proxy.replay()]
     for change in msgspec.convert(changes, list[Hold | Settle | Forget]):
-        if isinstance(change, Hold):  # Do not charge the project again: its imported total includes this.
+        if isinstance(change, Hold):  # Charge no project: its total, imported below, includes this amount.
             msgspec.structs.force_setattr(change.account, "payer", "")
         ledger.change(change, now)
     days = decode(snapshot.state) if (snapshot := called.newest_snapshot()) else {}

@@ -31,7 +31,7 @@ class Trigger(msgspec.Struct, frozen=True):
     secret: str = ""
     events: tuple[str, ...] = ()
     follow_ups: str = (
-        # The defaults from here on are those of `aip/v1` plans (`aip/orchestration/event_filters.py`).
+        # This field and those below default to the behaviour of `aip/v1` plans (`aip/orchestration/event_filters.py`).
         "take"
     )
     mode: str = "both"

@@ -51,7 +51,7 @@ class AgentDirectory:
         self._journal: StateJournal | None = None
         self._outside = OutsideAgents()
         self._projects: dict[str, AgentSearch] = {}
-        self._own: dict[str, tuple[int, dict[str, Entry]]] = {}  # Project -> (revision, type entries)
+        self._own: dict[str, tuple[int, dict[str, Entry]]] = {}
         if self._folder.exists():
             self._open()
 
@@ -126,7 +126,7 @@ class AgentDirectory:
     # Search
 
     def rate(self, records: Iterable[str]) -> None:
-        """Mark these agents as rated by a run."""
+        """Mark the agents whose reputations are named in `records` as rated, in the search index."""
         for record in records:
             if (search := self._projects.get(project_of(record))) is not None:
                 search.rate(record)
@@ -140,7 +140,10 @@ class AgentDirectory:
         revision: int,
         reputation: Callable[[str], float],
     ) -> list[FoundAgent]:
-        """Search a project's agents. `revision` must increase with each change of the deployed types."""
+        """Return the project's agents that match `words` and `capability`, best first.
+
+        `revision` must increase whenever the deployed types change, since that refreshes the search index.
+        """
         search = self._search(project)
         self._enter_types(search, project, revision)
         return search.find(words, capability, limit, self._monotonic(), reputation)

@@ -76,7 +76,7 @@ class Registry(Process):
         self._journal = StateJournal(storage, deployed, form=FORM, start_task=self.task)
         self.task(self._journal.keep_purging())
         self._types = deployed.by_name
-        self._membership: Membership | None = None  # A cache, cleared by each declaration.
+        self._membership: Membership | None = None  # The cached table of cells. Deploying a type clears it.
         self._declared = 0
         self._updates = ResourceUpdates()
         self._records = ReputationRecords(self.site.home, holder, self.task, self._types.keys())
@@ -181,7 +181,7 @@ class Registry(Process):
         lease = self._leases.get(cell)
         if lease is None or lease.generation != generation:
             if lease is not None and lease.generation > generation:
-                return True  # Ignore a cell of an older generation: its agents must not be found.
+                return True  # The cell has restarted since this report, so the agents that it lists are gone.
             self._leases[cell] = _Lease(generation, until, set(started))
             return whole
         lease.until = until
@@ -198,7 +198,7 @@ class Registry(Process):
     async def _report(self, evidence: Evidence) -> None:
         peer = PEER.get()
         if peer is not None and peer.name not in (run_process(evidence.run), BankClient.process):
-            raise SenderNotAllowed(f"{peer} may not report for the run {evidence.run}")
+            raise SenderNotAllowed(f"ratings refused: {peer} may not report for the run {evidence.run}")
         self._records.report([evidence])
         self._directory.rate(evidence.marks)
 
@@ -238,7 +238,7 @@ class Registry(Process):
         scores = summary(self._records.known.marks(agent, time.time(), person))
         return {"agent": agent, **scores, "capabilities": capabilities}
 
-    # Outside agents, and the search among all
+    # Agents of other platforms, and the agent search
 
     @handles(RegistryClient.announce)
     async def _announce(self, card: bytes, project: str = "", by: str = "", proven: str = "") -> Announced:
@@ -286,7 +286,7 @@ class Registry(Process):
             membership = await OrchestratorClient(self.peers).membership.once()
         except (NotSent, CellLost):
             return Membership(0)
-        if declared == self._declared:  # Do not cache a result that a new type declaration has outdated.
+        if declared == self._declared:  # Cache the result only if no type was deployed during the request.
             self._membership = membership
         return membership
 

@@ -3,9 +3,9 @@
     request     what happens
     report      a run reports its ratings of agents, once, when it ends
     rebuild     the ratings are read again from the journals of all ended runs, and replace those runs' earlier reports
-    bounds      cells get each reputation's upper bound for their policies, in heartbeat replies, at most once a minute
+    bounds      cells get an upper estimate of each reputation, for use in policies, at most once a minute with a heartbeat
 
-The platform's owner is treated like any other person here, under their own name.
+Ratings from the runs of the platform's owner are stored under the owner's name, like those of any other person.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class ReputationRecords:
             DiskStorage(stores.REPUTATION.at(home), holder), self.known, form=FORM, start_task=start_task
         )
         self._bounds = Bounds()
-        self._changed: set[str] = set()  # Agents that were rated or deployed since `bounds` last ran.
+        self._changed: set[str] = set()  # Agents rated or deployed since reputations were last computed.
         self._changed_at_s = self._faded_at_s = 0.0
 
     def report(self, reports: Collection[Evidence]) -> None:
@@ -62,7 +62,7 @@ class ReputationRecords:
             )
 
     def declared(self, kind: str) -> None:
-        """Have the next call of `bounds` compute the reputation of the newly deployed agent type `kind`."""
+        """Mark the newly deployed agent type `kind`, so that its reputation is computed at the next update."""
         self._changed.update(self.known.in_versions([kind]))
 
     def bounds(self) -> Bounds:

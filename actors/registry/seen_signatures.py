@@ -15,7 +15,7 @@ from aip.identity.http_signature import WINDOW_S
 from aip.identity.proof import LEEWAY_S
 
 KEPT_S = WINDOW_S + 2 * LEEWAY_S
-SEEN_MAX = 100_000  # This takes about 15 MB, and allows 240 signed requests a second.
+SEEN_MAX = 100_000  # The most signatures remembered: 15 MB, enough for 240 signed requests a second.
 
 
 class SeenSignatures:

@@ -1,7 +1,7 @@
 """Deletes the artifacts that no run uses any more.
 
 Only released artifacts are checked: those that a run has dropped, and those of removed runs. `ArtifactStore.collect` checks all
-artifacts, and so also finds those whose writer died before it registered a hold on them.
+artifacts, and so also finds those whose writer died before it recorded that its run uses them.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from aip.orchestration.artifact import ArtifactStore, Collected
 from aip.orchestration.stored_runs.catalog import CatalogWriter
 from aip.storage.settings import Home
 
-# The grace period before an artifact is deleted. A run registers its hold just after storing an artifact, and another run may
-# have just released that same artifact.
+# An artifact stored within this time is not deleted. A run records its use of an artifact only just after storing it, and
+# meanwhile another run may release an artifact with the same content.
 GRACE_S = 60.0
 
 
 def sweep_artifacts(
     home: Home, catalog: CatalogWriter, now_s: float, going: Collection[str] | None = None
 ) -> Collected:
-    """Delete released artifacts that no run uses. If `going` lists runs, only count what removing them would free."""
+    """Delete the artifacts that runs no longer use. If `going` lists runs, only count what removing them would free."""
     store = ArtifactStore(home.artifacts)
     released = set(catalog.released())
     # Read the open runs first: a run that ends meanwhile is then either in this list or in the catalog.

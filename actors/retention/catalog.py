@@ -1,9 +1,9 @@
 """Keeps the catalog of runs (`aip/orchestration/stored_runs/catalog.py`) in step with their files.
 
-    a run is accepted or continues    the catalog lists it as open, before its process starts
-    a run ends                        its outcome is recorded; then its idempotency key leaves the orchestrator's journal
+    when a run starts or resumes      the catalog lists it as open, before its process starts
+    when a run ends                   its outcome is recorded, and then the orchestrator's journal drops its idempotency key
     after a crash                     the open runs are checked again
-    without a catalog                 all runs are read once, in the background. Submissions with a key wait for that
+    if the catalog is missing         it is rebuilt in the background, while submissions with an idempotency key wait
 
 An idempotency key is always in the journal or in the specification of a run that has begun, so losing the catalog loses no key.
 """
@@ -247,7 +247,7 @@ def code_of(spec: RunSpec, watched_since_s: float = math.inf) -> Iterator[str]:
 
 
 def code_of_run(home: Home, run: str, watched_since_s: float = math.inf) -> Iterator[str]:
-    """Yield the types and bundle digests of a run's stored specification, or nothing if it has none. Raises `Corrupt`."""
+    """Like `code_of`, yield the agent types and code digests that the stored `run` uses, if it exists. Raises `Corrupt`."""
     with contextlib.suppress(NotFound, NotADirectoryError):
         yield from code_of(read_spec(home, run), watched_since_s)
 

@@ -170,9 +170,9 @@ class CodeRemover:
         }
 
     async def _undeclare(self, found: UnusedCode, by: str) -> None:
-        """Retract unused types and pools.
+        """Remove the unused agent types and pools in `found` from the registry and from the orchestrator's journal.
 
-        Update the registry first, so that after a crash the next sweep finds the types again.
+        The registry goes first: after a crash in between, the journal still lists the types, so the next sweep finds them.
         """
         root = self._root
         counts = {"types": len(found.types), "pools": len(found.pools), "size_bytes": found.size_bytes}
@@ -244,7 +244,7 @@ def _delete(home: Home, files: Iterable[Path], before_s: float, pools: Collectio
 
 
 def _lineage_of_other_pools(home: Home, pools: Collection[str]) -> Iterator[Path]:
-    """Yield the spawn logs of cells whose pool is not in `pools`, if every agent in the log belonged to a removed run."""
+    """Yield the logs of which agent spawned which, for cells outside `pools`, if all spawned agents' runs were removed."""
     for path in _lineage(home).glob("cell-*"):
         if pool_of(path.name.removesuffix(".old")) not in pools:
             with contextlib.suppress(FileNotFoundError):

@@ -43,7 +43,7 @@ def measure(home: Home, now_s: float) -> tuple[Part, ...]:
     with suppress(AIPError):  # With an invalid aip.yaml, retention removes nothing.
         wanted = load(home)
     folders = {store: str(store.at(home)) for store in stores.ALL if _can_grow(store)}
-    apart = frozenset(folders.values())  # One store's folder may be inside another's.
+    apart = frozenset(folders.values())  # Sampling skips these, so a nested store is not counted twice.
     samples = {store: list(_files(folder, apart, SAMPLE_MAX)) for store, folder in folders.items()}
     oldest_s = min((at_s for files in samples.values() for at_s, _ in files), default=now_s)
     age_days = max(1.0, (now_s - oldest_s) / DAY_S)

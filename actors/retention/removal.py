@@ -160,7 +160,7 @@ class Remover:
 
     async def remove_family(self, run: str, by: str) -> list[str]:
         """Remove a run with the runs that it has started, and return them. Raises `NotFound` and `UsageError`."""
-        if self.is_removing(run):  # This is a repeat of an earlier request.
+        if self.is_removing(run):  # An earlier request began to remove this run, so only finish that removal.
             await self.complete()
             return [run]
         if not KEY.match(run) or not folder(self._root.home, run).is_dir():
@@ -282,7 +282,7 @@ class Remover:
             _empty(home, run)  # Free disk space first, because the catalog needs room to write.
             for lineage in (f"run-{run}", f"run-{run}.old"):
                 (stores.KILL.at(home) / "lineage" / lineage).unlink(missing_ok=True)
-        # This index would retain the runs' errors and user names.
+        # Delete the index of ended runs too, since it contains the removed runs' errors and user names.
         stores.RUN_INDEX.at(home).unlink(missing_ok=True)
         with catalog.changing_folder():
             for run in runs:
@@ -294,7 +294,7 @@ class Remover:
         for run in runs:
             store.release(run)
 
-    # Agents that outlast their service or conversation
+    # Deleting the agents of ended services and conversations
 
     async def forget_agents(self) -> None:
         """Delete the stored agents of ended services and expired conversations.

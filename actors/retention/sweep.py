@@ -167,7 +167,7 @@ class Sweeper:
 
     async def finish(self) -> None:
         """Delete what removals left behind: bytes in the journals, and artifacts that were too recent to delete."""
-        if self._lock.locked():  # The sweep or removal in progress purges at its end.
+        if self._lock.locked():  # A sweep or removal is in progress, and purges the journals when it ends.
             return
         async with self._lock:
             if time.monotonic() >= self._artifacts_due_s:
@@ -182,7 +182,7 @@ class Sweeper:
             removed = await self._remover.remove_family(run, by)
             self._artifacts_due_s = time.monotonic() + artifacts.GRACE_S
             await self._artifacts(SweepReport(dry_run=False, retention={}), BY, set())
-            # The run is already removed. `finish` retries the purge, and reports the full disk.
+            # A full disk must not fail a removal that has succeeded. `finish` purges the journals later, or reports the error.
             with suppress(DiskFull):
                 await self._remover.purge()
             return removed

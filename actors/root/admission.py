@@ -39,7 +39,7 @@ from .slot_markets import Money, SlotMarkets
 START_AGAIN_S = 1.0  # The delay before retrying a start that failed on a full disk.
 # How long a submission waits for its run to start on a running host, to spare the client polling.
 STARTED_WITHIN_S = 1.0
-NAMES_FREE_WITHIN_S = 20.0  # A service that has ended keeps its names for about a second.
+NAMES_FREE_WITHIN_S = 20.0  # The timeout for an ended service to free its agents' names (usually 1 s).
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -55,7 +55,7 @@ class Runs:
     quotas: ProjectQuotas
     retention: Retention
     money: Money
-    is_unpaid: bool  # Whether some ended runs may still owe payment for their slots.
+    is_unpaid: bool  # Whether some ended runs may not yet have paid for the agent slots that they used.
     admit: Callable[[], Awaitable[None]]  # Returns when new work may begin.
     schedules: Schedules
     mark_used: Callable[[], None]
@@ -70,7 +70,7 @@ class Runs:
         self.accepting: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._home, self._active = home, self.declarations.active
         self._waking: set[str] = set()  # Passivated runs that were woken but have not started yet.
-        self._locked_down: set[str] = set()  # Active runs whose start a kill order refused.
+        self._locked_down: set[str] = set()  # Active runs that could not start because of a kill order.
         self._epoch = 0  # The kill order epoch at the last check for revoked orders.
 
     async def keep(self) -> None:
@@ -95,11 +95,11 @@ class Runs:
         return run
 
     async def wait_for_names(self, spec: RunSpec) -> None:
-        """Wait until an ended service of the same plan has released its names. A service that still runs is not waited for."""
+        """If an earlier service of the same plan has ended, wait until it has freed its agents' names for `spec` to use."""
         if (service := service_pool(spec)) is None:
             return
         pools, earlier = self.pools, self.pools.run_of(service.spec)
-        # Ignore a timeout: the caller then finds the service's names still taken, and refuses the submission.
+        # After a timeout, the caller finds that the agents' names are still taken, and refuses the submission.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(NAMES_FREE_WITHIN_S):
                 has_ended = bool(earlier) and await self._has_ended(earlier)
@@ -149,7 +149,7 @@ class Runs:
             nodes = (await self.pools.cluster.now()).values()
             refuse_unplaceable(run, await asyncio.to_thread(node_capacity, self._home, nodes), density)
 
-    # Runs that continue
+    # Resuming runs
 
     def wake_due(self) -> None:
         """Resume the passivated runs whose timer has fired, and the runs whose kill order was revoked."""
@@ -162,7 +162,7 @@ class Runs:
                     self.process.task(self._serve_again(pool.spec.run))
         due = {run for run, at in self.declarations.alarms.items() if at <= time.time()}
         for run in due - self._waking:
-            self._waking.add(run)  # The next check must not wake the run again.
+            self._waking.add(run)  # This keeps the next call of `wake_due` from waking the run twice.
             self.process.task(with_room(partial(self._revive, run)))
 
     async def _serve_again(self, run: str) -> None:
@@ -244,12 +244,12 @@ class Runs:
                 self.process.kill_check.record_spawn(PLAN + name, f"run/{run}")
             await self.pools.add_for(spec)
             if spec.updated_by and (service := service_pool(spec)) and self.pools.run_of(service.spec) == run:
-                # Declare the updated service again, in case the previous orchestrator died before doing so.
+                # Register the updated service's agents again, in case the orchestrator crashed during the update.
                 await self.pools.declare_service(service)
             # Sync the schedules in the background: a schedule may be starting this run, so waiting could deadlock.
             if spec.schedules or spec.updated_by:
                 self.process.task(with_room(partial(self.schedules.follow, run)))
-            # The run's process requests the membership when it opens, so publish any changes.
+            # The run may have added pools, so send the other processes the current table of cells.
             self.process.task(self.pools.membership.publish_changes())
         except (AIPError, OSError) as error:
             if is_no_room(error):
@@ -286,7 +286,7 @@ class Runs:
             for pool in self.pools.served_by(run):
                 task(with_room(partial(self.pools.end_service, pool)))
         elif state == "paused":
-            # Make `wake_due` recheck: the kill order that paused the run may already be revoked.
+            # Reset this so that `wake_due` rereads the kill orders: the one that paused the run may be revoked already.
             self._epoch = 0
         self.schedules.run_ended(run)
         self.pools.colocation.end(run)

@@ -29,13 +29,13 @@ from ..nodes.cluster import SLOTS
 from ..records.pool import Pool
 
 LOOK_EVERY_S = 1.0
-PATIENCE_S = 1_200.0  # A request lasts as long as a cell would wait for a machine.
-# Prefixes the key that stands for all queued runs in `needs`. The cluster's slot count follows.
+PATIENCE_S = 1_200.0  # How long a request to the autoscaler lasts: as long as a cell waits for a new machine.
+# The result of `needs` maps run ids to slots. This prefix plus the cluster's slot count is its key for the whole run queue.
 LINE = "line/"
-# How long the request for the whole queue lasts. An autoscaler that can meet it starts within this time. After that, only the
-# next run's slots are requested.
+# How long the autoscaler is asked for enough slots for all queued runs. If it can add them, it begins within this time. After
+# that, it is asked only for the slots of the next run.
 LINE_PATIENCE_S = 30.0
-BUNDLE_SLOTS = 100  # Bundles must be small enough to fit any node that hosts agents.
+BUNDLE_SLOTS = 100  # Agent slots per Ray resource bundle. Each bundle must fit on any node that hosts agents.
 # A request has at most this many resource bundles, since the autoscaler repacks them on every round.
 BUNDLES_MAX = 200
 
@@ -48,7 +48,10 @@ class AutoscalerHints:
         self._served: set[str] = set()
 
     def wanted(self, needs: Mapping[str, int], room: int, now: float) -> int:
-        """Return the total slots to request, or 0 for no request. `needs` maps each run to the total that it requires."""
+        """Return how many agent slots the cluster, which has `room` slots, should grow to, or 0 for no request.
+
+        `needs` maps each run to the number of slots that the whole cluster must have for that run.
+        """
         self._since = {run: self._since.get(run, now) for run in needs}
         self._served = {
             run
@@ -67,9 +70,9 @@ def needs(pools: Iterable[Pool], cells_max: int, next_in_line: Mapping[str, int]
 
     `next_in_line` has the same figures for queued runs, and is merged into the result.
     """
-    # Skip pools on the control node, which need no slots, and pools on special nodes, whose slots are of another kind.
+    # Count only ordinary agent slots: skip pools that run on the control node or on a special kind of node, such as `gpu`.
     apart = [pool for pool in pools if not pool.spec.at_control and not pool.spec.node]
-    # Colocated pools request their shared node separately.
+    # Count no future cells for pools that must share a node, since `colocation.py` requests that node itself.
     coming = {pool.spec.pool: 0 if pool.spec.together else pool.coming(cells_max) for pool in apart}
     in_all = sum(sum(map(pool.slots, pool.wanted)) + coming[pool.spec.pool] * pool.density for pool in apart)
     by_run = {run: in_all for pool in apart if coming[pool.spec.pool] for run in pool.expected}

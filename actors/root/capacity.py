@@ -57,8 +57,8 @@ def refuse_unplaceable(run: RunSpec, offers: NodeCapacity | None, density: int) 
         if not largest:
             offer = f"--resources='{{\"{slots_of(request.kind)}\": {request.slots}}}'"
             raise NoSuchNode(
-                f"{request.agents}: there is no node of the kind {request.kind} in this cluster, and none can be added",
-                hint=f"start one with `ray start {offer}`, see docs/operate/cluster.md; or leave `node` out",
+                f"cannot place {request.agents}: there is no node of the kind {request.kind}, and none can be added",
+                hint=f"start one with `ray start {offer}`, see docs/operate/cluster.md; or remove the agent's `node` setting",
             )
         raise NoSuchNode(
             f"cannot place {request.agents}: they want {request.slots} slots on one node, and the largest has {largest}",
@@ -103,7 +103,7 @@ def to_come(configuration: Mapping[str, Any], living: int) -> NodeCapacity | Non
     """Return the resources of the node types that an autoscaler may add, or None while listed hosts may still be starting."""
     hosts = configuration.get("provider", {}).get("worker_ips")
     if hosts is not None:
-        return None if living <= len(hosts) else []  # One running node is the head.
+        return None if living <= len(hosts) else []  # `living` counts the head, but `hosts` omits it.
     types = configuration.get("available_node_types", {}).values()
     return [spec.get("resources", {}) for spec in types if spec.get("max_workers", 1)]
 

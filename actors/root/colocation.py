@@ -55,10 +55,10 @@ def room(uses: Iterable[PoolUse], density: int) -> dict[str, float]:
 def place(
     nodes: Collection[str], last: str, is_kept: bool, living: Mapping[str, Mapping[str, Any]]
 ) -> str | None:
-    """Return the node for a new cell of a colocated group, or None if a node has to be found first.
+    """Return the node for a new cell of a group of pools that share one node, or None if a node has to be found first.
 
-    Prefer one of `nodes`, which host the group's cells. Otherwise use its `last` node, if its runs have stayed active there
-    (`is_kept`). Only nodes in `living` count.
+    Prefer one of `nodes`, which host the group's cells. Otherwise use the group's `last` node if `is_kept`, which means that a
+    run has been active ever since the group ran there. Only nodes in `living` count.
     """
     running = [node for node in sorted(nodes) if node in living]
     if running:
@@ -85,7 +85,7 @@ class Colocation:
         self._cluster = cluster
         self._pools = pools
         self._moved = moved
-        self._density = density  # The default for pools that set no density.
+        self._density = density  # The number of agents per cell, for pools that do not set it.
         self.last: dict[str, str] = {}  # The last node of each group.
         # The resources of each active run, by group and run.
         self._runs: dict[str, dict[str, dict[str, float]]] = {}
@@ -94,7 +94,7 @@ class Colocation:
         self._asking: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def begin(self, run: str, uses: Iterable[PoolUse]) -> None:
-        """Record the resources that a starting run needs in each group."""
+        """Record the Ray resources that a starting run needs for each group of its pools that must share a node."""
         groups: defaultdict[str, list[PoolUse]] = defaultdict(list)
         for use in uses:
             groups[use.spec.together].append(use)

@@ -76,7 +76,7 @@ class Quotas(Protocol):
 
 
 class LedgerKeeper:
-    """Keeps the platform's ledger, opening its journal on first use. `is_there` checks whether a cell or client is running."""
+    """Manages the ledger of budgets and quotas. The callback `is_there` returns whether a cell or client is running."""
 
     def __init__(
         self,
@@ -246,7 +246,7 @@ class LedgerKeeper:
             self.clock(),
         )
         left = self._quotas.left_for_calls(tenant, now) - sum(self.state.of_calls(account, now))
-        # Cap the reported remainder at the project's quota.
+        # Report no more money as left than the project's quota still allows.
         granted.left[USD] = max(0, min(left, granted.left.get(USD, left)))
         return granted
 
@@ -318,7 +318,7 @@ class LedgerKeeper:
             return to_record(error)
         return None
 
-    # Operators and upkeep
+    # Reports, metrics and cleanup
 
     def budgets(self, tenant: str | None = None) -> list[BudgetStatus]:
         return [*self.state.budgets(self.clock(), tenant)] if self._is_used else []
@@ -328,7 +328,7 @@ class LedgerKeeper:
         return self.budgets(tenant)
 
     def measures(self) -> Iterator[Measure]:
-        with suppress(AIPError):  # Skip the metrics if the journal is damaged. Every paid call reports that.
+        with suppress(AIPError):  # A damaged ledger gives no metrics. Budget requests report the damage.
             states = [(budget["state"], budget["people"]) for budget in self.budgets()]
             for state in ("low", "spent"):
                 yield Measure("aip_budgets", states.count((state, None)), state)
@@ -382,7 +382,7 @@ class LedgerKeeper:
 
 
 def _is_probe(amounts: Amounts) -> bool:
-    """Return whether a hold is only a probe that checks for a money limit (`money_limit`)."""
+    """Return whether `amounts` is the huge reservation with which `money_limit` tests whether any money limit applies."""
     return amounts == {USD: UNPRICED_USD_MICRO}
 
 
@@ -403,7 +403,7 @@ def _check_cell(holder: str, tenant: str | None = None) -> None:
         str(peer) != holder or tenant not in (None, project_of_pool(pool_of(peer.name)))
     ):
         raise SenderNotAllowed(
-            f"{peer} may not spend for {tenant or DEFAULT} as {holder}: wrong process or project"
+            f"{peer} may not spend for the project {tenant or DEFAULT} as {holder}: it is another process, or in another project"
         )
 
 

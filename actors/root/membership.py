@@ -74,9 +74,9 @@ class MembershipPublisher:
         return self.epoch
 
     def adopt_clients(self) -> None:
-        """Give a lease to the previous orchestrator's clients, which are found by their sockets.
+        """Subscribe the previous orchestrator's clients, found by their sockets, to updates of the table of cells.
 
-        Otherwise a client would get no updates until its next renewal, and would reject replies from a restarted cell.
+        Otherwise a client would get no updates until it subscribes again, and would reject replies from a restarted cell.
         """
         for name in self._peers.clients():
             self.clients.setdefault(name, ClientLease(time.monotonic() + CLIENT_LEASE_S, 0))
@@ -104,7 +104,7 @@ class MembershipPublisher:
             await asyncio.gather(*(self._push(name, payload) for name in names))
 
     async def publish_changes(self) -> None:
-        """Publish a membership only if the last one is out of date. Most new runs do not change it."""
+        """Send the table of cells to all processes, but only if it has changed since it was last sent."""
         if self.is_complete.is_set() and await self.newest() != self._published:
             await self.publish()
 

@@ -71,7 +71,7 @@ def _has_own_route(url: str) -> bool:
 def follow_callers(
     pool: Pool, pools: Collection[Pool], living: Nodes, leaving: Collection[str], now: float
 ) -> None:
-    """Mark a node cell of `pool` as wanted on each node that hosts agents of its runs, and set `pool.local`."""
+    """Request a cell of `pool`, which serves models or tools, on each node that hosts their callers. Update `pool.local`."""
     nodes = {
         member.node
         for other in pools
