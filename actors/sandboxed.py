@@ -96,7 +96,8 @@ class SandboxedConfig(BaseModel):
     manifest: dict[str, Any]
     config: dict[str, Any] = Field(default_factory=dict)
     limits: dict[str, int] = Field(default_factory=dict)
-    demand: list[str] | None = None  # None means `aip.compute.sandbox.DEFAULT`.
+    # The required isolation features; None means `aip.compute.sandbox.DEFAULT`.
+    demand: list[str] | None = None
     image: str = ""  # "" for a sandbox with this machine's own Python.
 
     @field_validator("limits")
@@ -149,7 +150,7 @@ class LossCounter:
 class Sandboxed(Agent):
     """An agent in a sandbox that handles one message at a time."""
 
-    _is_sandboxed = True  # `state_labels.py` reads this flag.
+    _is_sandboxed = True  # This tells the runtime that the agent's code and memory are in another process.
     Config = SandboxedConfig
     config: SandboxedConfig
     open_ended: ClassVar[bool] = True
@@ -160,7 +161,7 @@ class Sandboxed(Agent):
         if (stated := self.config.manifest.get("api_version")) in API_VERSIONS:
             vars(self)[STATED_VERSION], turn_of(ctx).keys.is_explicit = stated, stated == V2
         self._losses = LossCounter()
-        self._is_loss_counted = False  # Refused calls must not count the same loss again.
+        self._is_loss_counted = False  # Whether the sandbox's latest death was already added to `_losses`.
         self._starting = asyncio.Lock()
         self._saved: Any = ctx.restored
         self._sandbox = await self._open(ctx)

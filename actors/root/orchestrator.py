@@ -112,7 +112,7 @@ POLICY_AGAIN_S = 10.0
 ENDED_WITHIN_S = 60.0
 # Children of `control` that start at their first use: a platform without effects, durable messages or payments needs none.
 EFFECTS, BROKER, BANK = EffectsClient.process, BrokerClient.process, BankClient.process
-# An application that embeds the platform imports the modules of these processes only at their first use.
+# The class of each on-demand process is named as a string, so that an embedded platform imports it only at its first use.
 ON_DEMAND = {
     EFFECTS: "aip.actors.effects.process:EffectGateway",
     BROKER: "aip.actors.broker.process:Broker",
@@ -205,7 +205,7 @@ class Orchestrator(Process):
         await self.readiness.look()
         self.task(self._keep_policy_active())
         await self._restore()
-        self.task(self._review_effects(""))  # Processes may have died with the previous orchestrator.
+        self.task(self._review_effects(""))  # Effects may be in doubt after the previous orchestrator died.
         self._set_up_runs()
         self._begin()
 
@@ -408,7 +408,7 @@ class Orchestrator(Process):
         return list(map(process_of, range(self.site.limits.broker_partitions)))
 
     async def _child_changed(self, name: str, living: Living | None, reason: str) -> None:
-        # Keep a run host's connection, since its runs are watched through it.
+        # Drop the connection to a child that started or exited, except to a run host, whose runs are watched through it.
         if not name.startswith(RUN_HOST):
             self.peers.forget(name)
         if name == AuditClient.process:
@@ -462,7 +462,7 @@ class Orchestrator(Process):
             self.vendors.await_survivors()
 
     async def _await_adoption(self) -> None:
-        """Publish the first membership once all surviving cells are adopted: a cell missing from it would count as dead."""
+        """Wait for the surviving cells before publishing the first list of cells, since an unlisted cell would count as dead."""
         waiting: dict[str, Awaitable[object]] = {
             cell: self.pools.supervisors[name].started(cell, ADOPTED_WITHIN_S)
             for name, pool in self._pools.items()

@@ -75,7 +75,8 @@ class Pools:
     quotas: ProjectQuotas
     code: CodeRemover
     mark_used: Callable[[], None]
-    naming: asyncio.Lock = field(default_factory=asyncio.Lock)  # Held while names are compared and declared.
+    # This lock makes checking that agent names are free, and declaring them, one atomic step.
+    naming: asyncio.Lock = field(default_factory=asyncio.Lock)
     # The pools of ending services, whose names are being released.
     ending: set[str] = field(default_factory=set)
     _well_known: set[str] = field(default_factory=set)  # The well-known types that this process has declared.
@@ -136,7 +137,7 @@ class Pools:
         if run:
             pool.hold(run, len(use.warm))
         pool.want(use.dedicated, use.warm, time.monotonic())
-        self._reconcile(pool)  # The cell starts while its types are registered.
+        self._reconcile(pool)  # Start cells now, in parallel with the registration below.
         declare = RegistryClient(self.process.peers).declare
         await asyncio.gather(
             *(declare(name, declared.pool, manifest, bool(run)) for name, manifest in use.manifests.items())
@@ -187,9 +188,9 @@ class Pools:
         return [pool for pool in self.by_name.values() if pool.spec.run == run]
 
     async def refuse_taken_names(self, service: PoolSpec, own: str = "") -> None:
-        """Raise `UsageError` if a new service's names are already taken, or if its plan is already running as a service.
+        """Raise `UsageError` if the agent names of `service` are already taken, or if its plan is already running as a service.
 
-        `own` is the run that is to be updated.
+        `own` is the id of the run that is being updated, if any. That run does not count as a conflict.
         """
         if (run := self.run_of(service)) != own:
             if run and (order := self.order_on(self.by_name[service.pool].spec)) is not None:
@@ -265,7 +266,7 @@ class Pools:
 
     async def _place(self, pool: Pool, cell: str) -> Mapping[str, Any]:
         if pool.spec.together:
-            await self.membership.is_complete.wait()  # Until then the nodes of the other cells are not known.
+            await self.membership.is_complete.wait()  # Wait until the other cells' nodes are known.
             return await self.colocation.where(pool.spec)
         if home_node := node_of_cell(cell):
             await self.cluster.now()
@@ -338,11 +339,11 @@ class Pools:
                     0, reach - int(sum(node["Resources"].get(slots_of(kind), 0) for node in nodes.values()))
                 )
                 fit = max(0, self.spreading.free_slots(kind, nodes) + to_come) // pool.density
-                # The autoscaler ignores a request for more slots than its maximum. If no request applies, start the cells
-                # early, since cells that wait for a node also make it add nodes.
+                # `is_hinted` means that the autoscaler is asked for these cells' slots. It ignores a request above its maximum.
+                # Without a request, start the cells early, since a cell that waits for a node also makes it add nodes.
                 is_hinted = coming <= fit and not kind
-                # Cells spread best if each one starts after the earlier ones are placed. But do not wait if nodes are being
-                # added, since a new node is removed if it stays empty.
+                # Cells are distributed most evenly if each starts after the earlier ones have a node. But start them together
+                # if nodes are being added, since the autoscaler removes a new node that stays empty.
                 has_new_nodes |= bool(to_come) and room < coming + len(starting)
                 placed = max(0, room - len(starting)) if has_new_nodes or not starting else 0
                 if more := min(coming, fit if to_come and not is_hinted else placed):
@@ -354,7 +355,7 @@ class Pools:
         await self.membership.publish()
 
     async def child_changed(self, name: str, living: Living | None) -> None:
-        """Publish a new membership if the child that started or exited is a cell or a service's process."""
+        """Publish a new list of running cells if the child that started or exited is a cell or a service's process."""
         for pool in self.by_name.values():
             serves = pool.spec.run and name == run_process(pool.spec.run)
             if serves or name in pool.members or name in self.supervisors[pool.spec.pool].names:
@@ -452,9 +453,8 @@ class Pools:
         ]
         for pool in self.spreading.grow_busy(pools, nodes, now):
             self._reconcile(pool)
-        if (
-            self.spreading.free_slots("", nodes) < 0
-        ):  # Other work is waiting for slots, so let spare cells drain and release theirs.
+        # Other work is waiting for slots, so stop counting pools as busy. Their spare cells then drain and free slots.
+        if self.spreading.free_slots("", nodes) < 0:
             for pool in self.by_name.values():
                 pool.busy.clear()
 
@@ -471,7 +471,7 @@ class Pools:
         elsewhere = [pool for pool in self.by_name.values() if not pool.spec.at_control]
         for kind in {pool.spec.node for pool in elsewhere} if staying else ():
             room = int(sum(node["Resources"].get(slots_of(kind), 0) for node in staying))
-            if not kind and self.spreading.short:  # A busy pool waits for the slots of a cell.
+            if not kind and self.spreading.short:  # Leave room for a busy pool's next cell.
                 room -= max(0, max(self.spreading.short.values()) - room)
             make_room([pool for pool in elsewhere if pool.spec.node == kind], room, now)
 

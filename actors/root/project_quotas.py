@@ -59,7 +59,8 @@ from .ledger import LedgerKeeper, Note
 
 # How long a submission waits for an ended run's agents to stop before it is refused.
 LEAVES_WITHIN_S = 10.0
-ENDS_WITHIN_S = 0.5  # Watchers see a run's end slightly before its files record it.
+# How long a submission that exceeds the quota is retried, since a run that just ended may still be counted.
+ENDS_WITHIN_S = 0.5
 LOOK_AGAIN_S = 0.2
 
 
@@ -118,14 +119,14 @@ class ProjectQuotas:
             await self.count(run.run, run.project)
 
     async def goes_on(self, run: str, is_bound: bool, usd_micro: int | None) -> None:
-        """Count a resumed run against its project's quota, with its budget raised to `usd_micro` if that is given.
+        """Count a resumed run against its project's quota. `usd_micro`, if given, is the run's raised budget.
 
         If `is_bound`, raise `QuotaExceeded` unless the run fits the quota.
         """
         owner = await asyncio.to_thread(ownership, self._home, run)
         demand = owner.demand
         if owner.submitted_by.startswith("run/"):
-            return  # A child run is part of its parent, and spends the parent's budget.
+            return  # A child run needs no quota, since it spends its parent's budget.
         if usd_micro is not None and usd_micro > (demand.usd_micro or usd_micro):
             demand = msgspec.structs.replace(demand, usd_micro=usd_micro)
         await self._admit(run, owner.project, demand, is_bound)

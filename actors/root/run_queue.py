@@ -68,7 +68,7 @@ class RunQueue:
         self._claimed_until.pop(run, None)
 
     async def resume(self, runs: Sequence[str]) -> None:
-        """Queue all runs after a restart. Those that have begun keep their slots, and are handled first."""
+        """Queue `runs` after the orchestrator restarts. Runs that had already started keep their slots, and go first."""
         begun = await asyncio.to_thread(lambda: [run for run in runs if self._has_begun(run)])
         await asyncio.gather(*(self.begin(run) for run in begun))
         for run in runs:
@@ -85,10 +85,10 @@ class RunQueue:
 
     @property
     def short(self) -> dict[str, int]:
-        """The cluster sizes, in slots, to request from the autoscaler.
+        """The total cluster sizes, in slots, to request from the autoscaler, by the name of the request.
 
-        The next run's id maps to the size at which that run can start. A `LINE` key maps to the size that the whole queue
-        needs, which is at most twice the current capacity.
+        One request is named after the next run, and is large enough for that run to start. Another, prefixed with `LINE`, is
+        for the whole queue, and is at most twice the current capacity.
         """
         capacity = self._scheduler.capacity
         more = self._scheduler.short_within(GROWTH * capacity)
@@ -113,7 +113,7 @@ class RunQueue:
 
     async def _start_next(self) -> None:
         for run in self._scheduler.start_next():
-            if run not in self._claimed_until:  # A claimed run is started by its next `claim`.
+            if run not in self._claimed_until:  # A run queued by `claim` starts at its next `claim`.
                 await self._start(run)
 
     def _scheduling_of(self, known: Ownership) -> tuple[str, int, int, PoolAgents | None]:

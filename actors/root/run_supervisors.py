@@ -47,7 +47,8 @@ LOOK_AGAIN_S = 0.05
 
 
 def journaled_bytes(home: Home, run: str) -> int:
-    with contextlib.suppress(FileNotFoundError):  # A file vanishes only if a service compacts its journal.
+    # If a file vanishes, a service is compacting its journal, so assume a large size.
+    with contextlib.suppress(FileNotFoundError):
         return sum(path.stat().st_size for path in journal_files(folder(home, run) / "journal"))
     return SHARED_JOURNAL_BYTES_MAX
 
@@ -123,7 +124,7 @@ class RunSupervisors:
         self.generations_used = max(self.generations_used, used)
         self._used_at[known.host] = time.monotonic()
         self.membership.run_processes.discard(known.name)
-        self.process.peers.socket(known.name).unlink(missing_ok=True)  # Its host may have been killed.
+        self.process.peers.socket(known.name).unlink(missing_ok=True)  # A killed host leaves it behind.
         del self._runs[known.run]
 
     def has_process(self, run: str) -> bool:
@@ -228,9 +229,9 @@ class _Supervised:
 
     async def adopt(self, name: str) -> Living | None:
         if not self.is_alone:
-            return None  # `start` picks up a run that is already in its host.
+            return None  # A run in a shared host has no process to adopt; `start` reconnects to it.
         if self._may_be_hosted:
-            # The run may still be in a host, where its journal grew large under the previous orchestrator.
+            # The run's journal is now large enough for a dedicated process, but the run may still be in its shared host.
             with contextlib.suppress(NotSent, CellLost):
                 if await self._client.has.once(self.run):
                     self.is_alone = False

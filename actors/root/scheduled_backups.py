@@ -112,7 +112,7 @@ class ScheduledBackups:
                 progress = await self._record(await self._write(settings, progress, now_s))
             if not progress.is_handed_over:
                 await self._finish(settings, progress)
-            elif progress.failure:  # A change of settings has made the failed backup unnecessary.
+            elif progress.failure:  # Clear the old failure, since the changed settings leave no backup due.
                 await self._record(replace(progress, failure=""))
         # uvloop raises RuntimeError on concurrent spawns.
         except (Unavailable, OSError, RuntimeError) as error:
@@ -147,7 +147,8 @@ class ScheduledBackups:
         ]
         words += ["--without-keys"] * (not settings.with_keys) + ["--without-data"] * (not settings.with_data)
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-        environment.pop("AIP_LEASE", None)  # A pod refuses commands until its platform has fully started.
+        # With `AIP_LEASE` set, `aip` assumes a Kubernetes pod, and refuses commands until the platform has fully started.
+        environment.pop("AIP_LEASE", None)
         program = [sys.executable, "-P", "-m", "aip", *words]
         code, last_line = await _run("the backup", program, environment, folder, settings.timeout_s)
         damage = ""
@@ -234,7 +235,7 @@ async def _run(
         finally:
             if child.returncode is None:
                 signal_group(child.pid, signal.SIGKILL)
-                with suppress(TimeoutError):  # A process that waits for a lost network disk cannot end.
+                with suppress(TimeoutError):  # SIGKILL cannot end a process stuck on a network disk.
                     await asyncio.wait_for(child.wait(), LOOK_EVERY_S)
         errors.seek(max(0, os.fstat(errors.fileno()).st_size - OUTPUT_BYTES_MAX))
         return code, errors.read().decode(errors="replace").strip().rpartition("\n")[2]

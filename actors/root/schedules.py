@@ -121,7 +121,7 @@ class Schedules:
         schedule = entry.schedule
         if self._entries.get(schedule.name) is not entry:
             return  # The schedule was removed while others were being handled.
-        # A run's end may set `look_at` to 0 meanwhile, and the `min` below preserves that.
+        # `look_at` is the time of the next check. A run that ends during the awaits below sets it to 0, which `min` preserves.
         entry.look_at = inf
         try:
             self._keep(entry, core.restored(schedule, entry.progress, self._held_before_s))
@@ -137,7 +137,7 @@ class Schedules:
             entry.look_at = min(entry.look_at, wake_at)
             self._troubles.pop(schedule.name, None)
         except (AIPError, OSError) as error:
-            # Runs that could not be started stay in `owed`, and are tried again.
+            # Audit each distinct error once. The runs that could not be started remain due, and are tried again.
             if self._troubles.get(schedule.name) != (trouble := str(error)[:1000]):
                 self._troubles[schedule.name] = trouble
                 self._note("schedule.trouble", schedule.name, {"error": trouble})
@@ -160,7 +160,7 @@ class Schedules:
         try:
             state = json.loads(read_file(folder(self._home, run) / VIEW_FILE))["state"]
         except FileNotFoundError:
-            return True  # The run's files were deleted.
+            return True  # A run whose files were deleted counts as ended.
         return state in ENDED
 
     async def _start(self, entry: ScheduleEntry, at: float) -> str:
@@ -195,7 +195,7 @@ class Schedules:
     # Schedules of services
 
     async def check(self, spec: RunSpec) -> None:
-        """Raise `UsageError` if a service cannot have its schedules."""
+        """Raise `UsageError` if the schedules in a service's `spec` use names that are taken, or exceed the limit."""
         wanted = _declared(spec)
         others = {name for name, entry in self._entries.items() if entry.schedule.service != spec.run}
         for name in others.intersection(wanted):
@@ -207,7 +207,7 @@ class Schedules:
         """Sync a service's schedules with its stored spec. A schedule that still exists keeps its paused state and its runs."""
         async with self._lock:
             last = await asyncio.to_thread(last_view, self._home, run)
-            # The run may have been cancelled during an update.
+            # Check the stored state too, since the run may have been cancelled during an update.
             has_ended |= last is not None and last["state"] in ENDED
             wanted = {} if has_ended else _declared(await asyncio.to_thread(read_spec, self._home, run))
             current = {name: entry for name, entry in self._entries.items() if entry.schedule.service == run}
@@ -220,7 +220,7 @@ class Schedules:
                 if template:
                     await asyncio.to_thread(write_spec, self._templates, template)
                 if old and (old.schedule.cron, old.schedule.timezone) != (new.cron, new.timezone):
-                    # Skip past times of the new rule, which must not count as missed.
+                    # Start the changed schedule from now, so that its past times do not count as missed runs.
                     self._keep(old, msgspec.structs.replace(old.progress, upto=time.time()))
                 self._write(Kind.SCHEDULE, _encode(new))
             await self._settled()

@@ -100,7 +100,7 @@ class ServiceUpdates:
                 )
             if is_watched:
                 await asyncio.to_thread(refuse_new_typos, self.process.site.home, known, spec)
-            # This comes after the checks above, since `on_start` may change the service's data.
+            # Test-start the agents only after the checks above, since their `on_start` may change the service's data.
             if preflight:
                 await self._try_agents(spec, run)
             fresh = updated(known, spec)
@@ -148,7 +148,8 @@ class ServiceUpdates:
         assert service is not None
         async with self._one_at_a_time(service):
             known = await asyncio.to_thread(read_spec, self.process.site.home, bad.run)
-            if known.on_trial is None or known.on_trial != bad.on_trial:  # A person has updated it meanwhile.
+            # Skip the rollback if a person has updated the service meanwhile.
+            if known.on_trial is None or known.on_trial != bad.on_trial:
                 self.watch.follow(known)
                 return
             before = known.on_trial.before
@@ -174,7 +175,7 @@ class ServiceUpdates:
             await in_environment(pool.runtime_env, site.home, work)
 
     async def _first(self, spec: RunSpec, is_bound: bool, preflight: bool) -> str:
-        """Start a new service. With `preflight`, first wait for its cells, which may have to install packages."""
+        """Start a new service, and return its run id. With `preflight`, first wait for its cells, which may install packages."""
         try:
             if preflight:
                 await self.runs.refuse_unplaceable(spec)
@@ -223,7 +224,7 @@ class ServiceUpdates:
                 await shard.succeed(successor=kind, predecessors=older, by=fresh.updated_by)
             try:
                 if run in self.active:
-                    # The run's next process reads the new spec.
+                    # An unreachable run needs no notice, since its next process reads the new spec from disk.
                     with contextlib.suppress(PlatformUnavailable):
                         await RunClient(self.process.peers, run).update.within(RUN_S)()
             except UsageError:  # The run has begun to end.
@@ -236,7 +237,7 @@ class ServiceUpdates:
             self.process.feed.note("run.rolled_back", run, msgspec.structs.asdict(fresh.rollback))
             with contextlib.suppress(OSError):
                 self._logs.append(run, ROLLED_BACK_BY, fresh.rollback.agent, "ERROR", str(fresh.rollback), ())
-        with contextlib.suppress(AIPError):  # On failure, the service's next call restarts it.
+        with contextlib.suppress(AIPError):  # If waking the service fails here, the next call to it wakes it.
             await self.runs.bring_back(run)
 
     def _release_version(self, current: RunSpec, other: RunSpec) -> None:
@@ -257,7 +258,7 @@ class ServiceUpdates:
         servers = await asyncio.to_thread(lambda: list(edited_tool_servers(home, known, fresh)))
         for name in [name for use in fresh.pools for name in self.pools.by_name[use.spec.pool].members]:
             cell = CellClient(self.process.peers, name)
-            with contextlib.suppress(NotSent, CellLost, AIPError):  # A restarted cell has no stale state.
+            with contextlib.suppress(NotSent, CellLost, AIPError):  # A lost cell restarts without the cache.
                 await cell.forget_plan.once(fresh.run)
                 await cell.retire.once(servers)
         await self.pools.membership.publish()

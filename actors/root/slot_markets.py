@@ -33,7 +33,7 @@ Start = Callable[[str], Awaitable[None]]
 
 
 class Money(Protocol):
-    """The interface to the bank, implemented by `SlotMoney` or by a bank in the same process."""
+    """Reads projects' balances, and reserves and pays the price of slots. `SlotMoney` or an in-process bank implements it."""
 
     async def of(self, projects: Collection[str]) -> dict[str, int]: ...
 
@@ -71,7 +71,7 @@ class SlotMarkets:
             await self._start(run)
             return
         if not await asyncio.to_thread((folder(self._home, run) / "journal").is_dir):
-            # A run that needs several kinds queues for the first, and is counted in all of them.
+            # A run that needs several kinds of node queues for only one kind, but its slots are counted on all of them.
             kinds = [demand.bid.kind] if demand.bid else sorted(set(demand.kinds))
             for kind in kinds:
                 market = self._markets[kind]
@@ -97,14 +97,14 @@ class SlotMarkets:
 
     def ended(self, run: str) -> None:
         """Release the slots of a run that has ended or is passivated."""
-        # A resumed run has no price yet, but may owe payment for the slots that it used before.
+        # A resumed run may still owe payment for its slots from before the pause, even if it has no new slot price yet.
         self._is_unpaid |= self._going_on.pop(run, None) is not None
         for market in self._markets.values():
             self._is_unpaid |= market.prices.get(run, 0) > 0
             market.ended(run)
 
     async def keep(self) -> None:
-        """Start and charge runs in a loop. Call this only after the previous orchestrator's runs have been registered."""
+        """Keep starting queued runs and charging for slots. After a restart, register the existing runs first."""
         while True:
             try:
                 await self.look()
@@ -137,7 +137,7 @@ class SlotMarkets:
                 await self._hold(market, bidder, min(bidder.bid(money), market.price(money)))
                 self._going_on.pop(run, None)
         capacity = await asyncio.to_thread(self._capacity, kind)
-        bidders = dict(market.bidders)  # Copy only after the awaits, during which bidders may have arrived.
+        bidders = dict(market.bidders)  # Copy this late, since runs may join during the awaits above.
         for run in market.start_next(capacity, money):
             if run in bidders:
                 try:
@@ -146,7 +146,7 @@ class SlotMarkets:
                     if market.holds(run):
                         market.ended(run)
                         market.enqueue(run, bidders[run].project, bidders[run].demand)
-            if market.holds(run):  # The run has no slots if its payment failed or it was cancelled meanwhile.
+            if market.holds(run):  # Skip a run that failed to pay or was cancelled meanwhile.
                 await self._go(run, await asyncio.to_thread(ownership, self._home, run))
 
     async def _hold(self, market: SlotMarket, bidder: Bidder, price: int) -> None:

@@ -22,10 +22,11 @@ from ..nodes.cluster import slots_of
 from ..records.pool import Pool
 
 BUSY = 0.8  # A pool counts as busy if its cells are busy for at least this fraction of the time, on average.
-LOADED = 0.7  # A cell that is busy for a smaller fraction has time for further agents.
+# On a single machine, a pool grows only if one of its cells is busy for this fraction of the time.
+LOADED = 0.7
 BUSY_FOR_S = 10.0  # How long a pool must stay busy before it grows. This is longer than a cell's startup.
-# How long a pool waits before it requests nodes for new agents. By then their calls show whether the model vendor is the
-# bottleneck.
+# How long a growing pool waits before it requests more nodes. The wait shows whether its agents are limited by the model
+# vendor, in which case more nodes would not help.
 GATE_WITHIN_S = 20.0
 # How long calls must wait before the vendor counts as the bottleneck. Any burst of calls waits briefly.
 WAITING_FOR_S = 5.0
@@ -70,7 +71,7 @@ class Spreading:
     pools: Collection[Pool]
     short: dict[str, int] = field(
         default_factory=dict
-    )  # The total slots that busy pools need, for the autoscaler.
+    )  # The cluster size, in slots, that each busy pool requests from the autoscaler.
     _chosen: dict[str, str] = field(default_factory=dict)  # The nodes of cells that are starting.
     _busy_since: dict[Pool, float] = field(default_factory=dict)
 
@@ -89,7 +90,7 @@ class Spreading:
             pool.vendor_bound_until = None
             return most
         if pool.waiting and now - since >= WAITING_FOR_S:
-            # Keep the restriction after the calls stop waiting, long enough for the agents of an ended run to stop.
+            # Keep the pool on existing nodes a while longer, so that an ended run's agents stop before they can cause growth.
             pool.vendor_bound_until = now + 3 * GATE_WITHIN_S
         elif pool.vendor_bound_until is None:
             has_vendor = any(

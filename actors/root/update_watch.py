@@ -38,7 +38,7 @@ LOOK_EVERY_S = 1.0
 COUNT_S = 5.0  # The timeout for a cell's counts. A slower cell is asked again at the next check.
 # The delays before the two retries after a rollback. The bad version's turns may run until the second retry.
 RETRY_AFTER_S = (2.0, 120.0)
-# The prefixes of the error codes that are retried. Refusals stay final.
+# After a rollback, failed messages are retried if their error code has one of these prefixes. Refused ones are not retried.
 RETRIED = ("agent", "user", "payload", "capability", "steps", "model.rejected", AgentLost.code)
 NEWS_S = 86_400.0  # How long a rollback stays listed, for notification receivers that were unreachable.
 ROLLED_BACK_BY = "aip:rollback"
@@ -74,7 +74,7 @@ class UpdateWatch:
         if not self._process.site.limits.update_watch_s:
             return None
         counts = (await self._count(known, _judged(known).values(), restart=True)).values()
-        await self._count(fresh, _judged(fresh).values(), restart=True)  # This version may have run before.
+        await self._count(fresh, _judged(fresh).values(), restart=True)  # Reset any earlier counts.
         before = msgspec.structs.replace(known, on_trial=None, rollback=None)
         lost = await self._lost(known, self._process.clock() - self._process.site.limits.update_watch_s)
         old = {name: _of(kind, counts).with_lost(lost[name]) for name, kind in _judged(known).items()}
@@ -92,11 +92,11 @@ class UpdateWatch:
 
     async def keep(self) -> None:
         for run in {pool.spec.run for pool in self._pools.by_name.values()} - {""}:
-            with contextlib.suppress(AIPError):  # The run's start reports the error.
+            with contextlib.suppress(AIPError):  # Starting the run reports an unreadable spec.
                 spec = await asyncio.to_thread(read_spec, self._process.site.home, run)
                 self._specs.setdefault(run, spec)
         self._has_read.set()
-        checks: dict[str, asyncio.Task[None]] = {}  # A rollback may take minutes, and must delay no other.
+        checks: dict[str, asyncio.Task[None]] = {}  # One task per run, since a rollback may take minutes.
         while True:
             checks = {run: look for run, look in checks.items() if not look.done()}
             checks |= {run: self._process.task(self._look(run)) for run in self._specs.keys() - checks.keys()}
@@ -139,7 +139,7 @@ class UpdateWatch:
 
     @handles(OrchestratorClient.rollbacks)
     async def _rollbacks(self) -> list[dict[str, Any]]:
-        # An incomplete list would make a known rollback look new when it reappears.
+        # Wait until all specs are read. A rollback missing from one answer would be taken for a new one in the next.
         await self._has_read.wait()
         return [
             {
@@ -204,7 +204,7 @@ class UpdateWatch:
 
 
 def _judged(spec: RunSpec) -> dict[str, str]:
-    """Return the types of a service's own agents, by name. Errors of models and tool servers count only if they fail a turn."""
+    """Return a service's agent types by agent name, without models and tool servers, whose errors count only via failed turns."""
     return {name: kind for name, kind in spec.types.items() if not name.startswith(("models.", "tools."))}
 
 

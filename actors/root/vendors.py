@@ -20,9 +20,7 @@ class Vendors:
         self.gates = VendorGates()
 
     def await_survivors(self) -> None:
-        """Delay granting vendor slots until the cells that survived the previous orchestrator have reported the slots they
-        hold.
-        """
+        """Grant no model vendor capacity until the cells that outlived the previous orchestrator have reported their share."""
         self.gates = VendorGates(time.monotonic() + SILENT_S)
 
     @handles(OrchestratorClient.vendor_shares)

@@ -102,7 +102,7 @@ class RunAccounts:
                 try:
                     await ledger.report_terms(terms)
                     reported = terms
-                except AIPError:  # The orchestrator is unreachable, or its disk is full.
+                except AIPError:  # Report again later: the orchestrator may be down, or its disk full.
                     self.changed.set()
             await asyncio.sleep(REPORT_AGAIN_S)
             await self.changed.wait()
@@ -115,10 +115,10 @@ class RunAccounts:
         self.changed.set()
 
     def spent_by(self, dispatch: msg.Dispatch) -> dict[str, int]:
-        """Return what the attempt's task has spent since this was last asked. Parallel attempts of a task share one account.
+        """Return what the task of `dispatch` has spent since the last call. Parallel attempts of a task share one account.
 
-        Messages can outlive the task that sent them. Their cost is added to the result for the next attempt whose task has no
-        budget of its own.
+        A task's messages can cost money after the task has ended. That cost is included in the next result for any task that
+        has no budget of its own.
         """
         spent = Counter(self._ledger.newly_spent(dispatch.budget_account))
         for account in () if dispatch.budget else self._ledger.drawn_on():

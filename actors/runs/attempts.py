@@ -129,7 +129,7 @@ class RunAttempts:
         lease, name = dispatch.lease, dispatch.attempt
         try:
             if active.needs_cells and active.machine.run.tasks[dispatch.task].spec.heartbeat_s is None:
-                with contextlib.suppress(TimeoutError):  # Wait for at most a tenth of the time limit.
+                with contextlib.suppress(TimeoutError):  # Wait at most a tenth of the attempt's time.
                     async with asyncio.timeout(
                         dispatch.deadline_s and (dispatch.deadline_s - time.time()) / 10
                     ):
@@ -173,7 +173,7 @@ class RunAttempts:
 
             async def submit() -> None:
                 await self._shared.gate.until_open()
-                # Kill orders on this run include the child.
+                # Record the parent of the child run, so that a kill order on this run also stops the child.
                 with contextlib.closing(Lineage(active.site.fence / "lineage", active.name)) as lineage:
                     lineage.record_spawn(f"run/{active.run}", f"run/{child}")
                 await self._shared.orchestrator.submit(spec)
@@ -194,8 +194,8 @@ class RunAttempts:
                 spent = active.ledger.newly_spent(account)
             value = await active.values.stored(codec.encode(outputs_of(view, child)))
         except asyncio.CancelledError:
-            # Do not cancel the child if this process is exiting, since the next process reattaches to the child. A kill order
-            # on this run needs no cancellation either, since it also stops the child.
+            # Cancel the child run, with two exceptions. If this process is exiting, its successor reattaches to the child. If a
+            # kill order covers this run, that order stops the child too.
             if not active.driver.closed and active.kill_order() is None:
                 act = RunClient(active.peers, child, timeout_s=1.0).act
                 with contextlib.suppress(AIPError):  # The child has already ended.
@@ -258,8 +258,8 @@ class RunAttempts:
             return await active.cell.follow(envelope, self._listener(dispatch)) or b"\xc0"
         except Overtaken as late:
             if late.details.get("message_id") != envelope.id:
-                raise  # The error belongs to a call that the agent made.
-            again = dispatch  # The message never started, so resending it is the same attempt.
+                raise  # The overtaken message is one that the agent sent, not this attempt's.
+            again = dispatch  # The agent never began the message, so resend it within this attempt.
         except InputNeeded as needed:
             # A run can pass questions on to people. It declines the other requests, to use the caller's model or to list the
             # caller's folders, since it has neither.

@@ -50,7 +50,7 @@ class RunLedger:
         self._spent_before = dict(spent)
         self._plan = Ledger()
         self._plan.open(run, {unit: max(0, limit - spent.get(unit, 0)) for unit, limit in limits.items()})
-        # account -> (its ledger, generation, earmark in the plan's ledger)
+        # For each task account with its own budget: its ledger, its generation, and its reservation's id in the plan's ledger.
         self._own: dict[str, tuple[Ledger, int, str]] = {}
         self._reported: dict[str, dict[str, int]] = {}
         self._drawn_on: set[str] = set()  # Accounts that may have spent something since `newly_spent`.
@@ -263,7 +263,7 @@ class RunLedger:
         if len(parts) <= most:
             return
         for part in list(islice(parts, len(parts) - most)):
-            with contextlib.suppress(UsageError):  # The sub-account has reservations or open sub-accounts.
+            with contextlib.suppress(UsageError):  # A sub-account that is still in use refuses to close.
                 self.payer_of(account).close(part)
                 del parts[part]
 

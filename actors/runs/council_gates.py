@@ -60,7 +60,7 @@ class CouncilGates:
             task.add_done_callback(self.asking.discard)
 
     def _question(self, council: str, name: str) -> Question | None:
-        """Return the question on which the task is currently waiting for this council, if any."""
+        """Return the approval question that the task `name` is waiting for `council` to decide, if any."""
         run = self._driver.machine.run
         task = run.tasks.get(name)
         if task is None or task.state is not TaskState.WAITING or task.gate is None or task.spec.gate is None:

@@ -93,11 +93,11 @@ def _plan_name(folder: Path) -> str:
 def _read(folder: Path, plan: Plan) -> Earlier:
     place = folder / "journal"
     if sum(path.stat().st_size for path in journal.journal_files(place)) > FILE_BYTES_MAX:
-        raise ValueError(f"its journal is larger than {FILE_BYTES_MAX} bytes")
+        raise ValueError(f"cannot read an earlier run: its journal is larger than {FILE_BYTES_MAX} bytes")
     events = [event for _, event in ev.recorded(journal.open_copy(place, ev.FORM))]
     accepted = events[0] if events else None
     if not isinstance(accepted, ev.RunAccepted):
-        raise ValueError("its journal does not begin with a `RunAccepted` event")
+        raise ValueError("cannot read an earlier run: its journal does not begin with a `RunAccepted` event")
     is_same = accepted.plan_digest == plan.digest
     of_run = plan if is_same else parse(accepted.plan_source.encode(), folder.name, DEFAULT_LIMITS)
     return of_run, [ev.to_json(event) for event in events]

@@ -59,8 +59,8 @@ class HoldQueue:
         self._lines: dict[Limit, OrderedDict[str, Reserve]] = {}
         self._waiting: dict[str, Limit] = {}
         self._granted: dict[str, Reserve] = {}
-        self._holders: Counter[str] = Counter()  # The number of granted holds, by turn and by agent.
-        self._blocked: Counter[str] = Counter()  # The number of waiting holds, by turn and by calling agent.
+        self._holders: Counter[str] = Counter()  # The number of granted reservations of each turn and agent.
+        self._blocked: Counter[str] = Counter()  # The number of queued reservations per turn and caller.
         # Decisions by cell, kept until the cell requests the hold again.
         self._decided: dict[str, dict[str, ErrorRecord | None]] = {}
         self._listeners: dict[str, asyncio.Event] = {}
@@ -124,7 +124,7 @@ class HoldQueue:
             hold = next(iter(queue.values()))
             try:
                 refusal = self._grant(hold)
-            except AIPError as error:  # The hold's task has ended.
+            except AIPError as error:  # Refuse the reservation, since its task has ended.
                 refusal = to_record(error)
             else:
                 if refusal is not None and self._can_wait(hold, refusal):
@@ -153,7 +153,7 @@ class HoldQueue:
         ):
             return False
         for name in self._ledger.fillers(hold, account, unit):
-            other = self._granted.get(name)  # A hold restored from the journal has no known owner.
+            other = self._granted.get(name)  # This is None for a reservation restored from the journal.
             if other is None or not (self._blocked[other.turn] or self._blocked[other.agent]):
                 return True
         return False
@@ -162,7 +162,7 @@ class HoldQueue:
         return any(self._holders[name] for name in (hold.turn, *hold.callers))
 
     def _lines_of(self, hold: Reserve) -> Iterator[Limit]:
-        """Yield the limits, on a hold's account or its parents, for which other holds are queued."""
+        """Yield each (account, unit) limit that applies to the reservation `hold` and has a queue of waiting reservations."""
         for account in self._ledger.accounts_of(hold) if self._lines else ():
             yield from ((account, unit) for unit in hold.amounts if (account, unit) in self._lines)
 

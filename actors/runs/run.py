@@ -84,7 +84,7 @@ from .sub_run import within_budget
 from .values import RunValues
 
 REPORT_S = 10.0  # How long a run's end waits to report evidence to a registry that may be restarting.
-LINGER_S = 1.0  # A run stays this long after the end, so that watching clients can read the last view.
+LINGER_S = 1.0  # How long an ended run stays in its process, so that clients can read its final status.
 START_AGAIN_S = 0.5
 # A view includes all tasks. After each view, watchers wait this multiple of its build time, so that they do not slow a large
 # run.
@@ -128,7 +128,8 @@ class ActiveRun:
         self._has_cells = asyncio.Event()
         self._is_leaving = False
         self._version = 0
-        self._journaled: tuple[int, RunView] | None = None  # A journal index, and the view up to it.
+        # Caches the run's status as read from the journal, with the index of the journal's last record.
+        self._journaled: tuple[int, RunView] | None = None
         self._last_view: RunView | None = None  # An ended run's view, cached for watchers and its file.
         self._next_view_s = 0.0
         self._waiting: list[Waiting] = []
@@ -158,7 +159,7 @@ class ActiveRun:
         self._spec_version = spec_version(home, self.run)
         self.spec = spec = read_spec(home, self.run)
         self.plan = within_budget(parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS), spec)
-        # Without measurements, the order of ready tasks follows from the number of tasks that depend on each.
+        # The weights are earlier runs' task durations. Without them, ready tasks are ordered by how many tasks depend on each.
         self._weights, unreadable = (
             (None, {})
             if spec.rank_by == "hops"
@@ -256,8 +257,8 @@ class ActiveRun:
         if step is None:
             source = self.spec.plan_source.decode()
             inputs = self.values.store_if_large(self.spec.inputs)
-            # If the run was still queued when a restored backup was made, accept it at its submission time, so that it waits
-            # for a person's release like the other restored runs. Older specifications of child runs have no submission time.
+            # A run that was still queued in a restored backup is accepted with its original submission time. Like the other
+            # restored runs, it then waits until a person releases it. Older specs of child runs lack a submission time.
             submitted_at_s = self.spec.submitted_at or restore.taken_at_s
             at_s = submitted_at_s if restore.holds(submitted_at_s) else time.time()
             step = self.machine.accept(self.run, source, inputs, self.spec.submitted_by, at_s)
@@ -292,11 +293,11 @@ class ActiveRun:
     async def _start_replicas(self) -> None:
         """Start the agent replicas that should be running from the beginning of the run."""
         if self.needs_cells:
-            with contextlib.suppress(AIPError):  # On failure, more cells start as the first one fills.
+            with contextlib.suppress(AIPError):  # If this fails, the pool still adds cells as they fill up.
                 await self._orchestrator.start_cells(self.run)
         self._has_cells.set()
         warm = [address for pool in self.spec.pools for address in pool.warm]
-        # Wait until the due attempts are sent. Otherwise thousands of start requests would queue behind them and time out.
+        # With many replicas, let the due task attempts go first. Start requests queued behind those attempts would time out.
         if len(warm) > self.site.limits.density:
             while self.driver.due_s <= time.time() and not self.driver.over:  # noqa: ASYNC110 - a long step is in progress
                 await asyncio.sleep(START_AGAIN_S)
@@ -313,7 +314,7 @@ class ActiveRun:
         while self.machine.run.state in (RunState.RUNNING, RunState.HELD):
             start = self.cell.request(
                 f"run/{self.run}",
-                # Send no sequence number. With one, this request could arrive first and make an earlier call look out of order.
+                # `PASSED_ON` omits the sequence number. A numbered request could overtake an earlier call and fail it.
                 PASSED_ON,
                 address,
                 "aip.start",
@@ -379,7 +380,7 @@ class ActiveRun:
             if holds:
                 self.accounts.charge_lost(holds, self.placement.membership.cells())
             if self.spec.serves and not self.driver.over:
-                await self._update()  # The orchestrator may have died before it announced an update.
+                await self._update()  # Apply any update that a crashed orchestrator did not announce.
             await self._take_resolved()
         # Rotate the run's log here. Local cells rotate it when they write, but all its lines may come from other nodes.
         begin_new_log(log_path(self.site.home.runs, self.run))
@@ -395,7 +396,7 @@ class ActiveRun:
         for id in () if self.driver.over else ended:
             self.driver.submit(msg.Resolved(id))
 
-    # Machine and journal
+    # Commands and steps of the run's state machine
 
     def _perform(self, command: msg.Command) -> None:
         match command:
@@ -410,7 +411,7 @@ class ActiveRun:
                 try:
                     self._store.drop(self.run, command.refs)
                 except OSError as error:
-                    if not is_no_room(error):  # On a full disk the artifacts stay until the run is removed.
+                    if not is_no_room(error):  # On a full disk, leave the artifacts for the run's removal.
                         raise
             case msg.Finish():
                 self.driver.over = True
@@ -502,7 +503,7 @@ class ActiveRun:
             )
             if evidence is not None:
                 await self._registry.report.within(REPORT_S)(evidence)
-        except (AIPError, OSError) as error:  # `aip reputation rebuild` can recover it from the journal.
+        except (AIPError, OSError) as error:  # Lost ratings can be recovered with `aip reputation rebuild`.
             self.feed.note("run.evidence_lost", self.run, {"error": str(error)[:1_000]})
 
     async def _read_reputation(self) -> None:
@@ -517,7 +518,7 @@ class ActiveRun:
                 await self._read_reputation()
 
     def _has_waited(self) -> bool:
-        """Return whether the run has done nothing but wait (for a person, a time or a call) for `limits.idle_run_s`."""
+        """Return whether the run has been idle for `limits.idle_run_s`, only waiting for a person, a timer or a call."""
         driver, run, idle_s = self.driver, self.machine.run, self.site.limits.idle_run_s
         # A run that is stopped by a kill order or a restore is passivated sooner, to free its slots.
         if self.kill_order() is not None or self.machine.is_restored:
@@ -539,7 +540,7 @@ class ActiveRun:
 
         A person's command, a timer of the orchestrator or a call starts the run again, which continues from its journal.
         """
-        # From here on, calls wait at their senders until the run's next process starts.
+        # Stop accepting calls. Their senders keep them until the run has been started again.
         await self.cell.host.stop_all()
         await self.driver.durable()
         await with_room(lambda: asyncio.to_thread(self._write_view))
@@ -596,7 +597,7 @@ class ActiveRun:
             raise BudgetExceeded(
                 f"the service {self.plan.name} has spent its budget of {unit_name(unit)}", account=run
             )
-        self._busy_at_s = time.monotonic()  # Most calls are too short for `_has_waited` to see them.
+        self._busy_at_s = time.monotonic()  # Reset the idle timer, since polling misses short calls.
         deadline = envelope.deadline or time.time() + self.site.limits.call_timeout_s
         return msgspec.structs.replace(
             envelope,
@@ -609,7 +610,7 @@ class ActiveRun:
             origin=self.cell.name,
             run=run,
             budget=account_of(run, agent) if self.accounts.has_budget else "",
-            # A call that is resent with answers to questions must keep the same key.
+            # The fallback to the incoming id keeps the idempotency key the same if the call is resent with answers.
             idempotency_key=envelope.idempotency_key or envelope.id,
             conversation=served_session(envelope, run),
             causation=envelope.id,
@@ -633,7 +634,7 @@ class ActiveRun:
         place = f" ({location})" if (location := error.details.get("location")) else ""
         text = f"{call.capability} failed{place}: {error.message} [{error.code}]"
         text += f"; {error.hint}" if error.hint else ""
-        with contextlib.suppress(OSError):  # A full disk must not replace the caller's error.
+        with contextlib.suppress(OSError):  # A failed log write must not hide the call's own error.
             self._shared.logs.append(
                 self.run,
                 call.recipient,
@@ -662,7 +663,7 @@ class ActiveRun:
             self.spec, self.plan, self._spec_version = spec, plan, version
             self.agents, self.people = Addresses(spec, plan), self._people_of(spec)
             self.cell.host.types.update(service_types(spec, self))
-            if self._reporting.done():  # The previous plan had no budget.
+            if self._reporting.done():  # Restart the spending reports, which end if a plan has no budget.
                 self._reporting = self.task(self._report_spending())
             self._busy_at_s, self.driver.over = time.monotonic(), False
             remove_file(self._view_path())
@@ -716,14 +717,14 @@ class ActiveRun:
         if wait_s > 0 and after >= 0:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(wait_s, 30.0)):
-                    # Wait only if the caller has the current view. An `after` above the current version dates from before a
-                    # restart.
+                    # Wait for a change only if `after` is the current version. A higher `after` dates from before the run
+                    # restarted.
                     if self._version == after:
                         await self._changed.wait()
                     async with asyncio.timeout(self._next_view_s - time.monotonic()):
                         await self._stopped.wait()
         if self._shared.process.replicas is not None and self.machine.run.state is RunState.SUCCEEDED:
-            # This view tells the caller that the run has succeeded, so replicate the outputs first.
+            # Wait until the run's outputs are replicated before telling the caller that it has succeeded.
             await self.driver.journal.durable()
         began_s = time.thread_time()
         with self._at_work:
@@ -763,7 +764,7 @@ class ActiveRun:
             and self.kill_order() is None
             and await has_open_messages(self.peers, self.site.home, self.spec)
         )
-        if self._is_leaving:  # The orchestrator considers the run ended, and would not resume it.
+        if self._is_leaving:  # The orchestrator considers the run ended, and would never resume it for this.
             raise NotOpen(
                 f"run {self.run} cannot take commands while it is leaving its process", hint="try again"
             )
@@ -790,7 +791,7 @@ class ActiveRun:
                 credential = self.people.credential(time.time())
                 rules = self.plan.labels.get(PLAN_RULES, "")
                 self.policy.rules.check_correction(asked, arguments, credential, self.spec.project, rules)
-        # This needs no verification: if the effect's outcome is still unknown, the resumed work waits again.
+        # The claim that an effect is resolved is not verified: if its outcome is still unknown, the resumed task waits again.
         elif verb == "resolved":
             asked = awaited(self.machine.run).get(task)
             input = msg.Resolved(asked.digest if asked and asked.is_doubt else "")
@@ -802,7 +803,7 @@ class ActiveRun:
             input = msg.Cancel(by, reason, has_messages)
         elif verb == "release":
             input = msg.Release(by)
-        # The run finished after the backup was made, so end it without more work or compensations.
+        # With "resolve", a person confirms that a restored run finished after the backup. End it without compensations.
         elif verb == "resolve":
             if not self.machine.is_restored:
                 raise UsageError(

@@ -115,11 +115,11 @@ def refuse_taken(types: Iterable[str], taken: Iterable[str], service: str = "") 
 def passed_labels(envelope: Envelope, of_plan: Mapping[str, str], agent: str) -> tuple[tuple[str, str], ...]:
     """Return the labels for a forwarded call. Labels that carry approvals are kept only if the call is for a durable message."""
     incoming = dict(envelope.labels)
-    incoming.pop(PLAN_RULES, None)  # The rules of the caller's plan do not apply here.
+    incoming.pop(PLAN_RULES, None)  # The policy rules of the caller's plan do not apply to this service.
     labels = {**incoming, **of_plan, "task": agent}
-    if incoming.get(PLAN_SETTING) == "deny":  # The stricter of the two plans wins.
+    if incoming.get(PLAN_SETTING) == "deny":  # The caller's `untrusted: deny` overrides the service's.
         labels[PLAN_SETTING] = "deny"
-    if labels.pop("attempt", None):  # The call is leaving the run that made it.
+    if labels.pop("attempt", None):  # A task of another run made the call; label it as the cause.
         labels |= causes_label(work_ids(envelope.labels, envelope.run))
     labels.pop(APPROVED, None)
     if not envelope.chain and not envelope.sender.startswith("client/"):
@@ -164,7 +164,8 @@ class ServiceAgent(Agent):
 
     reentrant: ClassVar[bool] = True
     open_ended: ClassVar[bool] = True
-    _passes_on = True  # Clean-up and probe labels are meant for the target agent (`turns/handling.py`).
+    # This makes `turns/handling.py` forward clean-up calls and probes, instead of handling them for this agent.
+    _passes_on = True
     run: ClassVar[ServedRun]
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
@@ -204,7 +205,7 @@ class ServiceAgent(Agent):
                         async for part in parts:
                             yield codec.decode(part)
                     return
-                except Upgraded as moved:  # This is raised only before the first part.
+                except Upgraded as moved:  # `Upgraded` comes before any streamed part, so a retry is safe.
                     envelope = self._followed(envelope, moved, moves)
         except AIPError as error:
             self._failed(cause, error)
@@ -213,9 +214,9 @@ class ServiceAgent(Agent):
             run.charge_calls(agent)
 
     def _followed(self, envelope: Envelope, moved: Upgraded, moves: int) -> Envelope:
-        """Return the envelope readdressed to the agent's new version, after an update has moved the agent.
+        """Return `envelope` readdressed to the agent's new version, whose address is in the `Upgraded` error `moved`.
 
-        The `Upgraded` error must not reach the caller, who would then call the new address directly and bypass the run.
+        That error must not reach the caller, who would then call the new address directly and bypass the run.
         """
         address = moved.details["address"]
         if moves >= MOVES_MAX or address.partition("/")[2] != envelope.recipient.partition("/")[2]:
@@ -248,7 +249,7 @@ class NoCheckpoints:
         raise _stateless(agent)
 
     async def release(self, agent: str, incarnation: int) -> None:
-        """Do nothing, since `activate` holds nothing."""
+        """Do nothing, since no checkpoint or ownership is stored for these agents."""
 
     async def begin_effect(
         self, agent: str, incarnation: int, key: str, name: str, idempotent: bool

@@ -49,7 +49,8 @@ async def end_messages(peers: Peers, run: str, since_s: float, tell: Callable[[s
         if not waiting:
             named = ", ".join(f"{id} is {state}" for id, state in list(states.items())[:NAMED_MAX])
             raise CleanUpFailed(
-                f"{len(states)} clean-ups did not finish: {named}", messages=list(states)[:100]
+                f"the service was cancelled, but {len(states)} clean-ups did not finish: {named}",
+                messages=list(states)[:100],
             )
         tell(f"{len(waiting)} left; {waiting[0]} is {states[waiting[0]]}: aip messages show {waiting[0]}")
         await asyncio.sleep(pause_s)

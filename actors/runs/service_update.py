@@ -59,7 +59,8 @@ def updated(known: RunSpec, new: RunSpec) -> RunSpec:
         predecessors=predecessors,
         earlier={name: older for name, older in earlier.items() if older},
         updated_by=new.submitted_by,
-        rollback=known.rollback,  # The last rollback's retries and notification may still be due.
+        # Keep the last rollback's record, since its message retries and its notification may still be pending.
+        rollback=known.rollback,
     )
 
 
@@ -76,7 +77,7 @@ def successions(spec: RunSpec) -> Iterator[tuple[str, list[str]]]:
 
 
 def older_types(spec: RunSpec) -> dict[str, list[str]]:
-    """Map each type to the older types whose cells may forward messages to it."""
+    """Map each of a service's agent types to its older versions, whose cells may forward messages to the new version."""
     by_type = {kind: list(older) for kind, older in spec.predecessors.items()}
     for name, kind in spec.types.items():
         if older := spec.earlier.get(name):

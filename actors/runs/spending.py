@@ -72,7 +72,7 @@ class SpendReporter:
         units = self._units()
         for unit, total in self._spent().items():
             if unit not in units:
-                # Mark the total as reported, so that it does not count if the unit is watched later.
+                # Mark an unmonitored unit's spending as reported, or it would appear as a jump once monitoring begins.
                 self._reported[unit] = total
                 continue
             amount = total - self._reported.get(unit, 0)

@@ -73,7 +73,7 @@ def child_spec(parent: RunSpec, path: str, key: str, arguments: Any, budget: Map
         causes=(parent.run, *parent.causes),
         project=parent.project,
         submitter=parent.submitter,
-        demand=Demand(),  # The child's agents and slots are already counted for its parent.
+        demand=Demand(),  # The child requests no quota, since its parent's quota already includes it.
     )
 
 
@@ -121,7 +121,7 @@ class LentBudgets:
             free = amount - sum(amounts.get(unit, 0) for amounts in others)
             if free <= 0:
                 raise BudgetExceeded(
-                    f"{account} has no {unit_name(unit)} left: the rest is already lent to its other child runs",
+                    f"the budget account {account} has no {unit_name(unit)} left: the rest is lent to other child runs",
                     hint="set a budget in the child plan, so that each child run takes only a part",
                     account=account,
                 )

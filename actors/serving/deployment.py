@@ -51,16 +51,16 @@ SERVE_PERIODS = {
     # Each check lists all asyncio tasks, which is slow with many streams.
     "RAY_SERVE_EVENT_LOOP_MONITORING_INTERVAL_S": "60",
 }
-# Starting a gateway takes three control loops, so a new controller loops every `START_ROUND_S` for its first `START_S`.
+# To start a gateway faster, Serve's control loop runs every `START_ROUND_S` seconds during its first `START_S` seconds.
 START_S, START_ROUND_S = 10.0, 0.05
 DEPLOYMENT = worker.SERVE  # The environment variable that passes the deployment to the replicas.
 
 
 @dataclass(frozen=True, slots=True)
 class Deployment:
-    """The configuration of the gateway. `places` are `aip.gateway.listen.Endpoint`s as plain values."""
+    """The configuration of the gateway. `places` holds its listening addresses (`aip.gateway.listen.Endpoint`) as dicts."""
 
-    app: str  # A "module:function" that builds the ASGI app from the data directory and `places`.
+    app: str  # The "module:function" name of the factory that builds the gateway's ASGI app.
     places: tuple[dict[str, Any], ...]
     replicas: int = 1
     serve_port: int = 0
@@ -97,7 +97,7 @@ def up(home: Home, wanted: Deployment) -> None:
         )
     if wanted.replicas > 1:  # Only Linux distributes connections among the listeners of a shared port.
         require_linux("several replicas of the gateway", "leave out --replicas")
-    if wanted.serve_port:  # Ray ships HAProxy only for Linux.
+    if wanted.serve_port:  # `serve_port` uses HAProxy, which Ray ships only for Linux.
         require_linux("--serve-port", "leave it out")
     former = read(home)
     _check_ports(home, wanted)
@@ -209,7 +209,7 @@ def _deploy(address: str, wanted: Deployment) -> None:
     if wanted.serve_port:
         environment |= {"RAY_SERVE_ENABLE_HA_PROXY": "1", "RAY_SERVE_THROUGHPUT_OPTIMIZED": "1"}
         environment["RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S"] = str(PROXY_READY_S)
-        os.environ |= environment  # Serve reads these on import, also in this process.
+        os.environ |= environment  # Set these before the import below, when Serve reads them.
     import ray
     from ray import serve
     from ray.serve._private import client
@@ -280,7 +280,7 @@ def main() -> None:
     options = parser.parse_args()
     # Exit when the caller times out, since the caller cannot kill a child of the fork server.
     signal.alarm(int(DEPLOY_S))
-    os.chdir(Home.find().root)  # Ray puts this folder on the import path of the replicas.
+    os.chdir(Home.find().root)  # Ray puts the working directory on the replicas' import path.
     match options.verb:
         case "up":
             wanted = json.loads(options.wanted)

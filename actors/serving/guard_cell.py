@@ -72,7 +72,7 @@ from ..records.running import find, sockets_of
 from ..runs.budget import RunLedger
 
 RENEW_EVERY_S = 5.0
-JOIN_TIMEOUT_S = 10.0  # An orchestrator that was killed is back within some seconds.
+JOIN_TIMEOUT_S = 10.0  # The timeout for joining the platform. A killed orchestrator restarts sooner.
 LEAVE_TIMEOUT_S = 0.5  # This is short, because the client is waiting for this process to exit.
 
 Action = Callable[[], Awaitable[Any]]
@@ -139,7 +139,8 @@ class GuardCell:
         self._feed = AuditFeed(self.name, self._send_audit, time.time)
         self._cell: Cell | None = None
         self._peers: _PlatformPeers | None = None
-        self._membership = Membership(epoch=0)  # Used only to know whether calls may begin.
+        # The platform's latest cell list. It is read only for its flag that says whether new work is accepted.
+        self._membership = Membership(epoch=0)
         self._endpoint: Endpoint | None = None
         self._reaching: asyncio.Task[None] | None = None
         self._joining = asyncio.Lock()
@@ -218,7 +219,7 @@ class GuardCell:
             )
             raise
         except Refused as refusal:
-            if call.ended is not None:  # Refusals before the turn are audited by the guard.
+            if call.ended is not None:  # Audit a refusal during the turn here. The guard audits earlier ones.
                 detail = {
                     "sender": envelope.sender,
                     "capability": capability,
@@ -238,8 +239,8 @@ class GuardCell:
     async def _open_cell(self, limits: Limits) -> None:
         fence = Fence(stores.KILL.at(self._home), self.name)
         self._kill_check = KillCheck.at(fence, (f"node:{CONTROL}",))
-        # This cell routes messages only to its own agents. Each stands for a server in another process, so it is registered
-        # like an agent that has a process of its own.
+        # Build a routing table with only this cell's agents. Each agent represents an outside server, so it is pinned to this
+        # cell and marked `outside`, like an agent that runs in its own process.
         pool = self._kinds[0]
         membership = Membership(
             epoch=1,
@@ -283,7 +284,8 @@ class GuardCell:
             rng=random.Random(os.urandom(16)),
             budgets=ledger,
             credentials=self._policy.credentials,
-            limits=limits.but(idle_passivate_s=float("inf")),  # The server lives as long as its client.
+            # Never passivate the agents, since an outside server lives as long as its client.
+            limits=limits.but(idle_passivate_s=float("inf")),
         )
         cell.start()
         self._cell = cell
@@ -309,7 +311,7 @@ class GuardCell:
 
     async def _keep_joined(self) -> None:
         """Join the platform, and keep renewing the lease. A stopped platform is restarted by the next call, not by this loop."""
-        with contextlib.suppress(AIPError):  # The first call reports the error.
+        with contextlib.suppress(AIPError):  # If joining fails, the first guarded call reports the error.
             await self.joined()
         while True:
             await asyncio.sleep(RENEW_EVERY_S)

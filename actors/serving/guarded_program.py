@@ -50,7 +50,10 @@ def enclosing_program() -> GuardedProgram | None:
     try:
         return msgspec.json.decode(value, type=GuardedProgram) if value else None
     except msgspec.DecodeError:
-        raise UsageError(f"{VARIABLE} was not set by this version of `aip guard`", hint="unset it") from None
+        raise UsageError(
+            f"invalid environment variable: {VARIABLE} was not set by this version of `aip guard`",
+            hint="unset it",
+        ) from None
 
 
 class ToolSteps:

@@ -82,7 +82,7 @@ class GuardedServer:
                 is_paid = True
             return await self._answered(call)
 
-        # After a platform restart, `aip guard` rejoins only at its next renewal, so the timeout allows for that.
+        # After a platform restart, `aip guard` is unreachable until it next renews its lease, so wait two renewal intervals.
         steps = ProgramClient(self.cell.peers(), program.cell, timeout_s=2 * RENEW_EVERY_S)
         try:
             number = await steps.begin_step(self.cell.address(self._kind), call.capability, arguments)
@@ -98,7 +98,7 @@ class GuardedServer:
         finally:
             if not call.answer:
                 failure = failure or to_record(Cancelled("the call ended without an answer"))
-            with suppress(PlatformUnavailable):  # The step stays open in the transcript.
+            with suppress(PlatformUnavailable):  # On failure, the transcript shows this step as unfinished.
                 await steps.end_step.within(0)(number, self._result(call), failure, is_paid)
 
     def _result(self, call: Call) -> bytes | None:

@@ -55,8 +55,8 @@ from ..records.deployed_types import TypeRecord, deployed_types
 from ..records.name_resolution import resolve, unknown
 
 LIST_S = 3_600.0  # The longest time for which a verifier may trust a status list.
-# If the signing key is split among nodes, timestamps are rounded down to a multiple of this. A status list then expires up to
-# this much earlier.
+# If the signing key is secret-shared among nodes, signed timestamps are rounded down to a multiple of this many seconds. The
+# list of revoked credentials then expires up to this much earlier.
 VERSION_S = 300.0
 LIST_PATH = "/v1/credentials/status"
 # How long, and how often, to retry a journal that another command has locked.
@@ -66,14 +66,14 @@ Json = dict[str, Any]
 
 
 class Change(NamedTuple):
-    """An audit entry, which is written before the change that it describes."""
+    """The audit entry for issuing or revoking a credential. It is written before that change is made."""
 
     kind: str
     subject: str
     detail: Json
 
 
-Record = Callable[[Sequence[Change]], None]  # Returns when the entries are on the disk.
+Record = Callable[[Sequence[Change]], None]  # A function that writes audit entries durably.
 
 
 def issuer_of(home: Home, clock: Callable[[], float] = time.time) -> Issuer:
@@ -104,7 +104,7 @@ class Issuer:
 
     @property
     def key(self) -> SigningKey:
-        if is_spread(self._home):  # The key may be split among nodes or replaced while a gateway runs.
+        if is_spread(self._home):  # Never cache a key that is secret-shared among nodes: it may change.
             self._whole_key = None
             return issuing_key(self._home)
         self._whole_key = self._whole_key or issuing_key(self._home)
@@ -327,7 +327,7 @@ class Issuer:
 def _size_bytes(path: Path) -> int:
     try:
         return path.stat().st_size
-    except FileNotFoundError:  # A snapshot has replaced the file.
+    except FileNotFoundError:  # Journal compaction has just removed the file.
         return 0
 
 

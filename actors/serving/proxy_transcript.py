@@ -33,7 +33,8 @@ from aip.runtime.transcripts.transcript import (
     work_id,
 )
 
-PART_BYTES_MAX = 32 * 2**20  # The shard keeps a transcript in memory while it grows.
+# The size at which a transcript continues in a new one, since an open transcript is kept in memory.
+PART_BYTES_MAX = 32 * 2**20
 # The maximum total size of entries in flight to the shard. Beyond that, new calls wait.
 BEHIND_BYTES_MAX = 2**20
 
@@ -116,7 +117,7 @@ class ProxyTranscript:
         self._opening = asyncio.Lock()
 
     async def part(self) -> Part:
-        """Return the part that takes the next step, opening a new one if necessary."""
+        """Return the stored transcript to write the next step to. Open a new one if the current one is full or was lost."""
         if self._part is not None:
             await self._part.catch_up()
         if self._part is not None and self._part.has_room:

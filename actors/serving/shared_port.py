@@ -64,7 +64,7 @@ def refuse_foreign_listener(home: Home, host: str, port: int) -> None:
     """Raise `PortTaken` if a process outside this data directory's platform listens on the port."""
     pids = [listener.pid for listener in listeners(host, port) if listener.pid != os.getpid()]
     if not pids:
-        # This is the usual case. Return early, since finding the owners of processes takes half a second.
+        # Usually no other process listens. Return early then, since listing the platform's processes takes half a second.
         return
     record = read_record(home)
     ours = {process.pid for process in owned_processes(record)} if record else set()

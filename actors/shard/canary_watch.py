@@ -59,7 +59,7 @@ class TrialWatch:
         members: Callable[[], Awaitable[Membership]],
         switch: Callable[[Record], Awaitable[None]],
     ) -> None:
-        """`switch` journals a record and waits until it is durable."""
+        """`members` fetches the list of running cells. `switch` journals a canary's record, and waits for the sync."""
         self._process = process
         self._table = table
         self._members = members
@@ -76,7 +76,7 @@ class TrialWatch:
             for successor in watched:
                 try:
                     await self._look(successor)
-                except (AIPError, NotSent, CellLost) as error:  # The orchestrator is restarted, for example.
+                except (AIPError, NotSent, CellLost) as error:  # For example, the orchestrator restarts.
                     self._process.feed.note("upgrade.waits", successor, {"error": str(error)[:500]})
 
     async def _look(self, successor: str) -> None:
@@ -106,8 +106,8 @@ class TrialWatch:
             record, version = WatchRecord(successor, None), upgrade.before
         else:
             record, version = self._table.decide_whole(successor), successor
-        # From here on, addresses that name no version resolve to `version`. Until the decision is journaled, such messages may
-        # still be forwarded between the two versions.
+        # Make `version` the target of addresses that name no version. Until the decision is journaled below, messages to such
+        # addresses may still be forwarded between the old and the new version.
         await RegistryClient(self._process.peers).make_newest(version)
         if await self._record(successor, upgrade, record):
             trial.verdict = verdict
@@ -142,7 +142,7 @@ class TrialWatch:
             try:
                 tally = await CellClient(self._process.peers, cell).count.once(version, trial.since_s)
             except (NotSent, CellLost):
-                continue  # If the cell has exited, the next check counts that.
+                continue  # Skip an unreachable cell. If it has died, the next poll counts a crash.
             if tally is not None and name not in self._left:
                 by_cell[name] = tally
 
@@ -150,7 +150,7 @@ class TrialWatch:
     async def counted(self, cell: str, generation: int, tallies: Mapping[str, tuple[float, Tally]]) -> None:
         name = f"{cell}#{generation}"
         if name in self._left:
-            return  # The report was repeated.
+            return  # This cell's final counts were already added.
         self._left.add(name)
         for successor, upgrade in list(self._table.upgrades().items()):
             if upgrade.watch is None:

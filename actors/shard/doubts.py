@@ -63,7 +63,8 @@ class ShardDoubts:
         self._resolving = asyncio.Lock()  # If two people resolve at once, only the winner is logged.
         self._acting: set[str] = set()  # The processes that have begun effects.
         self._touched: set[str] | None = (
-            None  # Keys recorded during a review, which the audit log may not show yet.
+            # The keys of effects that began or ended during the current review, which the audit log may not show yet.
+            None
         )
         self._wanted = asyncio.Event()
         if len(table):
@@ -103,7 +104,7 @@ class ShardDoubts:
 
     @handles(ShardClient.doubts)
     async def _doubts(self, project: str | None = None, id: str = "") -> list[Doubt]:
-        # The kill switch needs the list to notify people.
+        # Besides clients, allow the kill switch's process, which notifies people of effects in doubt.
         only_clients("list effects in doubt", besides="kill")
         doubts = (
             doubt
@@ -160,7 +161,7 @@ class ShardDoubts:
             began_s, pause_s = time.process_time(), 0.0
             try:
                 await self._review(self._touched)
-            except (AIPError, NotSent, CellLost, OSError):  # The orchestrator is down, or the disk is full.
+            except (AIPError, NotSent, CellLost, OSError):  # Retry after an outage or a full disk.
                 self._wanted.set()
                 pause_s = AGAIN_S
             self._touched = None

@@ -47,7 +47,8 @@ from .doubts import ShardDoubts
 from .step_store import StepStore
 
 RECORD_KIND = 1
-ANSWER_BYTES_MAX = 12 * 2**20  # An answer stops growing here, so one more result (8 MiB) still fits a packet.
+# The size at which a batched response is cut off. One more 8 MiB result still fits the packet size limit.
+ANSWER_BYTES_MAX = 12 * 2**20
 RETIRE_EVERY_S = 0.2
 RETIRE_AGAIN_S = 1.0  # The retry delay while the orchestrator or a cell is restarting.
 ERASED_STOP_S = 5.0  # How long an erasure waits for agents to stop. This is below the client's timeout.
@@ -108,7 +109,7 @@ class CheckpointShard(Process):
         for agent, cell, epoch, force in activations:
             _only(agent, cell)
             answer, record = self._table.decide_activate(agent, cell, epoch, force)
-            # Journal each at once, since a batch may name an agent twice. A write takes microseconds.
+            # Journal each activation at once, since a batch may name an agent twice. A write takes microseconds.
             self._keep(record)
             answers.append(answer)
         # Replicate before answering, so that an incarnation number is never issued twice. Without replicas no sync is needed,
@@ -139,7 +140,7 @@ class CheckpointShard(Process):
         # Sync the steps first: a power cut must not lose a model's answer but keep the effect that it requested (W5).
         await self._steps.durable()
         answers = await self._begin(intents)
-        await self._journal.durable()  # This also syncs earlier records that an answer depends on.
+        await self._journal.durable()  # Sync always, since a reply may rely on an earlier unsynced record.
         return answers
 
     @handles(ShardClient.end)
@@ -154,7 +155,7 @@ class CheckpointShard(Process):
         answer_bytes = 0
         for agent, incarnation, key, idempotent, cell in intents:
             if answer_bytes > ANSWER_BYTES_MAX:
-                break  # Recorded results can be large. The caller resends the remaining intents.
+                break  # The response is full. The caller resends the requests that were not answered.
             self._keep_before(agent, key, pending)
             try:
                 grant, record = self._table.decide_begin(agent, incarnation, key, idempotent, cell)
@@ -181,7 +182,7 @@ class CheckpointShard(Process):
         self._keep(*pending.values())
 
     def _keep_before(self, agent: str, key: str, pending: dict[tuple[str, str], Record]) -> None:
-        """Apply pending records first if one of them concerns this effect, since the next decision depends on it."""
+        """Journal the `pending` records if one is for the effect `key`, so that the next decision on it sees them."""
         if (agent, key) in pending:
             self._keep(*pending.values())
             pending.clear()
@@ -218,7 +219,7 @@ class CheckpointShard(Process):
         _only(person, VISITOR.name)
         erased = self._table.erase(
             lambda agent: mark in agent and is_of(agent, person) and project_of(agent) == tenant,
-            # Search up to the first dot, since services escape dots.
+            # This substring speeds up the search. It ends before the first dot, since service addresses escape dots.
             mark or owner_name(person).partition(".")[0],
         )
         self._outdated.set()
@@ -356,7 +357,7 @@ class CheckpointShard(Process):
                 try:
                     gone = await CellClient(self.peers, cell).retire.once(batch)
                 except (NotSent, CellLost) as error:
-                    lost = error  # The other cells are still asked.
+                    lost = error  # Raise this only after the other cells have been told.
                     continue
             self._keep(*(self._table.decide_release(agent, agents[agent]) for agent in gone))
         if lost is not None:
@@ -385,4 +386,6 @@ def _only(agent: str, *names: str) -> None:
     """
     peer = PEER.get()
     if peer is not None and peer.name not in names:
-        raise SenderNotAllowed(f"request refused: {peer} does not hold {agent}")
+        raise SenderNotAllowed(
+            f"request refused: the process {peer} does not hold {agent}, so it may not act for that agent"
+        )

@@ -81,7 +81,8 @@ SILENT_S = 600.0
 COMPACT_BYTES = 16 * 2**20
 COMPACT_AFTER_S = 60.0
 SWEEP_EVERY_S = 2.0
-WORKS_OF_RUN = 100  # Checking one run's files costs as much as scanning this many transcripts in memory.
+# The cost of checking one run's files, as a multiple of the cost of scanning one transcript in memory.
+WORKS_OF_RUN = 100
 PLANS_MAX = 1_000  # The maximum number of plans whose `transcripts` setting is cached.
 # No transcript expires for this long after a start, so that work interrupted by a long downtime is resent first.
 SWEEP_AFTER_START_S = 60.0
@@ -123,16 +124,17 @@ class StepStore:
         self._resting: dict[str, None] = {}  # The ids of in-memory work that has ended or is waiting.
         self._is_busy = False  # Whether an entry has arrived since the last check for work to write out.
         self._gathers_until = 0.0
-        self._silent_at = 0.0  # The time of the next check for silent work.
+        self._silent_at = 0.0  # When to next check for running work that has long recorded nothing.
         # The runs whose agents have had work in memory. A run is dropped when it ends.
         self._runs: set[str] = set()
         self._compact_at: float | None = None
         self._filing = asyncio.Lock()  # This lock is held while transcripts are written or removed.
         self._changing: frozenset[str] = frozenset()  # Ids being changed or removed. Requests for them wait.
         self._started_s = clock()
-        # The runs that were unfinished at the last check, each with the change time of its stored view.
+        # Maps each run that was unfinished at the last check to the modification time of its status file.
         self._lasting: dict[str, int] = {}
-        self._services: deque[str] = deque(maxlen=PLANS_MAX)  # Service runs already seen by `_refuse_ended`.
+        # The service runs whose predecessors `_refuse_ended` has already checked for having ended.
+        self._services: deque[str] = deque(maxlen=PLANS_MAX)
         self._plan_labels: dict[tuple[str, tuple[int, int]], Mapping[str, str]] = {}
         self._is_closed = False
         if self._folder.is_dir():
@@ -238,7 +240,7 @@ class StepStore:
         if isinstance(request, Open):
             self._check(request.work.agent)
             first = request.first if len(request.first) <= INLINE_BYTES_MAX else b""
-            # New work needs no sync of its own, since it is synced together with its first step.
+            # The start record of a new transcript needs no fsync of its own, since it is synced with the first step.
             is_new = filed is None and id not in self.table.logs
             self._keep(self.table.decide_start(request.work, first, filed, self._clock()), can_wait=is_new)
         log = self.table.whole(id, filed)
@@ -261,7 +263,8 @@ class StepStore:
         """
         if not (tombstone := lifetime.tombstone_id(work)) or self._journal is None:
             return
-        if work.run not in self._services:  # The service's previous run may have ended since the last sweep.
+        # On a service run's first work, first process the end of its previous run, which the periodic sweep may have missed.
+        if work.run not in self._services:
             await self._end_runs()
             self._services.append(work.run)
         if self.files.has(tombstone) and not self.files.has(work.id):
@@ -270,7 +273,7 @@ class StepStore:
             )
 
     async def _of_message(self, work: Work) -> Work:
-        """Return work from the broker with its plan's `transcripts` label and `is_private` filled in.
+        """Complete the description of a durable message's `work` with its plan's `transcripts` label and `is_private`.
 
         The broker's envelope carries neither the plan's labels nor the calling agents, from which these are usually derived.
         """
@@ -327,7 +330,7 @@ class StepStore:
         while True:
             for turn in range(round(SWEEP_EVERY_S / FILE_EVERY_S)):
                 await asyncio.sleep(FILE_EVERY_S)
-                # Each job fails independently: a full disk stops file writes, and a sweep must still free space.
+                # Run each job even if another fails: on a full disk, writing files fails, but `sweep` must still free space.
                 for work in (self._file_if_due, self._compact_if_due, *(() if turn else (self.sweep,))):
                     if self._is_closed:
                         return
@@ -346,7 +349,8 @@ class StepStore:
     async def _file_if_due(self) -> None:
         is_busy, self._is_busy = self._is_busy, False
         now = self._clock()
-        is_gathering = now < self._gathers_until <= now + GATHER_S  # The clock may have been set back.
+        # The upper bound ends the batching delay if the clock was set back.
+        is_gathering = now < self._gathers_until <= now + GATHER_S
         if is_busy and is_gathering and len(self._resting) < FILED_AT_ONCE_MAX:
             return
         if self._resting:
@@ -375,9 +379,10 @@ class StepStore:
             for log in copies:
                 try:
                     complete.append(joined(self.files.read(log.work.id), log))
-                except Corrupt as error:  # One damaged file must not keep the others in memory.
+                except Corrupt as error:  # One damaged file must not block the other writes.
                     damaged[log.work.id] = error
-                    if log.first:  # The work must not continue without its first entries, which are lost.
+                    # The damaged file held the first entries, so mark the transcript as erased to stop its work.
+                    if log.first:
                         self.files.remove_parts(log.work.id, self.files.parts_on_disk(log.work.id))
                     complete.append(lifetime.erased(log, log.touched_s) if log.first else log)
             self.files.write(complete, self._clock())
@@ -427,7 +432,7 @@ class StepStore:
         lasts: dict[str, bool] = {}
 
         def after(log: Log) -> Log | None:
-            if log.due_s != due_s:  # It was reopened or rewritten, and has a new expiry.
+            if log.due_s != due_s:  # Keep a transcript whose expiry time has changed meanwhile.
                 return log
             if log.work.labels.get("message") in open_messages:
                 return msgspec.structs.replace(log)
@@ -496,9 +501,10 @@ class StepStore:
     async def erase(
         self, person: str, tenant: str | None, messages: set[str] | None = None, unindexed: Sequence[str] = ()
     ) -> int:
-        """Remove a person's transcripts from files and journal, in one project or in all. Returns their number.
+        """Remove a person's transcripts in the project `tenant` (None means all projects), and return how many.
 
-        With `messages`, only the transcripts of those messages are removed. `unindexed` lists further ids that the index lacks.
+        With `messages`, only those messages' transcripts are removed. `unindexed` lists more transcript ids to check, which the
+        per-person index lacks.
         """
         if self._journal is None:
             return 0
@@ -578,7 +584,7 @@ class StepStore:
             await self._change([*await asyncio.to_thread(filed, "run", "awaits"), *in_memory], after)
             copies = [id for id, log in logs.items() if log.work.labels.get(lifetime.ORIGINAL_RUN) in runs]
             await self._change([*await asyncio.to_thread(filed, "rehearsed"), *copies], without_original)
-            if self._compact_at is not None:  # The journal has records of work that has left memory.
+            if self._compact_at is not None:  # The journal still holds records of removed work.
                 await self._compact()
 
     async def _change(self, ids: Sequence[str], after: Callable[[Log], Log | None]) -> int:
@@ -605,12 +611,12 @@ class StepStore:
         for id in ids:
             try:
                 log = self.table.whole(id, files.read(id))
-            except Corrupt:  # A damaged transcript is useless, and may contain the data to be removed.
+            except Corrupt:  # Delete a damaged transcript, since it may contain the data to be erased.
                 files.remove_parts(id, files.parts_on_disk(id))
                 gone.append(id)
                 continue
             if log is None:
-                gone.append(id)  # A crash may have left its temporary file.
+                gone.append(id)  # The transcript does not exist, but a crash may have left a temporary file.
             elif log.is_erased and id in self.table.logs:
                 # The process crashed after it erased the file, but before it journaled the erasure.
                 changed.append(log)

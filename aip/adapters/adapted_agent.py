@@ -201,7 +201,8 @@ class AdaptedAgent(Agent):
             if has_log and history is not None and turn.context is not ctx:
                 keep = await self._resume(ctx, turn)
                 if declared(type(turn.context), KEPT) or not turn.keys.is_explicit:
-                    yield {"keeps_order": True}  # A late turn would overwrite state that newer turns saved.
+                    # Forbid later turns to overtake this one, which would then overwrite the state that they saved.
+                    yield {"keeps_order": True}
             elif history and declared(type(turn.context), KEPT) and turn.keys.is_explicit:
                 raise UsageError(
                     f"{type(turn.context).__name__} has fields that are `aip.Kept`, but AIP does not store this chat",
@@ -225,7 +226,7 @@ class AdaptedAgent(Agent):
             yield {"spent": self.own_model.usage(*report.tokens)}
 
     async def _resume(self, ctx: Context, turn: TurnLimits) -> Callable[[], Awaitable[None]]:
-        """Restore the context's `Kept` fields from earlier turns, and return a function that saves this turn's changes."""
+        """Restore the context's `aip.Kept` fields from earlier chat turns. Return a function that saves this turn's changes."""
         state = dict(self._kept)
 
         async def save() -> None:
@@ -250,7 +251,7 @@ class AdaptedAgent(Agent):
 
     @abstractmethod
     def parts(self, prompt: str, turn: TurnLimits, report: Report) -> AsyncGenerator[dict[str, Any], None]:
-        """Run the agent with `turn.earlier` as history. Yield `delta`, `call`, `tool` and `state` parts, then `answer`."""
+        """Run the agent on `prompt`. Stream dicts for text, tool calls, tool results and state, and last the answer."""
 
     def state(self) -> dict[str, Any]:
         """Return the framework's part of the agent's checkpoint."""
@@ -259,7 +260,7 @@ class AdaptedAgent(Agent):
     async def save(self, ctx: Context, state: dict[str, Any]) -> None:
         checkpoint = {**state, KEPT_KEY: self._kept} if self._kept else state
         turn = turn_of(ctx)
-        # Under `aip/v2`, durable code may not call `ctx.checkpoint`, so save through the turn instead.
+        # `ctx.checkpoint` is forbidden in durable code under `apiVersion: aip/v2`, so call `turn.checkpoint` in that case.
         await (
             turn.checkpoint(marked(self, checkpoint)) if turn.keys.is_explicit else ctx.checkpoint(checkpoint)
         )
@@ -270,7 +271,7 @@ class AdaptedAgent(Agent):
 
     @asynccontextmanager
     async def working(self, ctx: Context) -> AsyncIterator[tuple[TurnLimits, Report]]:
-        """Run one turn of the framework: reserve its cost, translate its errors, and raise any error that stopped it."""
+        """Wrap one turn of the framework's agent: reserve its cost, and convert the framework's exceptions to AIP's errors."""
         budget = self.config.budget.model_dump(exclude_none=True)
         down: list[str] = []
         tools = offered([*self._functions, *await self._tool_list.found(ctx, down)])
@@ -413,11 +414,11 @@ def _check(options: dict[str, Any]) -> None:
             hint="context=lambda ctx: Shopper(ctx.principal.id)",
         )
     if not isinstance(options.get("workspace", False), bool):
-        raise UsageError(f"agent_of(workspace={options['workspace']!r}): give True or False")
+        raise UsageError(f"agent_of(workspace={options['workspace']!r}): invalid value; give True or False")
     if not 1 <= options["steps_max"] <= STEPS_MAX:
-        raise UsageError(f"agent_of(steps_max={options['steps_max']}): give 1 to {STEPS_MAX}")
+        raise UsageError(f"agent_of(steps_max={options['steps_max']}): out of range; give 1 to {STEPS_MAX}")
     if not isinstance(approval := options.get("approval", APPROVAL), Approval) or approval.when:
         raise UsageError(
-            "agent_of(approval=…) takes an aip.Approval without `when`",
-            hint="it names the approvers; the framework decides which calls need them",
+            "invalid `approval`: agent_of(approval=…) takes an aip.Approval without `when`",
+            hint="the aip.Approval only names the approvers; the framework decides which calls need them",
         )

@@ -65,7 +65,8 @@ def install(module: ModuleType) -> None:
             ids = spans.ids_for(turn, name, context, serial)
             on_end = functools.partial(spans.end, turn, serial)
             attributes = {**spans.attributes, **(attributes or {})}
-            if chat := attempt.work.labels.get("conversation"):  # pydantic-ai invents a new id per attempt.
+            # Use AIP's conversation id, since pydantic-ai generates a different one in each attempt.
+            if chat := attempt.work.labels.get("conversation"):
                 attributes["gen_ai.conversation.id"] = chat
             if (position := attempt.position(serial)).attempt < attempt.attempt:
                 start_time = _nanoseconds(max(position.at_s, attempt.started_s))
@@ -131,7 +132,7 @@ class _Spans:
         self._inherited = trace.get_current_span().get_span_context()
         self._counts: Counter[str] = Counter()
         self._cut_off: list[Callable[[], None]] = []
-        # The parent ids of the checkpointed spans that were already exported.
+        # The ids of spans in a checkpointed graph that have a child span which was already exported.
         self._parents: set[int] = set()
         self._waits = self._is_closed = False
         self._root = self._start_root(trace.get_tracer(SCOPE))
@@ -155,7 +156,8 @@ class _Spans:
 
     def context_for(self, tracer: trace.Tracer, context: Context | None) -> Context | None:
         """Return a trace context with the durable work's root span as parent, unless the application has set a parent."""
-        if not self._root.get_span_context().is_valid:  # The application's provider is not the global one.
+        # The global tracer provider records nothing, so start the root span with the application's own tracer.
+        if not self._root.get_span_context().is_valid:
             self._root = self._start_root(tracer)
         parent = trace.get_current_span(context).get_span_context()
         if parent.is_valid and parent != self._inherited:
@@ -191,7 +193,7 @@ class _Spans:
             return
         if (
             is_checkpointed and span.context.span_id in self._parents
-        ):  # Export this span even if a wait interrupted it, since its children were already exported.
+        ):  # Always export a span whose children were exported, even if the work was suspended inside it.
             self._parents.remove(span.context.span_id)
             if _is_wait(error):
                 span.set_status(trace.StatusCode.OK)

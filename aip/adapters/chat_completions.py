@@ -135,7 +135,7 @@ def arguments_of(body: Mapping[str, Any]) -> dict[str, Any]:
             continue
         if name not in PASSED_AS:
             raise InvalidPayload(
-                f"{name}: the plan's model does not take it",
+                f"unsupported setting {name}: the plan's model does not take it",
                 hint="remove this unsupported setting from the framework's model settings",
             )
         arguments[PASSED_AS[name]] = value
@@ -162,7 +162,7 @@ def _reasoning(given: Any) -> dict[str, Any]:
     if given is None:
         return {}
     if not isinstance(given, Mapping):
-        raise InvalidPayload("reasoning: write a map, such as {effort: low}")
+        raise InvalidPayload("`reasoning` is not a map; write a map, such as {effort: low}")
     for name, value in given.items():
         if value is not None and name not in ("effort", "summary", "generate_summary"):
             raise InvalidPayload(

@@ -55,7 +55,7 @@ class DeclaredContexts:
         self._ctx = ctx
         # Maps `id(context)` to the context and whether it is mutable.
         self._started: dict[int, tuple[Any, bool]] = {}
-        self.token = object()  # Identifies the attempt in `_OWNERS`, which outlives the attempt.
+        self.token = object()  # Stands for this attempt in the longer-lived global `_OWNERS`.
         turn = turn_of(ctx)
         self.keys, self._is_durable = turn.keys, turn.is_durable
         self.watch_call: WatchCall | None = getattr(getattr(turn, "cell", None), "watch_call", None)
@@ -95,7 +95,7 @@ class DeclaredContexts:
     def of_call(self, name: str, what: str, roots: Sequence[Any], parent: Any) -> FieldChanges:
         contexts = list({id(root): root for root in roots if id(root) in self._started}.values())
         changing = [context for context in contexts if self._started[id(context)][1]]
-        # Nested calls need a lock only among themselves, since their parent call already locks out all other calls.
+        # Calls that share a mutable context and a parent call share a lock. The parent's lock already excludes all other calls.
         within = (
             f"{[*self._started].index(id(changing[0]))} {parent.name if parent else ''}" if changing else ""
         )
@@ -112,7 +112,7 @@ class DeclaredContexts:
         except InvalidPayload as error:
             raise UsageError(error.message, hint=DECLARE_SERVICE) from None
         before = state.get("before" if state.get("turn") == turn else "after") or {}
-        if "changes" in before and names:  # Only turns that ran under `aip/v1` store `changes`.
+        if "changes" in before and names:  # Convert state saved under `apiVersion: aip/v1`.
             changes = [change for change in before["changes"] if change["shown"].partition(".")[0] in names]
             inference().contexts(self._ctx).resume(
                 context, {"turn": turn, "before": {**before, "changes": changes}}, turn

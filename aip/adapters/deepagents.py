@@ -423,7 +423,7 @@ def _is_on_workspace(function: Any, name: str) -> bool:
         return False
     cell = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)).get("self")
     backend = getattr(cell and cell.cell_contents, "backend", None)
-    if type(backend) is CompositeBackend:  # Its routes handle files, but never commands.
+    if type(backend) is CompositeBackend:  # `execute` uses only its default backend, never its routes.
         backends = [backend.default, *(() if name == "execute" else backend.routes.values())]
         return all(type(target) is WorkspaceBackend for target in backends)
     return type(backend) is WorkspaceBackend

@@ -28,7 +28,7 @@ class ExtraFields:
 
     def __init__(self) -> None:
         self._messages: dict[str, Mapping[str, Any]] = {}
-        self.of_calls: dict[str, dict[str, Any]] = {}  # The `extra` of each `{"call"}` part, by call id.
+        self.of_calls: dict[str, dict[str, Any]] = {}  # The non-standard fields of each tool call, by its id.
 
     def keep(self, answer: Mapping[str, Any]) -> None:
         """Remember an answer's raw message, under the tool call ids that the framework uses."""

@@ -35,7 +35,7 @@ class _FunctionField:
         self._name = name
 
     def __get__(self, tool: Any, _: Any = None) -> Any:
-        # Otherwise a subclass would take the descriptor for the field's default.
+        # Raise on class access, or pydantic would use this descriptor as the field's default value in a subclass.
         if tool is None or self._name not in vars(tool):
             raise AttributeError(self._name)
         function, reader = vars(tool)[self._name], str(sys._getframe(1).f_globals.get("__name__"))
@@ -70,7 +70,7 @@ def _governed(tool: Any, function: Any) -> Any:
 
 
 def _guarding(tool: Any) -> TurnLimits | None:
-    """Return the turn whose guard must check this call, or None inside the tool's own run, which was already checked."""
+    """Return the turn whose guard must check a direct call of `tool`, or None if the call is part of an already checked one."""
     turn = governed_turn()
     if turn is None or turn.is_older or (turn.running and turn.running.what == f"tool {tool.name}"):
         return None

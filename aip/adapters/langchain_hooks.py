@@ -241,10 +241,10 @@ class ToolCall:
 
     @contextlib.contextmanager
     def passed(self) -> Iterator[None]:
-        """Let the enclosed code run the tool with `input` as part of this call, without a second check by the guard."""
+        """Mark this call as already checked, so that the guard does not check it again when the `with` block runs the tool."""
         visible = copy.deepcopy(
             self._tool._filter_injected_args(self.input)
-        )  # The enclosed code may mutate the arguments.
+        )  # Copy the arguments, since the code in the `with` block may mutate them.
         token = _PASSED.set((self._tool.name, self._id, visible))
         try:
             yield
@@ -295,9 +295,7 @@ class ToolCall:
         return result if type(result) is str else TYPED
 
     def _for_this_call(self, result: Any) -> Any:
-        """Set the result's call id to this call's id, since a rehearsal returns a result that was recorded for a different
-        call.
-        """
+        """Return `result` with this call's id. A result replayed from another recording still has the id of the recorded call."""
         if self._id is not None and getattr(result, "tool_call_id", self._id) != self._id:
             return result.model_copy(update={"tool_call_id": self._id})
         return result

@@ -141,7 +141,7 @@ def stand_in(model: Any, name: str, options: dict[str, Any]) -> PlanModel:
     effort = taken("reasoning_effort") or output.get("effort")
     settings["reasoning_effort"] = _effort(taken("thinking"), taken("thinking_budget"), effort)
     settings |= {f"output_config.{key}": output[key] for key in output.keys() - {"effort", "format"}}
-    # Anthropic's format.
+    # Convert a `tool_choice` that is in Anthropic's format.
     if isinstance(choice := options.get("tool_choice"), dict) and "function" not in choice:
         if choice.get("disable_parallel_tool_use"):
             options["parallel_tool_calls"] = False

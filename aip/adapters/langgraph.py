@@ -2,7 +2,7 @@
 
     from aip.adapters import langgraph
 
-    def build(model, tools):                                   # once per activation; or a compiled graph
+    def build(model, tools):                                   # called when the agent starts
         return create_react_agent(model, tools)
 
     researcher = langgraph.agent_of(build, tools=["library.book.find"])
@@ -11,10 +11,10 @@
 instead, which is stored in the agent's checkpoint (`langgraph_checkpointer.py`) or in the author's checkpointer. In both cases
 a retry skips the finished nodes.
 
-A graph that waits for a person (`interrupt`) ends its turn: `invoke` returns the question, for a gate to show, and `resume`
-continues the graph. In between, nothing runs and nothing is charged. In a chat, a message or a task, `ask` sends the question
-to the person itself (`langgraph_interrupts.py`). A chat is one thread (`langgraph_state.py`) and streams the answer
-(`langgraph_stream.py`).
+A graph that waits for a person (`interrupt`) ends its turn: `invoke` returns the question, which the caller can show, and
+`resume` continues the graph. In between, nothing runs and nothing is charged. In a chat, a durable message or a task, `ask`
+sends the question directly to the person (`langgraph_interrupts.py`). A chat is one LangGraph thread (`langgraph_state.py`),
+and its answers are streamed (`langgraph_stream.py`).
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class LangGraphAgent(AdaptedAgent):
     async def _ask(
         self, prompt: str, turn: TurnLimits, report: Report, *, streamed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
-        """Run a message graph until it answers. A retry first streams the thread's existing messages, then continues the run."""
+        """Run a graph whose state is a message list until it answers. A retry streams the saved messages, then continues."""
         from .langgraph_interrupts import answered, approve_breakpoints, is_review, resumable
         from .langgraph_model import final_answer, usage_in
         from .langgraph_state import ChatState
@@ -118,8 +118,8 @@ class LangGraphAgent(AdaptedAgent):
             yield {"keeps_order": True}
         graph = built
         is_volatile = not _has_checkpointer(built) or _is_volatile(built)
-        # `has_no_thread` must be the same in every attempt, so it cannot depend on `asks`. That flag changes when a call that
-        # waits for approval is converted to a durable message.
+        # `has_no_thread` must be the same in every attempt. So it must not use `asks`, which becomes true when a direct call
+        # that waits for approval is converted to a durable message.
         has_no_thread = (
             turn.is_chat or _is_volatile(built) or _needs_all_checkpoints(built) or turn.context is not ctx
         )
@@ -175,7 +175,7 @@ class LangGraphAgent(AdaptedAgent):
         answer = final_answer(_outcome_of(graph, snapshot, name))
         if turn.is_chat:
             yield {"state": await state.at_end(graph, snapshot, prompt, answer)}
-        self._threads.drop(name)  # The journal drops the thread with the next checkpoint.
+        self._threads.drop(name)  # The stored copy disappears with the agent's next checkpoint.
         yield {"answer": answer}
 
     def state(self) -> dict[str, Any]:
@@ -260,7 +260,7 @@ class LangGraphAgent(AdaptedAgent):
     def _begun(self, thread: str, attempt: str, before: Any) -> bool:
         """Return whether an earlier attempt at this work has already started the graph, whether or not it finished."""
         if thread == attempt:
-            return before.metadata is not None  # The thread belongs to this work alone.
+            return before.metadata is not None  # Only this call uses the thread, so a checkpoint is proof.
         return self._threads.attempt(thread) == attempt
 
     async def _built(self, turn: TurnLimits) -> Any:
@@ -280,7 +280,7 @@ class LangGraphAgent(AdaptedAgent):
         return self._graph
 
     def _saved(self, graph: Any, turn: TurnLimits, thread: str = "", earlier: Sequence[Any] = ()) -> Any:
-        """Return a copy of the graph that stores its threads in the agent's checkpoint."""
+        """Return a copy of `graph` whose checkpointer stores the LangGraph threads in the AIP agent's own checkpoint."""
         from .langgraph_checkpointer import ThreadSaver
 
         if _needs_all_checkpoints(graph):

@@ -49,7 +49,7 @@ def open_calls(graph: GraphRun, task: Any) -> list[dict[str, Any]]:
 
 
 async def before(graph: GraphRun, task: Any, calls: list[dict[str, Any]], execution: int = 1) -> None:
-    """Apply the policy rules to the tool calls that no `ToolNode` will receive, and record that this node received them."""
+    """Before a node runs, apply the policy rules to those `calls` that it might execute itself, and record that it got them."""
     turn = graph.run.turn
     is_middleware = task.name.endswith(_AFTER_MODEL)
     may_pass_on = is_middleware or _may_pass_on(graph, task.name)
@@ -59,9 +59,9 @@ async def before(graph: GraphRun, task: Any, calls: list[dict[str, Any]], execut
 
 
 def bare_tools(graph: GraphRun, node: str, *words: str) -> list[str]:
-    """Return the `ToolNode` tools that this node could run without the guard.
+    """Return the names of the graph's tools that the code of `node` could call directly, bypassing the guard.
 
-    `words` lists extra identifiers whose use shows that the node's code reads tool calls.
+    `words` lists extra identifiers, such as "tool_calls", that show that the node's code reads a model's tool calls.
     """
     if node not in graph.nodes or not graph.tools or graph.run.turn.is_older:
         return []
@@ -72,7 +72,7 @@ def within_reach(reach: Reach, tools: dict[str, Any], *words: str) -> list[str]:
     """Return the names of the `tools` that the analysed code could execute itself after reading a model's tool calls."""
     reads_calls = not reach.words.isdisjoint((*_OF_A_CALL, *words))
     if reach.spreads_arguments or reach.is_partial or (reads_calls and len(reach.objects) >= REACHED_MAX):
-        return list(tools)  # The code could get the tool's function from anywhere.
+        return list(tools)  # The code could not be fully analysed, so assume that it can run every tool.
     if not reads_calls:
         return []
     answers_from_data = reach.has_memory and "tool_call_id" in reach.words
@@ -94,10 +94,10 @@ def watched(graph: GraphRun, task: Any, calls: list[dict[str, Any]]) -> Iterator
     guarded, runs = turn.guarded.copy(), turn.runs
     earlier = (
         _answered(_values(task.input)) if graph.tools else set()
-    )  # A node may change its input in place.
+    )  # Collect the answered call ids now, since the node may mutate its input.
     yield
-    # Report nothing after an interrupt, where the result is a person's answer. Also report nothing if the node ran a nested
-    # agent, whose tools may have the same names.
+    # Do not report a node that resumed from an interrupt, since its result is a person's answer. Nor report a node that ran a
+    # nested agent, whose tools may have the same names as this graph's.
     if turn.is_older or scratchpad.resume or turn.runs != runs or not _is_authors(graph, task):
         return
     written = [msg for _, value in task.writes for msg in _listed(value)]

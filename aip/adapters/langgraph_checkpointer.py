@@ -59,7 +59,7 @@ class Threads:
         return namespaces
 
     def attempt(self, thread: str) -> str:
-        """Return the id of the work that last wrote to this thread, or ""."""
+        """Return the idempotency key of the call that last wrote to the LangGraph thread `thread`, or ""."""
         root: Record = self._threads.get(thread, {}).get("", {})
         return str(root.get("attempt", ""))
 

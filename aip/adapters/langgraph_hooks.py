@@ -218,7 +218,7 @@ async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -
 
 
 async def _check_input(graph: GraphRun) -> None:
-    """Stop a replay that gives the graph a different input, since its nodes would run again."""
+    """Stop the turn if a replay gives the graph a different input than before, since the finished nodes would run again."""
     turn = graph.run.turn
 
     async def key() -> str:

@@ -84,9 +84,8 @@ def _reviewed(value: Any) -> list[tuple[str, dict[str, Any], bool]]:
             return [(name, given, False)]
         case {"action_requests": list(calls), "review_configs": list(terms)} if len(calls) == len(terms):
             allowed = [config.get("allowed_decisions", ()) for config in terms]
-            if not any(
-                {"approve", "edit", "reject"}.isdisjoint(choices) for choices in allowed
-            ):  # An interrupt that does not allow such a decision is treated as a question.
+            # It is a review only if each call can be approved, edited or rejected. Otherwise it is a question.
+            if not any({"approve", "edit", "reject"}.isdisjoint(choices) for choices in allowed):
                 return [
                     (call["name"], call["args"], "edit" in may)
                     for call, may in zip(calls, allowed, strict=True)
@@ -111,7 +110,7 @@ async def _question(interrupt: Any, turn: TurnLimits, name: str) -> Any:
     text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str)
     try:
         form = interrupt.response_schema and question.form(interrupt.response_schema)
-    except UsageError:  # The schema is too deep for a form, so the person types JSON.
+    except UsageError:  # The schema cannot be shown as a form, so the person must type JSON.
         form = None
     if len(text) > question.TEXT_CHARS_MAX:
         text = f"[the beginning of {len(text)} characters] {text}"[: question.TEXT_CHARS_MAX]
@@ -144,7 +143,7 @@ async def approve_breakpoints(graph: Any, now: StateSnapshot, turn: TurnLimits) 
             last = (messages_in(now.values) or [{}])[-1]
             calls = [call["function"] for call in last.get("tool_calls", ())]
             details = {"calls": calls} if calls else {"after": last.get("content")}
-            # This id survives a retry only in a stored thread.
+            # A checkpoint id is the same in a retry only if the thread is stored. Otherwise, number the breakpoints instead.
             checkpoint = now.config["configurable"]["checkpoint_id"]
             place = f"breakpoint.{checkpoint}" if turn.keeps_threads else turn.keys.numbered("breakpoint")
             with turn.keys.within(Scope(place)):

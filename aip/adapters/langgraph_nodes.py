@@ -35,11 +35,12 @@ if TYPE_CHECKING:
 
 
 class Execution:
-    """One execution of a graph task.
+    """One execution of a LangGraph node, which is recorded so that a retry can replay it.
 
-    `run` returns its record: `writes`, and optionally `interrupt`, `parent`, `resumed`, `custom` and `converted`.
+    `run` returns the record, a dict with the node's channel `writes`. Its optional keys are `interrupt`, `parent` (a command to
+    the parent graph), `resumed` (answers to interrupts), `custom` (custom stream events) and `converted`.
 
-    `converted` lists the indexes of the writes that this class converted to messages. LangGraph did not stream those writes.
+    `converted` lists the indexes of the writes that this class converted to messages, which LangGraph did not stream.
     """
 
     def __init__(self, graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -> None:
@@ -81,8 +82,8 @@ class Execution:
         raised: Any = self._raised.args[0] if isinstance(self._raised, GraphInterrupt) else ()
         if len(raised) != 1 or raised[0].id in self._graph.bubbling:
             return False
-        # Do not record the interrupt of a node that started subtasks, unless AIP answers it. Their results are in the
-        # checkpointer, and a replay gets them only by running the node.
+        # Do not record the interrupt of a node that started subtasks, unless AIP answers that interrupt. The subtasks' results
+        # are in the checkpointer, and a replay gets them only by running the node again.
         return is_answered_here(raised[0], self._graph.run.turn) or not self._scratchpad.call_counter()
 
     def _listen(self) -> list[Any]:
@@ -204,7 +205,7 @@ def _kept(value: Any) -> list[Any]:
     try:
         return [*JsonPlusSerializer().dumps_typed(value)]
     except TypeError:
-        return [value]  # The record will mark the value as lost.
+        return [value]  # No serializer supports the value, so it will be recorded as lost.
 
 
 def _restored(*kept: Any) -> Any:

@@ -11,7 +11,7 @@ from typing import Any
 from ..runtime.durable.recorder import StepsDiverged
 from .turn_limits import TurnLimits, governed_turn
 
-FRESH = "aip_is_fresh"  # This attribute marks a checkpointer that lives for only one attempt.
+FRESH = "aip_is_fresh"  # The name of the attribute that marks a checkpointer as discarded after each attempt.
 
 
 def install(module: ModuleType) -> None:

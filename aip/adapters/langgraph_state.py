@@ -48,8 +48,8 @@ class ChatState:
         self._values = self._loaded("values", dict)
         history, kept = turn.history(), []
         marks = [_mark(past.prompt, past.answer) for past in turn.earlier] if "after" in turn.state else []
-        # `after` is the digest of the turn that last removed messages. Use the messages stored then only if that turn is in
-        # this history, which may have branched off before it.
+        # If an earlier turn trimmed the messages, `after` is that turn's digest. Use the trimmed messages only if that turn is
+        # part of this history, since the chat may have branched before that turn.
         if turn.state.get("after") in marks:
             later = turn.earlier[len(marks) - marks[::-1].index(turn.state["after"]) :]
             history = history[len(history) - sum(len(past.details.work) + 2 for past in later) :]
@@ -77,7 +77,7 @@ class ChatState:
         return now.metadata is not None and now.metadata["step"] > NO_STEP
 
     async def begin(self, graph: Any, config: Any, prompt: str) -> dict[str, Any]:
-        """Put the state into a new thread, and return the input of the graph."""
+        """Write the values saved by the previous chat turn into a new LangGraph thread, and return the graph's input messages."""
         saver = graph.checkpointer
         for namespace, owner in {"": self._graph, **self._lasting}.items():
             if values := _state_in(owner, self._values.get(namespace)):
@@ -125,7 +125,7 @@ class ChatState:
         return JsonPlusSerializer(allowed_msgpack_modules=allowed)
 
     def _dumped(self, value: Any) -> str:
-        # The history may be sent as JSON.
+        # Use base64, since this value becomes part of the chat history, which may be sent as JSON.
         return base64.b64encode(self._serde.dumps_typed(value)[1]).decode()
 
     def _loaded(self, name: str, kind: type) -> Any:
@@ -135,7 +135,8 @@ class ChatState:
             return kind(self._serde.loads_typed(("msgpack", base64.b64decode(self._state[name]))))
         except (TypeError, ValueError):
             raise InvalidPayload(
-                "the graph's state in the history is damaged", hint="pass `extra` back as it came"
+                "the graph's state in the history is damaged",
+                hint="pass each earlier answer's `extra` field back unchanged",
             ) from None
 
 

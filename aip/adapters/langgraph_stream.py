@@ -52,7 +52,8 @@ def messages_in(values: Any) -> list[Part]:
     if isinstance(values, list):
         return [message for item in values for message in messages_in(item)]
     raw = values.get("messages") if isinstance(values, dict) else None
-    raw = values if isinstance(values, ToolMessage) else raw  # A single call's result, before its node ends.
+    # A single tool result can arrive on its own, before its node has ended.
+    raw = values if isinstance(values, ToolMessage) else raw
     messages: list[Part] = []
     for item in raw if isinstance(raw, list) else [raw]:
         try:
@@ -99,7 +100,7 @@ class AnswerStream(BaseCallbackHandler):
         if isinstance(event, asyncio.Event):
             event.set()
         if any(isinstance(self._node(*place), ToolNode) for place in self._path(namespace)):
-            return  # A graph inside a tool answers the model, not the user.
+            return  # Hide events of a graph that runs inside a tool: its output is for the model.
         if mode == "updates":
             yield from self._work(list(event.values()))
         elif mode == "messages" and isinstance(event[0], AIMessageChunk) and event[0].text:
@@ -116,7 +117,7 @@ class AnswerStream(BaseCallbackHandler):
                     yield from ({"delta": text, "node": node} for text in self._held.pop(id))
 
     def _request(self, message: str) -> tuple[bool, bool]:
-        # Requests are stored by LangChain's run id, which ends the message id unless the author's own client assigned that id.
+        # `_requests` is keyed by LangChain's run id. A message id ends with that run id, unless the author's client set the id.
         return self._requests.get(message[-UUID_CHARS:], (True, False))
 
     def _has_tools(self, message: str, graph: Any, node: str) -> bool:

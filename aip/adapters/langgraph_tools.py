@@ -14,7 +14,7 @@ from langgraph.prebuilt import ToolNode
 
 from .turn_limits import current_turn_limits
 
-# A flag in the metadata of a run and its checkpoints. Threads without it were recorded with different task names.
+# The metadata key that marks a graph run in which each tool call is a separate task. Older threads lack it.
 CALLS_APART = "aip_calls_apart"
 
 
@@ -31,9 +31,8 @@ def set_calls_apart(graph: Any) -> None:
 
 async def _run_apart(run: Any, call: Any, input_type: Any, runtime: Any) -> Any:
     is_apart = runtime.config.get("metadata", {}).get(CALLS_APART)
-    if (
-        is_apart and current_turn_limits().is_chat
-    ):  # The chat log must record a call before it runs, but a subgraph runs ahead of the stream's reader.
+    # Wait until the stream's reader has caught up, since the chat log must record a tool call before it runs.
+    if is_apart and current_turn_limits().is_chat:
         runtime.stream_writer(read := asyncio.Event())
         await read.wait()
     if input_type == "tool_calls" or not is_apart:
@@ -53,7 +52,7 @@ def task_name() -> str:
         return ""
     if "langgraph_node" not in metadata:
         return ""
-    # Leave out task ids, which are regenerated if the first step was not saved. A subgraph counts steps from its own start.
+    # Drop this task's own id from the namespace, since a crash may change it. The enclosing graphs' entries stay.
     *outer, _ = str(metadata.get("langgraph_checkpoint_ns", "")).split("|")
     place = repr((outer, metadata.get("langgraph_step"), metadata.get("langgraph_path")))
     return f"{metadata['langgraph_node']}.{hashlib.sha256(place.encode()).hexdigest()[:8]}"

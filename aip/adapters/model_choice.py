@@ -28,7 +28,7 @@ STEP = "aip.models"
 # The statuses of a `model.rejected` error that indicate an unsupported request. Status 0 means that nothing was sent.
 UNFIT = (0, 400, 422)
 
-# Caches the plan's models, by turn and by the part of the turn, such as a tool or node, that read them.
+# Caches the list of the plan's models: first by turn, then by the tool or node that read the list.
 _known: WeakKeyDictionary[TurnLimits, dict[str, list[Served]]] = WeakKeyDictionary()
 
 
@@ -47,7 +47,7 @@ async def plan_model_for(
     request (`of_framework`) falls back to the agent's model or the plan's default model. The default is skipped if the request
     `needs_search` and that model cannot search. With `needs_pattern`, only `serves` patterns match.
     """
-    if turn.is_older:  # Records of earlier releases contain no such calls.
+    if turn.is_older:  # Work recorded by an older AIP release must replay with the code's own models.
         return ""
     models = await _models(turn)
     if (match := by_pattern(models, name)) or turn.has_own_model or needs_pattern:

@@ -31,9 +31,9 @@ class Transaction:
         return sum(map(_changes, (context, *islice(fields.values(), FIELDS_MAX))))
 
     def left_open(self, before: int) -> int:
-        """Return the connections' total of changed rows if a call of this run has uncommitted writes, or else 0.
+        """Return the database connections' count of changed rows if this run has uncommitted writes, or else 0.
 
-        `before` is that total at the start of the call. The result is stored in the finished call's record.
+        `before` is that count from before the tool call that just ended. The result is recorded with that call.
         """
         now = self.changes()
         self._has_writes = now > 0 and (self._has_writes or now != before)

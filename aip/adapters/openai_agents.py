@@ -201,9 +201,8 @@ def _items(turn: TurnLimits) -> Iterator[dict[str, Any]]:
                 "call_id": message["tool_call_id"],
                 "output": message["content"],
             }
-        elif (
-            "tool_calls" in message and message["content"] and turn.model
-        ):  # This format keeps the text and its tool calls in one message.
+        # Use the output item format, so that the SDK merges this text and its tool calls into one message.
+        elif "tool_calls" in message and message["content"] and turn.model:
             text = {"type": "output_text", "text": message["content"], "annotations": []}
             yield {
                 "id": "__fake_id__",

@@ -49,7 +49,7 @@ ON_SERVER = ("previous_response_id", "auto_previous_response_id", "conversation_
 class _AgentsRun:
     run: Run
     config: Any
-    first: tuple[Any, ...]  # The starting agent and its copy, which get the tools passed to `agent_of`.
+    first: tuple[Any, ...]  # The run's first agent and AIP's copy of it. Only these get `agent_of`'s tools.
     is_on_server: bool  # Whether OpenAI's server stores the conversation.
     models: dict[int, str] = dataclasses.field(
         default_factory=dict
@@ -72,7 +72,7 @@ def install(agents: ModuleType) -> None:
         (runner, "run", _run),
         (runner, "run_streamed", _run_streamed),
         (agents.AgentBase, "get_all_tools", _all_tools),
-        (loop, "get_all_tools", _all_tools),  # A subclass of the agent may add tools.
+        (loop, "get_all_tools", _all_tools),  # Hook the loop too, since an agent subclass may add tools.
         (loop, "get_model", _model),
         (loop, "get_model_settings", _settings),
         (resolution, "execute_handoffs", _handoffs),
@@ -212,10 +212,11 @@ def _settings(original: Any) -> Any:
     def get_model_settings(agent: Any, run_config: Any, *given: Any, **options: Any) -> Any:
         if (here := _current()) is None:
             return original(agent, run_config, *given, **options)
-        # Newer SDK versions pass the model as an argument, so test that. A lookup by agent would fail there, since they pass
-        # the author's agent and not AIP's copy of it.
+        # Newer SDK versions pass the model in `given`, so check its type. `here.models` cannot be used with those versions,
+        # since they pass the author's agent, and it is keyed by AIP's copy.
         is_plans = isinstance(given[0], _plan_model_class()) if given else bool(here.models[id(agent)])
-        if is_plans:  # Hide the model's name, or the SDK would add that model's default settings.
+        # Hide the configured model's name, or the SDK would send that model's default settings to the plan's model.
+        if is_plans:
             run_config = copy.copy(run_config)
             run_config.model = _plan_model_class().__new__(_plan_model_class())
         settings = original(agent, run_config, *given, **options)
@@ -271,7 +272,7 @@ def _plan_model_class() -> Any:
 
 @dataclasses.dataclass(frozen=True)
 class _Answering(RunModel):
-    """Keeps the search sources of the last answer if the code requested them, since chat completions cannot carry them."""
+    """A model that keeps its last answer's web search sources in `searches`, since chat completions have no field for them."""
 
     searches: list[Any] = dataclasses.field(default_factory=list)
 
@@ -304,7 +305,7 @@ _PARAMETERS = (
 def _searching(given: tuple[Any, ...], options: dict[str, Any]) -> dict[str, Any]:
     """Return a request's arguments, with the hosted search tool converted to chat completions' `web_search_options`."""
     options, kind = {**dict(zip(_PARAMETERS, given, strict=False)), **options}, sdk().WebSearchTool
-    # The SDK cannot convert an earlier search call to a message.
+    # Drop earlier web search calls from the input, since the SDK cannot convert them to chat messages.
     if isinstance(items := options["input"], list):
         options["input"] = [
             item for item in items if not (isinstance(item, dict) and item.get("type") == CALL)
@@ -514,7 +515,8 @@ async def _handed_over(turn: TurnLimits, handoff: Any, call: Any, context: Any) 
     known = handoff._agent_ref and handoff._agent_ref()
 
     def as_read(agent: Any) -> Any:
-        return agent.name if agent is known else AGAIN  # A replay can restore only the declared target.
+        # Only the handoff's declared target can be recorded by name. For any other, a replay runs the handoff again.
+        return agent.name if agent is known else AGAIN
 
     parsed = _object(call.arguments)
     target = await turn.own_tool(

@@ -20,7 +20,7 @@ async def own_answer(turn: TurnLimits, asked: Any, ask: Callable[[], Awaitable[A
 async def own_stream(
     turn: TurnLimits, asked: Any, ask: Callable[[], AsyncGenerator[Any, None]]
 ) -> AsyncGenerator[Any, None]:
-    """Stream and record a model's answer. The framework acts on the last event, so hold it back until all events are recorded."""
+    """Stream and record the events of `ask()`. The last event triggers the framework's next step, so yield it after recording."""
     arrived: asyncio.Queue[list[Any]] = asyncio.Queue()
 
     async def read() -> list[Any]:

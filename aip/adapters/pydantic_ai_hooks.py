@@ -37,7 +37,7 @@ WITH_ANY_ADDRESS = (
     "ollama",
     "vllm",
     "litellm",
-)  # These systems accept any base URL; the others always use their vendor's.
+)  # These pydantic-ai providers accept any base URL. The others always call their vendor's own URL.
 
 
 def install(module: ModuleType) -> None:
@@ -277,7 +277,7 @@ def guard_class() -> Any:
             return tool_defs if self.run.turn.has_tools else []
 
         async def prepare_model_request(self, ctx: Any, request_context: Any) -> Any:
-            """Replace or report a model that was substituted by a selector, a fallback or `override`."""
+            """Swap in a plan model if a selector, fallback or `override` chose another model, or else report it as ungoverned."""
             turn, model = self.run.turn, _innermost(request_context.model)
             is_settled = _is_plans(model) or isinstance(request_context.model, _own_model_class())
             if is_settled or model.system in WITHOUT_VENDOR:
@@ -351,13 +351,13 @@ def guard_class() -> Any:
             turn, is_first = self.run.turn, self.run.is_first
             of_model = (part.tool_call_id for part in getattr(ctx.messages[-1], "tool_calls", ()))
             if is_first and turn.is_chat and call.tool_call_id in of_model:
-                await self.told[call.tool_call_id].wait()  # The chat log must record the call first.
+                await self.told[call.tool_call_id].wait()  # Wait until the chat log has this tool call.
             needs_approval = call.tool_call_id in self.unapproved
             if is_first and call.tool_name in turn.tools and not needs_approval:
                 return await handler(args)
             function, final = Function(tool_def.parameters_json_schema), args
             if not args.keys() <= function.schema.get("properties", args).keys():
-                function = Function({})  # The schema describes the tool's single pydantic parameter.
+                function = Function({})  # The schema describes the tool's one pydantic parameter, not `args`.
             function = function._replace(doc=tool_def.description or "")
             correction, note = turn.correction(call.tool_name, args)
             if correction:

@@ -41,7 +41,7 @@ class RaisedTools:
             self.restore({call: error_text(error) + NOT_REPEATED})
 
     def restore(self, recorded: dict[str, Any]) -> None:
-        """Remember the errors stored in a record, and copy them to the records of the enclosing calls."""
+        """Load the tool errors from a replayed step's `recorded` data, and add them to the records of the enclosing calls."""
         for call, error in recorded.items():
             if isinstance(error, str):
                 self.texts[call] = error
