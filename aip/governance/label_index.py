@@ -33,7 +33,7 @@ class IndexLost(Exception):
 
 
 class Mark(NamedTuple):
-    """A position in the labels file: the number of records before it (including forgotten ones), its offset and a digest."""
+    """A position in the labels file: the count of earlier records (even deleted ones), the offset, and a content digest."""
 
     facts: int
     size_bytes: int
@@ -61,7 +61,7 @@ class LabelIndex:
             raise IndexLost(str(error)) from error
 
     def labels(self, session: str, mark: Mark) -> tuple[str, ...]:
-        """Return a session's labels, sorted. The result has all labels added before `mark`, and perhaps later ones."""
+        """Return a session's sorted labels: all that were added before the file position `mark`, and perhaps later ones."""
         query = """SELECT label FROM marks LEFT JOIN labels ON session = ?
                    WHERE facts = ? AND size_bytes = ? AND digest = ?"""
         with self._using() as connection:

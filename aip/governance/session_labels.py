@@ -41,11 +41,11 @@ if TYPE_CHECKING:
 
 # The maximum number of labels per session. A company typically has about a dozen classes of data.
 LABELS_MAX = 64
-UNINDEXED_BYTES_MAX = 64 * 1024  # The index is updated after this much is appended, about 800 facts.
+UNINDEXED_BYTES_MAX = 64 * 1024  # The index is updated once the labels file grows this much (800 records).
 CACHED_MAX = 10_000  # The maximum number of sessions whose index lookups are cached.
-# The number of bytes hashed at each end of the file's indexed part. They include timestamps.
+# The bytes hashed at each end of the labels file's indexed part. Their timestamps tell one file from another.
 DIGEST_BYTES = 4_096
-_ALL = 2**63 - 1  # A fact count larger than any real one.
+_ALL = 2**63 - 1  # As an upper limit on the number of label records, this means "no limit".
 
 
 class Fact(msgspec.Struct, frozen=True):
@@ -55,7 +55,7 @@ class Fact(msgspec.Struct, frozen=True):
 
 
 class _Head(Fact, frozen=True):
-    """The header line of a compacted labels file. Readers that predate it parse it as a fact with an empty session."""
+    """The header line of a compacted labels file. Older AIP versions read it as a label record with an empty session."""
 
     forgotten: int = 0  # The total number of facts removed so far.
     size_bytes: int = 0  # The size of the label records that remained after the compaction.
@@ -79,7 +79,7 @@ class SessionLabels:
         self._read_from(None)
 
     def _read_from(self, mark: Mark | None) -> None:
-        """Reset the in-memory state: facts before `mark` come from the index, and later ones are read again."""
+        """Drop the labels in memory. Those before the file position `mark` then come from the index; the rest are reread."""
         self._known = -1
         self._mark = mark
         self._size = mark.size_bytes if mark else 0  # How much of the file is indexed or already read.
@@ -159,7 +159,7 @@ class SessionLabels:
         with self._locked(), open(self._path, "rb") as file:
             forgotten, lines = _head(file).forgotten, file.readlines()
             remaining = [line for line in lines if _decoder.decode(line).session not in over]
-            # Rewrite a file that has doubled even if nothing was removed, or `has_doubled` would stay true.
+            # If the file has doubled, rewrite it even with nothing to remove, since only a rewrite resets `has_doubled`.
             if len(remaining) < len(lines) or self.has_doubled():
                 head = _Head("", "", 0.0, forgotten + len(lines) - len(remaining), sum(map(len, remaining)))
                 write_private(self._path, b"".join([_encoder.encode(head), b"\n", *remaining]), replace=True)
@@ -231,7 +231,7 @@ class SessionLabels:
         return self._index
 
     def _mark_before(self, facts: int, fd: int) -> Mark | None:
-        """Return the last indexed file position with at most `facts` records before it, or None if there is no usable index."""
+        """Return the last indexed position in the labels file that has at most `facts` records before it, or None."""
         if os.fstat(fd).st_size <= UNINDEXED_BYTES_MAX:
             return None
         from .label_index import IndexLost
@@ -273,7 +273,7 @@ class SessionLabels:
                 yield pairs, Mark(count, file.tell(), _digest(self._fd, file.tell()))
 
     def _look_up(self, session: str, *, may_retry: bool = True) -> tuple[str, ...]:
-        """Return a session's labels from the index. If a rebuilt index fails too, all facts are read into memory instead."""
+        """Return a session's labels from the index. If it fails even after a rebuild, load the whole labels file instead."""
         from .label_index import IndexLost
 
         assert self._mark is not None
@@ -284,7 +284,8 @@ class SessionLabels:
                 with suppress(IndexLost, OSError), self._locked():
                     self._opened_index().empty()
             self._read_from(None)
-            self._read(may_index=may_retry)  # Another process may have made a new index, as after `forget`.
+            # This picks up or rebuilds the index, which another process may have replaced.
+            self._read(may_index=may_retry)
             return self._look_up(session, may_retry=False) if self._mark else ()
         if len(self._cached) >= CACHED_MAX:
             self._cached = {}

@@ -52,7 +52,9 @@ def authentication_keys(document: Mapping[str, Any], did: str, now: float) -> Ke
     if did.startswith(DID_WBA) and (last := did.rpartition(":")[2]) != did.split(":")[2]:
         if not last.startswith(BOUND):
             raise ProofRefused(
-                f"{did[:300]} names no key", reason="did", hint="its last part must begin with e1_"
+                f"{did[:300]} names no key thumbprint",
+                reason="did",
+                hint="its last part must begin with e1_",
             )
         _check_binding(document, last, now)
     return keys_for(document, proof.AUTHENTICATION)

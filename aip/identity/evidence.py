@@ -51,7 +51,7 @@ NOT_ITS_FAULT = frozenset(
         "work",
     }
 )
-# Errors whose codes have these prefixes harm only the reputation of a `models.NAME` or `tools.NAME` agent, not its caller's.
+# An error code that begins with `model` or `tool` counts against a `models.NAME` or `tools.NAME` agent, but not its caller.
 OF_SERVICES = frozenset({"model", "tool"})
 GOOD, BAD = Beta(1.0, 0.0), Beta(0.0, 1.0)
 
@@ -87,7 +87,7 @@ class _MarkCollector:
                 self._succeeded(self._run.in_flight[event.lease], event)
             case ev.AttemptFailed():
                 self._failed(self._run.in_flight[event.lease], event)
-            # A decision made automatically at a deadline is not a rating.
+            # Only a person's review rates the work. "aip" marks a decision made automatically at a deadline.
             case ev.GateDecided() if event.by != "aip":
                 mark = GOOD if event.decision == "approve" else BAD
                 for worker in self._rated(self._run.tasks[event.task], 0):

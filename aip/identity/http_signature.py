@@ -66,7 +66,7 @@ class SignedRequest:
             _check_digest(self.digest, body)
         elif body:
             raise ProofRefused(
-                "the signature does not cover the body", reason="digest", hint=f"cover {DIGEST}"
+                "the signature does not cover the body", reason="digest", hint=f"sign the {DIGEST} header too"
             )
         if self.method not in keys:
             raise ProofRefused(f"{self.did} has no key {self.method[:300]} for authentication", reason="key")

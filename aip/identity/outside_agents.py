@@ -70,7 +70,7 @@ class OutsideAgent(msgspec.Struct, frozen=True):
 
 
 def record_of(url: str, project: str) -> str:
-    """Return the key of an outside agent's reputation, from its A2A address. It cannot collide with an agent type's name."""
+    """Return the name under which the reputation of the external agent at `url` is stored. No agent type has such a name."""
     return f"a2a:@{project}{'.' if project else ''}{'0' * 12}/{url.rstrip('/')}"
 
 

@@ -264,7 +264,7 @@ def sign_jws(document: Mapping[str, Any], key: SigningKey, method: str) -> dict[
 
 def verify_jws(document: Mapping[str, Any], signature: Mapping[str, Any], keys: Keys) -> str:
     """Verify a detached JWS and return its signing method. Any `jku` or `jwk` header is ignored. Raises `ProofRefused`."""
-    # Import PyJWT only here, so that loading this module does not preempt the PyJWT version that a plan brings.
+    # Import PyJWT late: a plan may bundle its own version, which an import at module load would shadow.
     import jwt
 
     payload = jwt.utils.base64url_encode(canonical(document)).decode()

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 HALF_LIFE_S = 30 * 86_400.0
 # The maximum number of observations that a new agent version inherits, so that a few failures of its own outweigh them.
 INHERITED_MAX = 10.0
-# The maximum number of observations that one person contributes per factor, so that many runs cannot replace many people.
+# One person counts as at most this many observations per agent and factor, so that many runs cannot outweigh many people.
 OF_ONE_PERSON_MAX = 3.0
 # The maximum number of runs kept per person and agent, so that nobody can push out other people's evidence.
 RUNS_OF_ONE_MAX = 200
@@ -54,7 +54,7 @@ LIKELY = 1.2816
 STEP = 0.05
 
 FORM = Form()  # The version of the journal's format.
-REPORTED = 1  # The journal record kind for `Evidence`.
+REPORTED = 1  # The kind number of the journal records that hold a run's `Evidence` report.
 
 
 class Factor(StrEnum):
@@ -123,11 +123,11 @@ class Evidence(msgspec.Struct, frozen=True):
     person: str  # The person on whose behalf the run worked.
     at_s: float
     marks: dict[str, Marks]  # The good and bad observations on each agent, keyed by its `record_name`.
-    brought: list[str] = []  # The agent types whose code the run supplied.
+    brought: list[str] = []  # The agent types whose code was submitted with the run.
 
 
 def weakest(marks: Mapping[Factor, Beta]) -> Beta:
-    """Return the factor that decides the score: the one with the lowest upper bound, or on a tie the most observations."""
+    """Return the counts of the weakest reputation factor: that with the lowest upper bound, then the most observations."""
     return min(marks.values(), key=lambda beta: (beta.upper, -beta.observations), default=NO_EVIDENCE)
 
 
@@ -150,7 +150,7 @@ class _Run(msgspec.Struct, frozen=True):
 
 
 class Bounds(msgspec.Struct, frozen=True):
-    """Reputation upper bounds for policies, by `record_name` and person.
+    """The upper bounds of agents' reputations, as policies see them: `table[agent][person]` is the bound for that viewer.
 
     `revision` is derived from the contents, so an unchanged table is sent only once.
     """
@@ -243,7 +243,7 @@ class Reputations:
         return total
 
     def against(self, subject: str, now_s: float, person: str = "") -> list[AgainstRow]:
-        """Return the runs that count against an agent, newest first."""
+        """Return the runs that lower the reputation of the agent `subject` as `person` sees it, newest first."""
         rows: list[AgainstRow] = [
             {"run": run.run, "at_s": run.at_s, "person": by, "marks": marks}
             for version in self._until(subject)
@@ -256,13 +256,13 @@ class Reputations:
         return sorted(rows, key=lambda row: (row["at_s"], row["run"]), reverse=True)
 
     def versions_of(self, subject: str) -> Sequence[str]:
-        """Return the code versions of the agent `subject` that have evidence. Each inherits reputation from the earlier ones."""
+        """Return the code versions of the agent `subject` that runs have rated. Each inherits its predecessor's reputation."""
         return self._versions.get(_name_of(subject), ())
 
     def in_versions(self, types: Iterable[str]) -> Iterator[str]:
-        """Yield the names of the reputation records for these agent types: a type's own, and those of its agents outside runs.
+        """Yield the names under which reputations are stored for these agent types, and for their agents that belong to no run.
 
-        A name is included if any version of the type's code has evidence under it.
+        A name is included if runs have reported on it under any version of the type's code.
         """
         keys: dict[str, list[str]] = {}
         for name in self._versions:

@@ -37,7 +37,8 @@ ISSUED_MAX = ENTRIES // 2
 STATUSES_MAX = 4  # The maximum number of status lists per credential, since each must be fetched.
 LIST_TYPE, ENTRY_TYPE = "BitstringStatusListCredential", "BitstringStatusListEntry"
 REVOCATION = "revocation"
-REFUSING = frozenset({REVOCATION, "suspension"})  # Other status purposes are only informational.
+# The kinds of status list that can make a credential invalid.
+REFUSING = frozenset({REVOCATION, "suspension"})
 
 
 # Lists ----------------------------------------------------------------------------------------------------------------
@@ -143,7 +144,7 @@ class Issued(msgspec.Struct, frozen=True, array_like=True):
     place: int
     id: str  # The credential's id.
     address: str  # The agent's address, including its code version.
-    epoch: int  # The newest kill order's epoch at the time of issue.
+    epoch: int  # The sequence number of the newest kill order when the credential was issued.
     until: float
     document: bytes
     revoked: bool = False

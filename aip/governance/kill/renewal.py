@@ -28,7 +28,7 @@ class LeaseIssuer:
             )
         if renewal.raised:
             self._fence.adopt(renewal.fence, renewal.raised)
-        # Read the revision first, so that an order written meanwhile causes another read.
+        # Read the revision before the history, so that an order written in between is picked up by the next renewal.
         revision = self._fence.revision()
         if revision != self._revision:
             self._history = list(self._fence.history())
@@ -54,7 +54,7 @@ class LeaseHolder:
         self._revision = -1
         self._after = 0
         self._unreported: tuple[KillOrder, ...] = ()
-        # The duration of the last renewal request, minus the time that the kill switch held it before answering.
+        # The last renewal's network round trip: its duration, minus the time that the kill switch delayed its answer.
         self.way_s = 0.0
         word.require()
 
@@ -67,7 +67,7 @@ class LeaseHolder:
         return Renewal(self._node, fence.identity(), self._after, self._unreported, wait_s)
 
     def accept(self, grant: Grant, renewal: Renewal, asked_ns: int) -> bool:
-        """Store the kill orders in the kill switch's response `grant`, and return whether it extended the lease.
+        """Store the kill orders in the kill switch's response `grant`, and return whether the node's lease was extended.
 
         Raises `FenceChanged`.
         """
@@ -75,7 +75,7 @@ class LeaseHolder:
         self._word.alone_until = grant.alone_until
         if grant.epoch < renewal.after:
             raise FenceChanged(
-                f"orders were lost: the kill switch knows {grant.epoch} orders, but has already sent this node {renewal.after}"
+                f"kill orders were lost: the kill switch has {grant.epoch}, but has already sent this node {renewal.after} orders"
             )
         merged = self._fence.merge(grant.orders) if grant.orders else renewal.after
         if merged < grant.epoch or not grant.life_s:

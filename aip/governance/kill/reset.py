@@ -119,7 +119,7 @@ def decode_reset(document: bytes) -> SignedReset:
         signed = msgspec.json.decode(document, type=SignedReset)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidPayload(
-            f"not a reset: {error}", hint="`aip kill reset make TARGET` writes one"
+            f"not a reset document: {error}", hint="create one with `aip kill reset make TARGET`"
         ) from None
     if len(signed.signatures) > SIGNATURES_MAX:
         raise InvalidPayload(

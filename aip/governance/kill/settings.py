@@ -46,7 +46,7 @@ class BreakerStorm(Section):
 class SpendRate(Section):
     """Triggers when a run spends faster than its limit, to stop the run before its budget is gone."""
 
-    # This trigger is off by default, since no spending limit suits every budget unit and price.
+    # This trigger is off by default, since no default spending rate would suit every platform.
     enabled: Annotated[
         bool, Field(description="Whether this trigger is on; it covers only runs whose plan has a budget.")
     ] = False
@@ -138,6 +138,6 @@ def signers_lacking(home: Home) -> str:
     from .reset import operator_keys
 
     wanted, count = signers_needed(home), len(operator_keys(home))
-    if wanted == 1 or count >= wanted:  # If one key is enough, the first `aip kill --lift` creates it.
+    if wanted == 1 or count >= wanted:  # A sole operator's key is created by the first `aip kill --lift`.
         return ""
     return f"lowering a kill order takes {wanted} signatures here, and {count or 'no'} operator{'s' * (count != 1)} may sign"

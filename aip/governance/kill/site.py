@@ -37,7 +37,7 @@ FILE = "headquarters.json"
 ALONE = "7d"
 OWN_PLACES = ("node:", "pool:")
 PROBLEM_CHARS_MAX = 500
-BY = "headquarters: "  # The prefix for the name of a person who issued an order at headquarters.
+BY = "headquarters: "  # This prefixes the author's name in kill orders that are copied from headquarters.
 
 
 def _duration(text: str) -> str:
@@ -93,7 +93,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 def read_contact(fence: Path) -> Contact | None:
-    """Read the last contact with headquarters from the kill fence's folder. Returns None if this platform is not a site."""
+    """Read the last contact with headquarters from `fence`, the folder of kill orders. None if this platform is not a site."""
     try:
         return _contact.decode((fence / FILE).read_bytes())
     except (FileNotFoundError, msgspec.DecodeError):  # A power cut may leave an empty file.
@@ -131,7 +131,7 @@ def stricter_here(theirs: Iterable[KillOrder], ours: KillOrders, now: float) -> 
         by = order.by if order.by.startswith(BY) else f"{BY}{order.by}"
         try:
             raised = new_order(order.target, by, order.reason, now, order.level, order.rate)
-        except UsageError:  # Headquarters runs a newer AIP, with a kind of target unknown here.
+        except UsageError:  # Skip a kill order whose kind of target only the newer AIP at headquarters knows.
             continue
         current = ours.standing.get(raised.target)
         if current is None or stricter(current, raised) is not current:

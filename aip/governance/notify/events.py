@@ -97,7 +97,7 @@ def sentence(event: dict[str, Any]) -> str:
 
 
 class FenceEvents:
-    """Reads the kill orders of one fence as CloudEvents, in the order of its history."""
+    """Reads a platform's history of kill orders as CloudEvents, oldest first."""
 
     def __init__(self, fence: Fence) -> None:
         self._fence = fence
@@ -128,7 +128,7 @@ class FenceEvents:
             await asyncio.sleep(LOOK_EVERY_S)
 
     def place_of(self, event_id: str) -> int | None:
-        """Return the kill order's number in `event_id`: 0 if the id is from another history of orders, or None if malformed."""
+        """Return the kill order's sequence number in `event_id`: 0 for another platform's id, or None for a malformed id."""
         fence, _, epoch = event_id.rpartition("-")
         if not fence or not epoch.isascii() or not epoch.isdigit():
             return None
@@ -142,7 +142,7 @@ class EventStream:
         if len(token) < TOKEN_CHARS_MIN:
             raise UsageError(
                 f"the event stream needs a token of at least {TOKEN_CHARS_MIN} characters",
-                hint="anybody with the token can read who was stopped, by whom and why",
+                hint="use a long random token: anybody who guesses it can read who was stopped, by whom and why",
             )
         self._watch = watch
         self._token = token.encode()
@@ -193,7 +193,7 @@ class EventStream:
             ended = await asyncio.gather(gone, sending, return_exceptions=True)
         for error in ended:
             if isinstance(error, Exception) and not isinstance(error, OSError):
-                # Let the server log errors such as `Corrupt`. An `OSError` means that the connection broke, and is ignored.
+                # Re-raise so that the server logs it. An `OSError` only means that the connection broke, and is ignored.
                 raise error
 
     async def _send_events(self, epoch: int, send: Send) -> None:

@@ -39,7 +39,7 @@ def _url(text: str) -> str:
     if parts.scheme not in ("https", "http") or not parts.hostname:
         raise ValueError("expected an http(s) URL with a host")
     if parts.username is not None:
-        raise ValueError("expected a URL without user and password: they would be in every log")
+        raise ValueError("expected a URL without user and password: they would leak into logs")
     return text
 
 

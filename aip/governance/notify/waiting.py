@@ -36,15 +36,14 @@ TITLES = {
     "rollback": "Update rolled back",
 }
 
-Change = tuple[
-    str, list[str], bool
-]  # A journal record: the receiver, some keys, and whether they are marked as notified (or else forgotten).
+# A journal record: (receiver, keys of waiting items, True to mark them as notified or False to forget them).
+Change = tuple[str, list[str], bool]
 
 
 class Waiting(NamedTuple):
     """An item of work that waits for a person.
 
-    `id` is the id that `aip approve` uses. A new `occasion` causes a new notification. `facts` holds only names and numbers.
+    `id` is what `aip approve` takes. If `occasion` changes, the item is announced again. `facts` has only names and numbers.
     """
 
     kind: str
@@ -126,7 +125,7 @@ class Announcer:
         for record in records:
             if isinstance(record, Settled):
                 self._change(record.receiver, self._covers.pop((record.receiver, record.id), []), True)
-            # Only some mail addresses failed, so the items count as reported.
+            # A mail that reached some of its addresses counts as a notification of the waiting items that it lists.
             elif isinstance(record, Failed) and record.left:
                 self._change(
                     record.receiver,

@@ -45,7 +45,7 @@ from .signature import SIGNATURES, Trust, verify
 
 MANIFEST = ".manifest"
 RULES_FILES = ("rules.yaml", "rules.yml")  # `rollout.read` converts these files into bundle data.
-# The limit on a bundle's unpacked size, as for the bundles of plans. Every cell holds it in memory once per engine.
+# The limit on a policy bundle's unpacked size. Every cell holds the bundle in memory once per policy engine.
 BUNDLE_BYTES_MAX = 32 * 2**20
 ARCHIVE_BYTES_MAX = 16 * 2**20
 # The size limit of a Rego module. It is low, since a cell is blocked while it parses one.
@@ -161,11 +161,12 @@ def _belongs(name: str) -> bool:
     file = name.rpartition("/")[2]
     if file == "patch.json":
         raise BundleRejected(
-            f"{name} makes this a delta bundle", hint="name a whole bundle, without patch.json"
+            f"{name} makes this a delta bundle, which is not supported", hint="use a complete bundle"
         )
     if file == MANIFEST and name != MANIFEST:
         raise BundleRejected(
-            f"{name} is not at the root of the bundle", hint="name the folder that holds it, or remove it"
+            f"{name} is not at the root of the bundle",
+            hint="load its folder as the bundle, or remove the file",
         )
     return name in (MANIFEST, SIGNATURES) or file.endswith(".rego") or _is_data(name)
 

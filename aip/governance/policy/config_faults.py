@@ -16,7 +16,7 @@ WHOLE_TEST = "test_the_configuration_of_this_bundle_is_whole"
 CONFIG, EXAMPLE = "aip/config", "aip/fixture_test/config"
 IS_WHOLE = "aip/shape/config_whole"  # The Rego rule that is true if the configuration is complete.
 FAULTS_MAX = 5  # The maximum number of faults listed in one error message.
-# In these tables the policy's author chooses the keys.
+# The configuration's maps whose keys the policy's author chooses freely, so that only their values are checked.
 FREE = frozenset(
     {
         "roles",

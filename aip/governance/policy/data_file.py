@@ -97,7 +97,7 @@ def json_of_yaml(name: str, body: bytes) -> bytes:
 
 def _converted(name: str, body: bytes) -> str:
     """Convert YAML to JSON event by event, since libyaml's own loader recurses on deep nesting until the process crashes."""
-    opened = [_OpenCollection(is_map=False, anchor=None)]  # The bottom of the stack collects the documents.
+    opened = [_OpenCollection(is_map=False, anchor=None)]  # This outermost list receives the file's value.
     anchors: dict[str, str] = {}
     aliased_chars = 0
     for event in yaml.parse(body, Loader=yaml.CSafeLoader):
@@ -177,7 +177,7 @@ def _number(value: str) -> str:
     if not _NUMBER.match(digits) or value[0] == "_":
         return ""
     try:
-        # In a number that starts with a point, `_` is valid only between digits.
+        # go-yaml strips underscores, except from a number like `.5`, where they are valid only between digits.
         number = float(value if value[0] == "." else digits)
     except ValueError:
         return ""

@@ -51,10 +51,10 @@ Span = tuple[int, int]  # A range of tokens: the first index, and the index afte
 FROM, STARTS, EQUALS = "[]", "startswith()", "=="
 TYPE_TESTS = frozenset({"is_array", "is_boolean", "is_number", "is_object", "is_string"})
 BUNDLES_KEPT = 8  # The analysis is cached, since every deciding thread needs it for the same bundle.
-# Outside brackets, a name right after a term starts the next rule, unless it is one of these keywords.
+# The keywords that continue a Rego rule. Outside brackets, any other name right after a term starts the next rule.
 GOING_ON = frozenset({"as", "contains", "else", "if", "in", "with"})
 BEFORE_TERMS = GOING_ON | {"default", "every", "import", "not", "package", "some"}
-# As parameters, these names are patterns rather than variables.
+# In a Rego function's parameter list, these names match a value instead of declaring a variable.
 CONSTANTS = frozenset({"_", "true", "false", "null"})
 _key = msgspec.msgpack.Encoder()
 
@@ -83,7 +83,7 @@ class DecisionCache:
         return _key.encode((self._fields(input), [read(input) for read in self._partial_reads]))
 
     def of_person(self, person: str) -> bytes:
-        """Return a cache key for the part of a person's id that the rules can read.
+        """Return a cache key for the id `person`, made only of what the policy's rules can find out about that id.
 
         Persons with equal keys get equal decisions.
         """
@@ -168,7 +168,7 @@ class _Rule:
         self.tokens = found
         self.function: Field = ()
         self.parameters: dict[int, str] = {}  # The parameters that are plain variables, by position.
-        # For each argument's token range, the function called and the argument's position. The rule's head counts as a call.
+        # Maps each argument's token range to (the function called, the argument's position). The rule's head counts too.
         self.arguments: dict[Span, tuple[Field, int]] = {}
         # The token indexes at which each name starts a reference.
         self.names: defaultdict[str, list[int]] = defaultdict(list)
@@ -234,7 +234,7 @@ def fields_read(modules: tuple[Module, ...], leaves: frozenset[Field]) -> frozen
     for rule in rules:
         functions[rule.function].append(rule)
     replaced = any("with" in rule.names for rule in rules)
-    # Only static data counts as a table, since the value of a rule may depend on the input.
+    # Lookups under these paths are not treated as static tables, since a rule's value may depend on the input.
     rule_paths = {(*module.package, head) for module in modules for head in heads(module.text)}
     read: set[Field] = set()
     waiting: list[tuple[_Rule, str, Field]] = [(rule, "input", ()) for rule in rules]

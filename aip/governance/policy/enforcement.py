@@ -155,8 +155,8 @@ class PolicyCheck:
     ) -> None:
         """Create the check.
 
-        `oblige` applies an allowed message's obligations. It returns true if it need not be called for later messages with the
-        same policy input.
+        The callback `oblige` applies an allowed message's obligations, and returns true if later messages with the same policy
+        input can skip that callback.
         """
         self.name = "policy"
         self.judge = judge
@@ -191,7 +191,7 @@ class PolicyCheck:
                 return denied(decision, input, f"an obligation cannot be met: {error.message}")
         if owes_nothing and facts is not None:
             if len(passed) >= PASSED_MAX:
-                # This is cheaper than evicting by age, and the decider still has its own cache.
+                # Clearing the full cache is cheaper than evicting by age, and `ActivePolicy` still caches the decisions.
                 passed.clear()
             passed.add(facts)
         return None

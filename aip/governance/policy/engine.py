@@ -57,9 +57,9 @@ from .spellings import with_all_spellings
 
 REGORUS_PACKAGE = "gordon-to-regorus"
 PATH_DEPTH_MAX = 32  # The same limit as for the folder depth of a bundle.
-PLANS_MAX = 64  # The maximum compiled paths cached per thread. A platform uses one, and tools a handful.
+PLANS_MAX = 64  # The maximum compiled Rego queries cached per thread. A platform needs only one.
 ERROR_CHARS_MAX = 500
-# regorus returns this for an undefined rule, but also for a rule whose value is this string.
+# regorus's output for an undefined rule. It is ambiguous, since a rule's real value may be the same string.
 UNDEFINED_TEXT = '"<undefined>"'
 _NOT_A_RULE = "not a valid rule path"
 
@@ -168,7 +168,7 @@ _programs: weakref.WeakValueDictionary[object, _Program] = weakref.WeakValueDict
 
 
 class _Interpreters(dict["weakref.ref[_Program]", Any]):
-    """A dict subclass, since a plain dict cannot be weakly referenced."""
+    """A thread's regorus interpreters. It subclasses dict, since a plain dict cannot be weakly referenced."""
 
 
 # Tracks the interpreters of all threads, so that they can be kept alive across a fork. A forked child drops other threads'
@@ -184,7 +184,7 @@ os.register_at_fork(
 
 
 class _ThreadEngines(threading.local):
-    """The regorus interpreters of one thread, keyed by program."""
+    """The regorus interpreters of one thread, one for each distinct set of Rego modules and data."""
 
     def __init__(self) -> None:
         self.engines = _of_all_threads[threading.get_ident()] = _Interpreters()
@@ -252,9 +252,9 @@ class RegorusEngine(_Engine):
 
     @staticmethod
     def _value(interpreter: Any, path: tuple[str, ...]) -> Any:
-        """Evaluate `path` as a rule, which is fastest.
+        """Evaluate `path` as a Rego rule, which is fastest.
 
-        Fall back to a query if it names a package or data, or the result is ambiguous.
+        Fall back to a query if `path` names a package or data, or if regorus returns the ambiguous `UNDEFINED_TEXT`.
         """
         try:
             text = interpreter.eval_rule_as_json(".".join(("data", *path)))

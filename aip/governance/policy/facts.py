@@ -15,7 +15,7 @@ from pathlib import Path
 
 from ..kill.orders import PLAN
 
-MAGNITUDES = 17  # The number of powers of ten in `STEPS`, enough for the largest budget amount, 2**53.
+MAGNITUDES = 17  # The rounding steps span this many powers of ten, enough for the largest budget, 2**53.
 STEPS: tuple[int, ...] = tuple(first * 10**power for power, first in product(range(MAGNITUDES), (1, 2, 5)))
 OVERDRAWN = -1
 WINDOW_S = 1  # Policies state rates per second.
@@ -58,7 +58,7 @@ class RateMeter:
         self._counts: dict[str, dict[str, list[int]]] = {}
 
     def count(self, sender: str, kind: str, now: float) -> int:
-        """Count a message, and return the sender's count in this window, rounded up to a step. This runs for every message."""
+        """Count a message, and return how many of this `kind` the sender sent this second, rounded up to 1, 2, 5, 10, …."""
         if not self._begin_s <= now < self._end_s:
             self._begin_s = int(now) // WINDOW_S * WINDOW_S
             self._end_s = self._begin_s + WINDOW_S
@@ -121,15 +121,15 @@ class SpawnCounts:
                 status = os.fstat(file.fileno())
                 begin = self._read_bytes.get(status.st_ino, 0)
                 if begin > status.st_size:
-                    begin = 0  # This is a new file that reuses a deleted file's inode number.
+                    begin = 0  # The saved offset was for a deleted file with the same inode number.
                 body = os.pread(file.fileno(), status.st_size - begin, begin)
         except FileNotFoundError:
-            return  # The file was just renamed, and the next scan finds it.
+            return  # The file was just renamed. The next scan of the folder finds it under its new name.
         end = body.rfind(b"\n") + 1
         for line in body[:end].decode(errors="replace").splitlines():
             parent, _, child = line.partition(" ")
             if parent.startswith(PLAN):
-                continue  # The files list a plan as the parent of its runs, but that is not a spawn.
+                continue  # This line links a plan to one of its runs, which does not count as a spawn.
             if child and child != parent and child not in self._parents:
                 self._parents[child] = parent
                 self._children[parent] += 1

@@ -3,9 +3,9 @@
 Facts that change (money left, rates, reputation, kill orders, a session's data labels, the time) belong in the input, never in
 Rego's `data`. `data` is part of the signed bundle and the same in every cell, so such facts would be stale there.
 
-`CHANGING` lists the fields that bypass the decision cache unless they have their default values. Rates, budgets and reputations
-can be cached, since they are rounded to steps (`facts.py`). `SCHEMA` is the JSON Schema of the document. `from_envelope` builds
-the document from a message.
+`CHANGING` lists the fields that bypass the decision cache unless they have their default values. Decisions on rates, budgets
+and reputations can be cached, since these amounts are rounded (`facts.py`). `SCHEMA` is the JSON Schema of the document.
+`from_envelope` builds the document from a message.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Party(_Document, frozen=True, kw_only=True):
 
 
 class Target(Party, frozen=True, kw_only=True):
-    """The recipient of a message. For an effect it is the connector, or `own` if the agent acts in its own code."""
+    """The recipient of a message. For an effect, this is the connector, or the name `own` if the agent's code performs it."""
 
     outside: Annotated[
         bool,
@@ -172,7 +172,7 @@ def plain(input: Input) -> dict[str, Any]:
 def from_envelope(envelope: Envelope, **facts: Any) -> Input:
     """Build the policy input for a message. `facts` supplies the fields of `Input` that the message does not carry."""
     tags = dict(envelope.labels)
-    # Ignore approvals in the message's labels. Only the caller knows whether they apply, and passes them as `approved`.
+    # Ignore approvals in the message's labels. This function's caller decides which apply, and passes them in `facts`.
     tags.pop(APPROVED, None)
     data_labels = tuple(label for label in tags.pop(DATA_LABEL, "").split(",") if label)
     tenant = envelope.tenant

@@ -32,10 +32,11 @@ LITERALS_MAX = 5_000  # The maximum number of literals taken from the bundle's d
 VARIED_SHARE = 0.15
 DAMAGED_SHARE = 0.1  # The share of documents with a missing or mistyped field.
 CALM_SHARE = 0.9
-# If the bundle has rules from a rules.yaml, this share of documents gets random `conditions`, `writes` and session labels.
+# The share of test inputs that get random `conditions`, `writes` and session labels, if the bundle has a rules.yaml.
 RULED_SHARE = 0.3
-REST_SHARE = 0.94  # The share of facts left at their default in a "calm" (mostly default) document.
-# The share of strings drawn from data whose key resembles the field's name, if there is any.
+# The share of optional fields left at their default in a test input that is meant to be mostly default.
+REST_SHARE = 0.94
+# The probability that a field's test value comes from bundle data under a key similar to the field's name, if there is any.
 FITTING_SHARE = 0.9
 WORDS = (
     "",
@@ -183,7 +184,7 @@ def _whole_input(vocabulary: Vocabulary, rng: random.Random) -> schema.Input:
         run=rng.choice(("", "r-1")),
         principal=schema.Principal(
             id=text("principal"),
-            # Draw again if there are no roles, since a strict policy denies such a principal at once.
+            # Draw twice to make empty roles rare, since a strict policy denies a principal without roles at once.
             roles=some("roles") or some("roles"),
             attributes={text("attributes"): text("attributes") for _ in range(rng.randrange(3))},
         ),
@@ -249,7 +250,7 @@ def _put(document: dict[str, Any], path: tuple[str, ...], value: Any) -> None:
     node: Any = document
     for part in path[:-1]:
         if not isinstance(node, dict):
-            return  # A parent field was already given a wrong type.
+            return  # The value cannot be set, since a parent field on the path is not a dict.
         node = node.setdefault(part, {})
     if isinstance(node, dict):
         node[path[-1]] = value

@@ -57,7 +57,7 @@ def tokens(text: str, file: str = "") -> Iterator[Token]:
             raise BundleRejected(f"{file}:{line}: not Rego: {text[at : at + 20]!r}")
         group, raw = str(match.lastgroup), match.group()
         if raw == "$" and text[match.end() : match.end() + 1] in ('"', "`"):
-            # `references` cannot see into an interpolated string, and neither engine supports it.
+            # Interpolation would hide references from the analysis of the rules, and neither policy engine supports it.
             raise BundleRejected(f"{file}:{line}: string interpolation is not supported", hint="use sprintf")
         start, at = match.span()
         if group in _UNQUOTED:
@@ -107,7 +107,8 @@ def reference(found: list[Token], index: int) -> tuple[list[str | None], int]:
             closed = at + 2 < len(found) and found[at + 2].text == "]"
             path.append(part.text if closed and part.kind is Kind.STRING else None)
             if not closed or part.kind is not Kind.STRING:
-                return path, at + 1  # A reference inside the brackets is parsed separately.
+                # Stop after the `[`, since a reference inside the brackets is parsed on its own.
+                return path, at + 1
             at += 3
         else:
             break

@@ -103,7 +103,8 @@ class Certificate(msgspec.Struct, frozen=True):
     engine: str
     reference: str
     tests: int
-    inputs: int  # The number of inputs compared, unless too many differences ended the comparison early.
+    # The number of inputs to compare. Fewer were compared if too many differences ended the comparison.
+    inputs: int
     decided: int  # The number of inputs on which neither engine failed. Only these show agreement.
     allowed: int
     seed: int

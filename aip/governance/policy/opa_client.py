@@ -48,8 +48,7 @@ from .decision import DECISION_PATH, UNDEFINED, Decision, Reason, encode_input, 
 NAME = "opa"
 PACKAGE = "opa-python-client"
 ENGINE = "opa server"
-# The default deadline of a query. It is hundreds of times what a healthy nearby server needs, and an agent should not wait
-# longer.
+# The default deadline of a query, hundreds of times what a healthy nearby OPA server needs.
 DEADLINE_S = 0.5
 CONNECTIONS_MAX = 64  # The maximum concurrent queries. Others wait, which counts against their deadline.
 QUERY = {"strict-builtin-errors": "true", "provenance": "true"}
@@ -206,13 +205,15 @@ async def connect(
     """Create an OPA client without opening a connection. `secret` resolves `secret:NAME` references."""
     try:
         package: Any = importlib.import_module("opa_client")
-        web: Any = importlib.import_module("aiohttp")  # `opa_client` depends on aiohttp.
+        web: Any = importlib.import_module("aiohttp")  # aiohttp is installed as a dependency of `opa_client`.
     except ImportError as error:
         raise Unavailable("the client of OPA is not installed", hint=f"pip install {PACKAGE}") from error
     try:
         context = await asyncio.to_thread(ssl.create_default_context, cafile=settings.ca_file or None)
     except OSError as error:  # This includes `SSLError`.
-        raise Unavailable(f"{settings.ca_file} cannot be trusted: {error.strerror or error}") from error
+        raise Unavailable(
+            f"the CA file {settings.ca_file} cannot be trusted, since it failed to load: {error.strerror or error}"
+        ) from error
     client = package.AsyncOpaClient(retries=0)
     client.root_url = f"{settings.url}/v1"
     # Replace the library's session, which trusts only the system's certificate authorities.

@@ -41,7 +41,7 @@ _REACHES_OUT = re.compile(
     r"\w@|@\w|://|^//|^(?:mailto|tel|data|javascript):|\w[.。][^\W\d_]{2}|\d\.\d+\.\d+\.\d"
 )
 _DIGITS = re.compile(rf"\d(?:[ ./-]?\d){{{LONG_NUMBER_DIGITS - 1},}}")
-# Matches adjacent text that makes a value only part of a longer word.
+# If this matches right before or after a value found in a text, the value is only part of a longer word.
 _CONTINUES = re.compile(r"[\w@]|[^\w\s]{1,3}\w")
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
 
@@ -93,7 +93,10 @@ def demands(
     defaults: Mapping[str, Any],
     kinds: Collection[str],
 ) -> Iterator[Demand]:
-    """Yield the values in a call's arguments that need a trusted origin. Empty arguments and defaults need none."""
+    """Yield the values in `arguments` that need a trusted origin. Empty values and those in `defaults` need none.
+
+    `roles` maps argument names to the module docstring's roles, and `kinds` names the kinds of trusted result fields.
+    """
     for name, argument in arguments.items():
         role = roles.get(name, TYPED)
         if role == FREE or (name in defaults and defaults[name] == argument):

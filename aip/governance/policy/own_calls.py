@@ -1,8 +1,8 @@
-"""Applies the policy to an agent's calls of its own capabilities. Such calls need no grant, but every deny rule applies.
+"""Applies the policy to an agent's calls of its own capabilities. Such calls need no allow rule, but every deny rule applies.
 
-A denial is overridden as a mere missing grant if it cites only the rule `decision.default`, and the policy also denies the call
-when its capability is replaced by an unknown name. If the policy allows that unknown name, the denial must come from a deny
-rule that gives no reason.
+A denial is overridden only if its cause is a missing allow rule. Two tests establish that: the denial cites only the rule
+`decision.default`, and the policy also denies the same call to an unknown capability. If the policy allows the unknown
+capability, the denial must come from a deny rule that gives no reason, and so it stays.
 
 The policy that ships with AIP includes obligations only in decisions that allow. So after overriding a denial, this module
 queries the obligation rules directly. This also works with the policies of older releases, which stay active after an upgrade.

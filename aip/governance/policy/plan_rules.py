@@ -61,7 +61,7 @@ def rules_label(run: str, encoded: bytes) -> str:
 class BookWithPlan(RuleBook):
     """The policy's rules combined with a plan's.
 
-    The plan's exemptions from the check on writes after untrusted text apply only if `lifts` is true.
+    Writes after reading untrusted text are restricted. If `lifts` is false, the plan's exemptions from that are ignored.
     """
 
     def __init__(self, policy: RuleBook, plan: PlanRules, *, lifts: bool) -> None:
@@ -91,7 +91,7 @@ class BookWithPlan(RuleBook):
     def _find(self, names: Iterable[str], capability: str, is_source: bool, writes: bool) -> Concern:
         names = tuple(names)
         of_policy = self._policy.concern(names, capability, is_source, writes)
-        # With both defaults false, the result shows only the sources and writes that the operator's policy lists explicitly.
+        # Passing False twice shows whether the operator's policy itself lists the capability as an untrusted source or a write.
         listed = self._policy.concern(names, capability, False, False)
         of_plan = self._plan.concern(names, capability, of_policy.is_source, of_policy.writes)
         is_tracked_source = of_policy.is_source and self._policy.tracks_untrusted

@@ -76,7 +76,7 @@ class Versions(msgspec.Struct, frozen=True):
     failed: Version | None = None  # The version that the last rollback deactivated.
     # The count of activations. A cell ignores versions whose count is not higher than the one it has loaded.
     number: int = 0
-    # A copy of `policy.engine` from aip.yaml, since other nodes do not have that file.
+    # Whether `policy.engine` in aip.yaml allows only rego-cpp. It is copied here, since other nodes do not have that file.
     is_reference_only: bool = False
 
     def served_by(self, *, reference_only: bool) -> Versions:
@@ -324,8 +324,8 @@ def refuse_unnamed_base(home: Home, path: Path, bundle: Bundle) -> None:
     active = active_bundle(home)
     if active and (mode := config_of(active.data).get("mode")) != config_of(bundle.data).get("mode"):
         raise BundleRejected(
-            f"these rules would replace the {mode or 'custom'} policy in force by the laptop policy",
-            hint="add `base: strict` or `base: laptop` to them, or give your configuration with --config",
+            f"these rules set no `base`, so they would replace the {mode or 'custom'} policy in force by the laptop policy",
+            hint="add `base: strict` or `base: laptop` to the rules file, or give your configuration with --config",
         )
 
 

@@ -10,8 +10,8 @@ the person's prompts, and of values from trusted sources.
     Remember    adds or removes items in a conversation's lists
 
 A call is added to the sums before it starts. It stays counted unless it is released, even if its outcome is unknown or its
-process dies. A retry reuses the first attempt's reservation and rule results if the call acts at most once, or if that attempt
-only waited. Any other retry counts again, since the first attempt may have acted.
+process dies. A retry reuses the first attempt's amounts and rule results if the call takes effect at most once, or if that
+attempt stopped to wait before it acted. Any other retry counts again, since the first attempt may have acted.
 
 Sums are stored under digests, and are deleted when their period or their conversation ends. The lists have size limits. A list
 that has lost items is marked (`is_cut`), so that a condition never mistakes a forgotten call for one that was not made.
@@ -55,7 +55,8 @@ class Sum(msgspec.Struct, frozen=True, array_like=True):
     key: str
     amount: int  # The amount to add, in millionths.
     period: str  # The period's name, as passed to `period_end_s`.
-    conversation: str = ""  # For a sum without a period, the conversation whose end deletes it.
+    # For a running total without a period, the conversation at whose end the total is deleted.
+    conversation: str = ""
 
 
 class Lookup(msgspec.Struct, frozen=True, array_like=True):
@@ -71,7 +72,7 @@ class Lookup(msgspec.Struct, frozen=True, array_like=True):
 class Wanted(msgspec.Struct, frozen=True, array_like=True):
     """An argument value whose origin must be checked.
 
-    It is trusted if the person typed `text`, or if one of `keys` is among the conversation's trusted values (`KNOWN`).
+    It is trusted if the person typed `text`, or if one of its digests in `keys` matches a value from a trusted tool result.
     """
 
     text: str
@@ -87,8 +88,8 @@ class Query(msgspec.Struct, frozen=True, array_like=True):
     lookups: tuple[Lookup, ...]
     wanted: tuple[Wanted, ...]
     only_admits: bool = (
-        # True if the platform only admits the call and does not run it. A retry then cannot reuse the reservation of an attempt
-        # that waited, since the tool may have acted unseen.
+        # True if the platform only authorises the call, and the tool runs elsewhere. A retry is then always counted again after
+        # a wait, since the tool may have acted without the platform's knowledge.
         False
     )
 
@@ -102,14 +103,15 @@ class Recalled(msgspec.Struct, frozen=True, array_like=True):
     totals: dict[str, int]
     found: list[Found]
     vouched: list[bool]
-    verdicts: dict[str, bool]  # The verdicts of an earlier admitted attempt, by rule digest.
+    # The result of each rule, by the rule's digest, from an earlier allowed attempt of the call.
+    verdicts: dict[str, bool]
     is_reserved: bool = False  # Whether an earlier attempt made a reservation but was not admitted.
 
 
 class Reserve(msgspec.Struct, frozen=True, array_like=True, tag="r"):
     """A change that adds a call's amounts to the rules' running totals.
 
-    `verdicts` are the rules' results, computed from `totals`. They are stored only if the actual totals equal `totals`.
+    `verdicts` are the rules' results, assuming the running totals in `totals`. They are stored only if that assumption holds.
     """
 
     reservation: str
@@ -127,7 +129,7 @@ class Release(msgspec.Struct, frozen=True, array_like=True, tag="u"):
 
 
 class Wait(msgspec.Struct, frozen=True, array_like=True, tag="w"):
-    """A journaled change that records that an attempt stopped to wait, so that the next attempt reuses its reservation."""
+    """Records that an attempt of a call stopped to wait, so that its retry is not added to the running totals again."""
 
     reservation: str
     attempt: str
@@ -163,7 +165,7 @@ class Index:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        # The calls' keys, by the value's type and then the value.
+        # `_keys[type][value]` holds the ids of the calls whose indexed field has that type and value.
         self._keys: dict[type, dict[Any, dict[str, None]]] = {}
 
     def _place(self, item: Item) -> tuple[type, Any]:
@@ -235,7 +237,7 @@ class RuleMemory:
     """
 
     def __init__(self) -> None:
-        # The sums by the end of their period, where 0 means never.
+        # `_sums[end][key]` is a rule's running total, where `end` is the time at which its period ends, or 0 for never.
         self._sums: dict[int, dict[str, int]] = {}
         self._reservations: dict[str, Reservation] = {}
         self._conversations: dict[str, Conversation] = {}
@@ -276,7 +278,7 @@ class RuleMemory:
         )
 
     def check(self, change: Change, now: float) -> None:
-        """Raise `BulkheadFull` if the change would exceed the number of sums allowed in a period."""
+        """Raise `BulkheadFull` if the change would exceed the limit on the number of running totals in a period."""
         for addend in change.sums if isinstance(change, Reserve) else ():
             sums = self._sums.get(period_end_s(addend.period, now), {})
             if len(sums) >= SUMS_MAX and addend.key not in sums:
@@ -320,7 +322,7 @@ class RuleMemory:
             reservation.verdicts = change.verdicts
         self._reservations.pop(change.reservation, None)
         self._reservations[change.reservation] = reservation
-        # Evict a tenth at once, since single evictions are slow.
+        # Evict the oldest tenth at once, since evicting entries one at a time is slow.
         if len(self._reservations) > RESERVATIONS_MAX:
             self._reservations = dict([*self._reservations.items()][RESERVATIONS_MAX // 10 + 1 :])
         return totals
@@ -368,7 +370,7 @@ class RuleMemory:
         self._conversations[conversation] = Conversation(emptied.at_s, cut=emptied.cut, sums=emptied.sums)
         self._filled.pop(conversation, None)
 
-    # `forget` and `erase` are not journaled. Their caller compacts the journal instead, which deletes the data from disk.
+    # The two deletions below are not journaled. Their caller compacts the journal instead, which removes the data from disk.
 
     def forget(self, is_over: Callable[[str, float], bool]) -> int:
         """Delete each conversation for which `is_over(name, last_used_s)` is true, with its running totals. Returns how many."""
@@ -442,7 +444,7 @@ class Parts(NamedTuple):
 
     tenant: str
     run: str
-    mark: str  # The start of the hash at the end of a person's chat session id, or "" for other sessions.
+    mark: str  # For a person's chat, the hash of person and conversation from the session id; otherwise "".
     digest: str  # A digest of the session id, since the id may name a person.
 
 

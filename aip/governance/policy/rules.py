@@ -138,7 +138,8 @@ class RuleBook:
             self.untrusted = msgspec.convert(config.get(UNTRUSTED_TEXT, {"then": "allow"}), UntrustedText)
         except msgspec.ValidationError as error:
             raise BundleRejected(f"invalid `{RULES}` or `{UNTRUSTED_TEXT}`: {error}") from None
-        self.plan_untrusted = NO_TREATMENT  # A plan's own treatment of untrusted text (`plan_rules.py`).
+        # A plan's own settings for untrusted text, which `BookWithPlan` fills in.
+        self.plan_untrusted = NO_TREATMENT
         self.tracks_untrusted = self.untrusted.then != "allow"
         self.holds_untrusted = self.tracks_untrusted and self.untrusted.mode == "enforce"
         self.excluding = tuple(rule.id for rule in self.rules if rule.exclude_requester)
@@ -146,7 +147,7 @@ class RuleBook:
         self._concerns: dict[tuple[Any, ...], Concern] = {}
 
     def concern(self, names: tuple[str, ...], capability: str, is_source: bool, writes: bool) -> Concern:
-        """Return the rules for a capability of the agent with these names.
+        """Return the rules that apply to `capability` of an agent. `names` holds all names by which the agent is known.
 
         `is_source` (it returns untrusted text) and `writes` (it makes changes) are the platform's classification of the
         capability, which the rules may override.
@@ -216,7 +217,7 @@ def restricts(patterns: Iterable[str], names: Iterable[str], capability: str) ->
         if is_grouped and pattern.endswith("*") and any(name.startswith(pattern[:-1]) for name in grouped):
             return True
         words = pattern.split(".")
-        # The agent's name is either at the start of the pattern or after a service's name.
+        # Try each range of the pattern's words that could name the agent: at the start, or after a service's name.
         for start, end in ((0, 2),) if is_grouped else ((0, 1), (1, 2), (1, 3)):
             rest = ".".join(words[end:])
             if rest and identity(".".join(words[start:end])) in spellings and _matches(rest, (), capability):
@@ -232,14 +233,14 @@ def _agents(names: Iterable[str]) -> set[str]:
 
 def _matches(pattern: str, agents: Iterable[str], capability: str) -> bool:
     wanted = [pattern[len(name) + 1 :] for name in agents if name != TOOLS and pattern.startswith(f"{name}.")]
-    # Never compare a `tools.…` pattern with the bare tool name, or a server could name a tool so as to match the pattern for
-    # another server.
+    # A `tools.…` pattern is never compared with the bare tool name. Otherwise one tool server could match the pattern for
+    # another server by naming its tool `tools.OTHER.TOOL`.
     if not pattern.startswith(f"{TOOLS}."):
         wanted.append(pattern)
     elif pattern == f"{TOOLS}.*":
         return TOOLS in agents
     name = identity(capability)
-    # `identity` normalises a name and strips trailing separators. A temporary "x" preserves the one before the `*`.
+    # `identity` strips trailing separators, so a temporary "x" replaces the `*` to keep the `_` of a pattern like `get_*`.
     return any(
         name.startswith(identity(f"{candidate[:-1]}x")[:-1])
         if candidate.endswith("*")

@@ -64,7 +64,8 @@ class RulesFile:
             raise BundleRejected(f"{name} is larger than {BYTES_MAX} bytes")
         try:
             text = self._text = decoded(body)
-            self._given = parse(name, text.encode())  # Parse first, since this limits nesting and aliases.
+            # `parse` must precede `yaml.compose`: it limits nesting and aliases.
+            self._given = parse(name, text.encode())
             self._root = yaml.compose(text, yaml.CSafeLoader)
         except (NotText, yaml.YAMLError) as error:
             raise BundleRejected(f"{name} cannot be read: {error}", hint="save it as UTF-8") from None

@@ -57,7 +57,7 @@ def _public(name: str, pem: bytes) -> PublicKey:
     except ValueError as error:
         raise BundleRejected(f"trusted key {name!r} is not a public key in PEM: {error}") from error
     if not isinstance(key, ed25519.Ed25519PublicKey | ec.EllipticCurvePublicKey | rsa.RSAPublicKey):
-        raise BundleRejected(f"trusted key {name!r}: use an Ed25519, P-256 or RSA key")
+        raise BundleRejected(f"trusted key {name!r} is not an Ed25519, P-256 or RSA key")
     algorithm_of(key)
     return key
 

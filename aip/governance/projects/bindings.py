@@ -14,13 +14,13 @@ import msgspec
 from ...base.principals import folded, is_same
 
 BOUND_MAX = (
-    # The maximum number of accounts bound to a user name, per issuer. Each adds about 80 bytes to a file read in full.
+    # The maximum number of account bindings per token issuer. Each adds about 80 bytes to a file that is read in full.
     50_000
 )
 
 
 class Account(NamedTuple):
-    name: str  # The name as it appears in the token.
+    name: str  # The user name as it appears in the sign-in token.
     id: str  # The account's stable id, or "" if the name needs no binding.
     # Which token claims supply `name` and `id`. Accounts that were recorded with other claims are ignored.
     claims: str

@@ -1,9 +1,9 @@
 """Infers which token issuer a person's name belongs to, in a data directory from before issuers were recorded (`names.py`).
 
     evidence on the person, past or present         possible issuers
-    a membership, or an access key from the owner   any issuer, since the owner did not name one
+    a membership, or an access key from the owner   any issuer, since such grants named no issuer
     otherwise, a key from a console sign-in         those whose settings can yield the key's role and attributes
-    only conversations, spending or logins          those that admit all their people to that project
+    only conversations, spending or logins          those that admit all their people to the person's project
 
 The last two rows apply only if the audit log is complete, and so proves that the person was never a member. An issuer that
 names people by `email` is ruled out for names without `@`. A name is assigned to an issuer only if no other issuer remains
@@ -28,8 +28,8 @@ class Trusted(NamedTuple):
     url: str
     # The issuer's name in gateway.yaml, which prefixes its people's names. "" means no prefix, and None means not configured.
     name: str | None = None
-    has_staff: bool = True  # This is false if the issuer is set up to admit end users.
-    admits_to: str = ""  # The project that admits all of the issuer's people as end users.
+    has_staff: bool = True  # Whether the issuer's people may have roles other than the chat-only role `user`.
+    admits_to: str = ""  # The project that everyone from this issuer joins as an end user, if any.
     # The (project, role) pairs that gateway.yaml grants to this issuer's groups.
     grants: frozenset[tuple[str, Role]] = frozenset()
     names_by_email: bool = False
@@ -38,7 +38,7 @@ class Trusted(NamedTuple):
 
 
 class Session(NamedTuple):
-    """A console access key that was issued for a token or a single sign-on."""
+    """The access key that a person got by signing in to the web console with a token or single sign-on."""
 
     person: str
     project: str
@@ -47,9 +47,9 @@ class Session(NamedTuple):
 
 
 class Evidence(NamedTuple):
-    named: set[str]  # The members, and the people who got a key from the owner.
+    named: set[str]  # The project members, and the people who got an access key from the platform's owner.
     sessions: list[Session]
-    seen: list[tuple[str, str]]  # The (tenant, person) pairs that have spending or logins.
+    seen: list[tuple[str, str]]  # The (tenant, person) pairs for which spending or a login was recorded.
     # Whether the audit log is complete, and so shows every past project member and console sign-in.
     is_whole: bool = True
 
@@ -71,7 +71,7 @@ def holders_of_others(
 ) -> dict[str, tuple[str, str]]:
     """Infer the token issuers of end users, who have neither a project membership nor an access key.
 
-    Returns a dict from tenant to (the issuer of names without `@`, the issuer of names with `@`).
+    Returns `{tenant: (issuer of user names without "@", issuer of user names with "@")}`.
     """
 
     def holder(admitting: Sequence[Trusted], has_at: bool) -> str:

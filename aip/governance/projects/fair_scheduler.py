@@ -62,7 +62,7 @@ class FairScheduler:
         self._holds: dict[str, tuple[str, int, PoolAgents]] = {}
         self._usage = SlotUsage()
         self._count = 0
-        # The `given` total of the most recently served project, before it was served. A new project starts at this value.
+        # New projects start from this value: the slots per weight granted to the last served project before its latest run.
         self._turn = 0.0
 
     def enqueue(
@@ -117,14 +117,14 @@ class FairScheduler:
 
     @property
     def short(self) -> dict[str, int]:
-        """`{run: slots}` for the next queued run, where `slots` is the total capacity needed to start it; empty if none waits."""
+        """Return `{run: slots}` with the next queued run and the total capacity needed to start it, or {} if no run waits."""
         if (head := self._next()) is None:
             return {}
         first = head[1].waiting[0]
         return {first.run: self._usage.slots_with(first.pools)}
 
     def short_within(self, most: int) -> int:
-        """Return the total slot capacity needed to start as many waiting runs, oldest first, as fit into `most` slots."""
+        """Return the total slots needed to start waiting runs, oldest first, stopping before the total exceeds `most`."""
         waiting = [entry for queue in self._queues.values() for entry in queue.waiting]
         pools, slots = SlotUsage(), 0
         for entry in sorted(waiting, key=lambda entry: entry.number):

@@ -58,20 +58,22 @@ CURE = "list their subjects, or '*', under `earlier_people` of their issuer in g
 class Names(msgspec.Struct):
     issuers: dict[str, str] = {}  # The issuers' names, by URL.
     began_at: float = 0.0  # The time at which a gateway first recorded the issuers.
-    # The spellings of each case-folded address. Only data from earlier versions has several.
+    # The capitalisations of each case-folded email address. Only data from earlier AIP versions has more than one.
     spellings: dict[str, list[str]] = {}
     is_full: bool = False  # Whether `ADDRESSES_MAX` was reached, so no further address is recorded.
     bound: dict[str, Bindings] = {}  # The account bindings, by the issuer's URL.
-    # If an earlier AIP version trusted several issuers, their names. It gave all their people names without an issuer prefix.
+    # The token issuers whose people shared one namespace, because an earlier AIP version did not prefix names with the issuer.
     sharing: tuple[str, ...] = ()
     # The members and key holders of an earlier AIP version, kept until `list_earlier` has processed them.
     unlisted: list[str] | None = None
-    admitting: dict[str, tuple[str, str]] = {}  # The result of `holders_of_others`.
-    seen: list[tuple[str, str]] = []  # A copy of `Evidence.seen`, kept until `list_earlier` runs.
+    # The inferred issuers of each tenant's end users (`holders_of_others`).
+    admitting: dict[str, tuple[str, str]] = {}
+    # Earlier (tenant, person) pairs with spending or logins, until `list_earlier` runs.
+    seen: list[tuple[str, str]] = []
     # Maps each case-folded person name from an earlier AIP version to its inferred issuer, or `UNDECIDED`.
     shared: dict[str, str] = {}
-    staff: tuple[str, ...] = ()  # The issuers in `sharing` that are not set up for end users.
-    # Maps each project member's case-folded name to the first issuer in `staff` that presented it, or `UNDECIDED`.
+    staff: tuple[str, ...] = ()  # The token issuers in `sharing` whose people may be more than end users.
+    # For each project member from an earlier AIP version, the first `staff` issuer to sign that name in, or `UNDECIDED`.
     presumed: dict[str, str] = {}
     # Maps each issuer's name to the case-folded person names that gateway.yaml assigns to it (`earlier_people`).
     claimed: dict[str, list[str]] = {}
@@ -79,7 +81,7 @@ class Names(msgspec.Struct):
     def settle(
         self, trusted: Sequence[Trusted], page: Page, earlier: Callable[[], Evidence], now: float
     ) -> None:
-        """Assign names to the trusted issuers when a gateway starts. Raises `UsageError` if a configured name is taken."""
+        """Name each token issuer in `trusted` when a gateway starts. Raises `UsageError` if a configured name is taken."""
         before, is_upgrade = dict(self.issuers), not self.began_at and page.is_earlier
         self.began_at = self.began_at or now
         chosen = {issuer.url: issuer.name for issuer in trusted if issuer.name is not None}
@@ -99,7 +101,7 @@ class Names(msgspec.Struct):
         unchanged = {issuer.name for issuer in trusted if before.get(issuer.url) == issuer.name}
         renamed = {old: chosen[url] for url, old in before.items() if url in chosen and old not in unchanged}
         in_use = {issuer.url: self.issuers[issuer.url] for issuer in trusted}
-        # An issuer that is no longer trusted keeps its name in case it returns, unless another issuer has taken the name.
+        # An issuer removed from gateway.yaml keeps its name in case it is added again, unless another issuer took the name.
         self.issuers = {
             url: name for url, name in self.issuers.items() if name not in in_use.values()
         } | in_use
@@ -136,7 +138,7 @@ class Names(msgspec.Struct):
         return f"{name}-{hashlib.sha256(url.encode()).hexdigest()[:HASH_CHARS]}" if is_taken else name
 
     def list_earlier(self, with_conversations: Iterable[tuple[str, str]]) -> None:
-        """Finish listing the person names that an earlier AIP version stored.
+        """Finish the migration of an earlier AIP version's person names, by recording their spellings and token issuers.
 
         `with_conversations` holds the (tenant, person) of each conversation from before `began_at`.
         """
@@ -189,7 +191,7 @@ class Names(msgspec.Struct):
         return inferred if not named else named.pop() if len(named) == 1 else UNDECIDED
 
     def undecided(self) -> str:
-        """Return a warning that lists the names from older AIP versions whose issuer is unknown, or "". Its hint is `CURE`."""
+        """Return a warning that lists the person names from older AIP versions whose token issuer is unknown, or "" if none."""
         people = sorted(person for person in self.shared if self.holder(person) == UNDECIDED)
         more = f" and {len(people) - SHOWN_MAX:,} more" if len(people) > SHOWN_MAX else ""
         listed = people[:SHOWN_MAX]
@@ -203,7 +205,7 @@ class Names(msgspec.Struct):
         """Yield a (message, hint) warning for person names whose issuer is unknown, and for each limit that was reached."""
         if undecided := self.undecided():
             yield undecided, CURE
-        # Once the limit is reached, `spellings` keeps only addresses with capitals. If it has none, lower-casing does no harm.
+        # Case matters only if some address has capitals. Once the limit is reached, `spellings` holds only such addresses.
         if self.is_full and self.spellings:
             yield (
                 f"limit of {ADDRESSES_MAX:,} recorded e-mail addresses reached, so new ones are written in lower case",
@@ -227,7 +229,7 @@ class Names(msgspec.Struct):
         """Remove a person's account bindings, and return the URLs of the issuers that had one."""
         urls = []
         for url, bindings in self.bound.items():
-            # `url` may be missing from `issuers`, since a removed issuer keeps its bindings in case it is trusted again.
+            # Bindings outlive their issuer's removal from gateway.yaml, so `url` may be missing from `self.issuers`.
             remaining = {
                 id: name
                 for id, name in bindings.names.items()
@@ -241,10 +243,10 @@ class Names(msgspec.Struct):
         return urls
 
     def changes_presumption(self, url: str, subject: str) -> bool:
-        """Return whether a sign-in of `subject` through the issuer at `url` changes `self.presumed`.
+        """Return whether a sign-in of `subject` through the token issuer at `url` changes a project member's presumed issuer.
 
-        This concerns only project members whose issuer is unknown. It changes if this staff issuer is the first to present the
-        member's name, or if another issuer was first and the name is not an email address.
+        This concerns only members whose issuer is unknown, and issuers in `self.staff`. The presumption changes if this issuer
+        is the first to sign the name in, or if another issuer was first and the name is not an email address.
         """
         plain, issuer = person_of_issuer("", subject), self.issuers[url]
         first = self.presumed.get(folded(plain), issuer)
@@ -257,9 +259,9 @@ class Names(msgspec.Struct):
             self.presumed[name] = self.issuers[url]
 
     def person(self, url: str, subject: str) -> str:
-        """Return the platform's name for `subject` of the issuer at `url`, with its capitalisation not yet normalised.
+        """Return the platform's name for the person whom the token issuer at `url` calls `subject`, without normalising case.
 
-        Return "" if the name may date from an earlier AIP version and its issuer is unknown.
+        Return "" if an earlier AIP version may have used the name, and it is unknown which issuer's person it meant.
         """
         issuer, plain = self.issuers[url], person_of_issuer("", subject)
         if (holder := self.holder(plain)) == UNDECIDED and issuer in self.sharing:
@@ -276,7 +278,7 @@ class Names(msgspec.Struct):
             self.unlisted = [name for name in self.unlisted if not is_same(name, person)]
 
 
-# The decoder is built at import time, for the reason given in `aip/actors/records/run_spec.py`.
+# Build the decoder at import: msgspec crashes if two threads decode a type for the first time at once.
 _decode = msgspec.json.Decoder(Names).decode
 
 

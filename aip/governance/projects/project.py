@@ -25,8 +25,8 @@ unless the owner granted them:
     agent:module:Name   running an agent that is installed beside AIP, in processes without a sandbox
     image:NAME@DIGEST   using a container image on the platform's machine, with all its content
     workspace           running commands in a workspace, with the machine's programs and packages
-    chat:AGENT          the project's end users (not its plans) to chat with this agent
-    rehearse:PLAN       deploy keys (not plans) to rehearse all people's turns of this plan, and get counts of them
+    chat:AGENT          chatting with this agent; this applies to the project's end users, not its plans
+    rehearse:PLAN       replaying everyone's recorded turns of this plan with a deploy key, which sees only counts
 
 **Access keys** have the form `aip_ID_SECRET`. They are shown once and stored as a hash. The id is public, and identifies the
 key in lists and logs. The secret has 256 random bits and cannot be guessed, so a plain SHA-256 hash is enough. A key has a
@@ -184,12 +184,13 @@ def user_of(application: str, name: object) -> str:
         raise UsageError(
             f"not the name of a user: {name!r:.80}", hint="send a short text without spaces, such as an id"
         )
-    key_of(person := folded(person))  # This raises if the name is too long for a message address.
+    # `key_of` is called only to raise if the name is too long for an address.
+    key_of(person := folded(person))
     return person
 
 
 def check_use(use: str) -> str:
-    """Validate a grant, and return the normal form that plans are checked against. Raises `UsageError`."""
+    """Validate a resource to grant to a project, such as `secret:NAME`, and return it in normal form. Raises `UsageError`."""
     if not USE.match(use):
         raise UsageError(
             f"this is not a valid resource, so it cannot be granted: {use!r}",
@@ -321,7 +322,7 @@ def proven(text: str, keys: dict[str, AccessKey], now: float) -> AccessKey:
     if record is None or not hmac.compare_digest(record.digest, digest):
         raise KeyRefused("this key is not known here")
     link: AccessKey | None = record
-    # A key is valid only while its ancestors are. Otherwise a console key could outlive its expiry by requesting a successor.
+    # The keys that requested this key must be valid too, or a console key could outlive its expiry by requesting a new key.
     while link and link.parent and link.state(now) == "good":
         link = keys.get(link.parent)
     if link is None or link.state(now) != "good":

@@ -114,7 +114,7 @@ class Page(msgspec.Struct):
         self.keys[key.id] = key
 
 
-# The decoder is built at import time, for the reason given in `aip/actors/records/run_spec.py`.
+# Build the decoder at import: msgspec crashes if two threads decode a type for the first time at once.
 _decode_page = msgspec.json.Decoder(Page).decode
 
 

@@ -76,7 +76,8 @@ class Demand(msgspec.Struct, frozen=True):
     rooms: dict[str, tuple[int, int]] = {}
     # The pools that need a special kind of node. Their slots are counted apart from those of ordinary nodes.
     apart: tuple[str, ...] = ()
-    kinds: tuple[str, ...] = ()  # The kind of node for each pool in `apart`.
+    # The kind of node that each pool of cells in `self.apart` needs, in the same order.
+    kinds: tuple[str, ...] = ()
     bid: SlotBid | None = None
 
     def ordinary(self) -> Demand:
@@ -84,7 +85,7 @@ class Demand(msgspec.Struct, frozen=True):
         return self._only(self.rooms.keys() - set(self.apart)) if self.apart else self
 
     def on(self, kind: str) -> Demand:
-        """Return the part of this demand that is on nodes of `kind`, with the bid only if it is for that kind."""
+        """Return the resources that the run needs on nodes of `kind`. Its bid for slots is kept only if it is for that kind."""
         part = self._only(
             {pool for pool, pool_kind in zip(self.apart, self.kinds, strict=False) if pool_kind == kind}
         )
@@ -135,7 +136,7 @@ def exceeded(project: str, what: str, most: int, used: int, asked: int, alone: i
     `asked` is the additional amount requested. `alone` is the amount that the run would need if it shared no cells.
     """
     needed = max(asked, alone)
-    # Waiting does not help with the storage quota, since ended runs keep their records.
+    # A request can fit later if the quota is large enough, except for storage, which runs do not free when they end.
     fits_later = needed <= most and what != "stored_bytes"
     unit = "usd" if what == "usd_a_day" else what
     if what == "usd_a_day":
@@ -198,7 +199,7 @@ class ProjectUsage:
         self._day = 0.0  # The start of the current day. Runs that ended earlier are forgotten.
 
     def began(self, run: str, demand: Demand) -> None:
-        """Count a run that was submitted, or that was resumed after it ended."""
+        """Add a run's `demand` to the project's usage, when the run is submitted or an ended run is resumed."""
         self.withdrawn(run)
         self._ended.pop(run, None)
         self.unfinished[run] = demand

@@ -37,7 +37,7 @@ def cost(usd_micro: int, slots: int, seconds: float) -> int:
 
 
 def most(demand: Demand) -> int:
-    """Return the maximum amount that a run may pay for slots until its deadline, in micro-dollars."""
+    """Return the most that a run can pay for slots, in micro-dollars: its bid in `demand`, charged until its deadline."""
     bid = demand.bid
     return 0 if bid is None else cost(bid.usd_micro, demand.on(bid.kind).slots, bid.deadline_s)
 
@@ -71,7 +71,7 @@ class SlotMarket:
     """Auctions slots to runs. After each call of `enqueue`, `began` or `ended`, start the runs that `start_next` returns."""
 
     def __init__(self) -> None:
-        # The scheduler counts the slots of all started runs, and queues the runs that have no bid.
+        # This queues the runs that do not bid for slots, and counts the slots of all started runs, with or without a bid.
         self._line = FairScheduler(0)
         self.bidders: dict[str, Bidder] = {}  # The bidding runs that still wait.
         self.prices: dict[str, int] = {}  # The price per slot and hour of each started run that bid.

@@ -1,7 +1,8 @@
-"""Relays and verifies the messages between share holders during dealings and signatures, and continues without faulty holders.
+"""Relays and verifies the messages between the holders of a key's shares, and continues without faulty holders.
 
-The coordinator has no share and stores nothing. A dealing changes nothing until its caller has stored the record that `deal`
-returns, and shown it to the holders with `find`. So any process may be killed at any step, and the stored record is valid.
+The coordinator has no share and stores nothing. A dealing (a distribution of shares) takes effect only once the caller has
+stored the key record that `deal` returns, and sent it to the holders with `find`. So any process may be killed at any step, and
+the stored record stays valid.
 """
 
 from __future__ import annotations
@@ -112,7 +113,7 @@ class Coordinator:
         ]
 
     def newest(self, record: KeyRecord) -> KeyRecord:
-        """Return a newer version of `record` if enough holders report it that one must be honest; otherwise return `record`.
+        """Return a newer version of `record` if more holders report it than can be faulty; otherwise return `record`.
 
         `record` may be outdated after a restore from a backup.
         """
@@ -176,7 +177,7 @@ class Coordinator:
             else:
                 need = (committee if source is None else source.committee).need
                 raise self._too_few(
-                    f"too few nodes to distribute the key's shares: a dealing takes {need} dealers and all {size} new holders"
+                    f"too few nodes to distribute the key's shares: this needs {need} nodes to send and all {size} to receive"
                 )
 
     def _is_out(self, holder: bytes) -> bool:
@@ -350,7 +351,7 @@ class Coordinator:
         if self._own is not None and holder == self._identity.public:
             return encode(self._own(request))
         if (node := self.nodes.get(holder)) is None:
-            raise PlatformUnavailable("this key share holder is on no node that answers")
+            raise PlatformUnavailable("this key share holder is unreachable: it is on no node that answers")
         if not isinstance(request, requests.DealShares | requests.Commit) or request.proof is None:
             return await self._transport(node, request)
         assert self._log is not None
@@ -366,7 +367,7 @@ class Coordinator:
                 if not isinstance(old_size, int) or not 0 <= old_size <= size:
                     raise Inconsistent(DISPUTE) from None
         raise PlatformUnavailable(
-            "this key share holder reports a different size of the audit log on each attempt"
+            "too many retries: this key share holder reports a different size of the audit log on each attempt"
         )
 
     def _blame(self, holder: bytes, fault: Fault) -> None:

@@ -123,7 +123,7 @@ class Participant:
         `share` is its share of the key that is being reshared. If it has no share of that key, the message is empty.
         """
         if self.offer not in terms.offers or not _are_sound(terms):
-            raise HolderRefused("the terms of the dealing are malformed, or lack this holder's offer")
+            raise HolderRefused("the terms of the dealing are malformed, or lack this holder's one-time key")
         self._enter("deal")
         self._terms, group, committee = terms, terms.group, terms.committee
         self.committee = committee
