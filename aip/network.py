@@ -100,7 +100,8 @@ class ANPProtocol:
 
         if not self._place.url:
             raise UsageError(
-                "no registry is named", hint="pass its URL and access key: ANPProtocol(registry_url=…, key=…)"
+                "no registry is named: `registry_url` is missing",
+                hint="pass its URL and access key: ANPProtocol(registry_url=…, key=…)",
             )
         return RemotePlatform(self._place)
 

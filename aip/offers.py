@@ -84,11 +84,11 @@ class Offer(Agent):
         return sold["answer"]
 
     async def _bid(self, asked: dict[str, Any], ctx: Context) -> Any:
-        """Answer the auction request `asked` with the seller's current price. If the call follows, it pays at most that price."""
+        """Bid the seller's current price in the auction `asked`, and remember the bid as the most to pay if this agent wins."""
         most = asked.get("max_price")
         if not isinstance(most, dict) or USD_MICRO not in most:
             raise InvalidPayload(
-                "`max_price` is not in dollars, but an offer has a price in dollars",
+                "the auction's `max_price` is not in dollars, but an `Offer` agent can bid only a price in dollars",
                 hint="write max_price: {usd: 0.01}",
             )
         price = await self._bank.quote(self.config.offer, _buyer(ctx))

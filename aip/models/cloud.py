@@ -87,7 +87,7 @@ def _bedrock_token(host: str) -> Token:
 
 @dataclass(frozen=True, slots=True)
 class Cloud:
-    """A cloud vendor's hosts, SDK and login. `token` is called with the host of `base_url`."""
+    """A cloud vendor's hosts, SDK and login hint. The function `token` fetches an API key, given the model's host name."""
 
     hosts: re.Pattern[str]
     example: str
@@ -119,7 +119,7 @@ CLOUDS = {
         "with GOOGLE_APPLICATION_CREDENTIALS",
     ),
     "bedrock": Cloud(
-        # A region's first part must have no digit, because `bedrock-runtime.s3-us-west-2.amazonaws.com` is an S3 bucket.
+        # The region pattern must not match `s3-…`: `bedrock-runtime.s3-us-west-2.amazonaws.com` is an S3 bucket, not Bedrock.
         re.compile(
             r"bedrock-(mantle|runtime|runtime-fips)\.(?P<region>[a-z]{2}(-[a-z]+)+-\d+)\.(api\.aws|amazonaws\.com)"
         ),
@@ -212,7 +212,7 @@ class _Login:
         kind, login = type(error).__name__, CLOUDS[self.name].login
         if code := _CODES.search(str(error)):
             return Rejected(f"{self.name} refuses this machine's credentials: {code[0]}", hint=login)
-        # Azure's credential chain reports an outage like missing credentials. If they worked before, assume an outage.
+        # Azure's SDK raises the same error for an outage and for missing credentials. After an earlier login, assume an outage.
         if self.has_worked or any(map(_is_outage, _causes(error))):
             return Unreachable(
                 f"the login service of {self.name} gave no key ({kind})", hint=f"if it is up, {login}"

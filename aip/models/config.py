@@ -56,12 +56,12 @@ class ModelConfig(BaseModel):
     # The endpoint's context window, for prompt and answer together. It reduces reservations, and caps the answer so that the
     # prompt fits. A value below the endpoint's real window would make reservations too small.
     context_tokens: int | None = Field(default=None, ge=16, le=TOKENS_MAX)
-    # True for windows from the catalogue, which are rounded or cover only the prompt. Reservations do not rely on them.
+    # True if `context_tokens` is from the price catalogue, where it may be inexact. Budget reservations then ignore it.
     is_context_approximate: bool = False
     # The request field for the output limit. If the endpoint refuses it, the other field is used from then on.
     output_limit_field: Literal["max_tokens", "max_completion_tokens"] = "max_tokens"
-    # `validate` puts the schema in the prompt, for endpoints without `response_format`. This also happens automatically for any
-    # schema that the endpoint refuses.
+    # With "validate", the output schema is sent in the prompt, for endpoints that lack the `response_format` field. With
+    # "json_schema", it is sent in that field, and in the prompt only if the endpoint refuses it there.
     structured_output: Literal["json_schema", "validate"] = "json_schema"
     timeout_s: float = Field(default=120.0, gt=0, le=3_600)  # The time limit for one complete attempt.
     # The time limit between two chunks of a streamed answer.

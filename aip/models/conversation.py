@@ -17,20 +17,20 @@ from .input.window import size_bytes
 EXTRA_BYTES_MAX = 1 * 2**20
 WORK_BYTES_MAX = 16 * 2**10  # The size limit for one turn's tool calls. The latest ones are kept.
 RESULT_CHARS_MAX = 2_000
-# Version 2 had no extra fields. A turn's details, and all keys except `turns`, are optional.
+# The version of the checkpoint format. Version 2 lacked the answers' vendor-specific fields. Only the key `turns` is required.
 STATE_VERSION = 3
 
 
 class Conversation:
     """The last turns of a conversation, oldest first, bounded by their number and by bytes.
 
-    A turn is a question and its answer. Its tool calls and the answer's extra fields have a separate size limit, since thinking
-    is often longer than the answer. They must be kept: DeepSeek refuses a request with tools (400) if any answer in it lacks
-    its `reasoning_content`.
+    A turn is a question and its answer. Its tool calls and the answer's vendor-specific fields have a separate size limit,
+    since thinking is often longer than the answer. Those fields must be kept: DeepSeek refuses a request with tools (400) if
+    any answer in it lacks its `reasoning_content`.
 
-    The checkpoint holds the entire history, and a shard journals only the one byte range that differs from the previous
-    checkpoint (`runtime/state/checkpoint.py`). So turns are encoded separately, newest first, and forgotten turns stay in the
-    state until they outnumber the others. A turn is thus written at most twice, however long the conversation is.
+    The checkpoint holds the entire history, and the state store writes only the one byte range that differs from the previous
+    checkpoint (`runtime/state/checkpoint.py`). To keep that range small, turns are encoded separately, newest first, and
+    dropped turns stay in the checkpoint until they outnumber the others. So each turn is written at most twice.
     """
 
     def __init__(self, turns_max: int, bytes_max: int) -> None:
@@ -69,7 +69,7 @@ class Conversation:
     ) -> None:
         """Store the prompt `asked` and its answer.
 
-        Both are truncated if they exceed three quarters of the history's size limit.
+        If together they exceed three quarters of the history's size limit, each is cut to a quarter of that limit.
         """
         if len(f"{asked}{answered}".encode()) > self._bytes_max * 3 // 4:
             asked, answered = (

@@ -7,14 +7,14 @@ configured. A refusal that names one of these fields changes all later requests 
     max_tokens (OpenAI's reasoning models)                      max_completion_tokens
     max_completion_tokens (Mistral, older servers)              max_tokens
     stream_options (Mistral, which reports usage without it)    nothing
-    include (Responses, a model without reasoning)              nothing
-    an extra field from the endpoint's earlier answers          those answers without that field
+    include (Responses API, if the model does not reason)       nothing
+    a vendor-specific field in an earlier answer                those answers without that field
 
-These refusals change only the current request:
+The following refusals (left) change what is sent (right) only for the current request:
 
-    a prompt and a limit that do not fit into the window        a limit that surely fits
-    reasoning that belongs to another history or key            no reasoning from earlier turns; then no reasoning at all
-    another model's answers, which lack a reasoning field       the vendor's placeholder for that field
+    the prompt plus the output limit exceed the window          an output limit that surely fits
+    reasoning is from another conversation or API key           no reasoning of earlier turns; if refused again, none at all
+    another model's answers lack a reasoning field              the vendor's placeholder for that field
 
 A field that the caller set is never dropped: a refused `temperature` is an error.
 """
@@ -164,7 +164,7 @@ class Dialect:
             return self._with_less_reasoning(body, request, body[field]) if stale else None
         if not unknown:
             filled = history.with_placeholders(body["messages"], words)
-            # Without this check, an endpoint that both requires and refuses a field would be retried forever.
+            # Do not add a field that this endpoint has refused before, or it would be added and removed forever.
             is_new = filled != body["messages"] and self._unreturned.isdisjoint(
                 ("reasoning_content", "extra_content")
             )

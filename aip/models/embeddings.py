@@ -33,7 +33,7 @@ GEMINI_TEXTS_MAX = 100
 GEMINI_VERB = ":batchEmbedContents"
 # The maximum number of floats in all vectors together. At 9 bytes each, they fit a message of 8 MiB.
 NUMBERS_MAX = TEXTS_MAX * 3_072
-# The limit for all texts together. OpenAI's own limit of 300,000 tokens is lower.
+# The size limit for all texts of one request. OpenAI's own limit, 300,000 tokens, is reached before this one.
 TEXTS_BYTES_MAX = 2 * 2**20
 ANSWER_BYTES_MAX = 40 * NUMBERS_MAX  # OpenAI writes each number on an indented line of its own.
 # The tokens that an endpoint may add to each text: start and end markers, and an instruction.

@@ -62,8 +62,8 @@ CONNECT_S_MAX = 10.0  # A host that takes longer to connect is considered down.
 ERROR_BYTES_MAX = 2**20  # The maximum number of bytes to read from an error response.
 # The number of deltas at the start of a stream that are not batched, so that a short answer still streams.
 SINGLE_MAX = 8
-# After a stream's first deltas, the rest are batched, and all streams flush at multiples of this interval. Each batch wakes
-# every process between here and the caller.
+# The interval at which all streams send their batched text deltas, in seconds. Deltas after the first few are batched because
+# each send wakes every process between here and the caller.
 JOIN_S = 0.1
 # With many open streams, batches are sent less often, to stay near TEXTS_PER_S deltas a second. No delta waits longer than
 # `JOIN_S_MAX`.
@@ -242,7 +242,8 @@ class Endpoint:
         for is_last in (False, True):
             sent = {key: await key.current(ends - now()) for key in self._keys()}
             headers = {**cloud.key_headers(self._config, sent[self._key]), **self._dialect.headers()}
-            if path.endswith(embeddings.GEMINI_VERB):  # This API would treat a bearer key as an OAuth token.
+            # Gemini's own API reads a bearer key as an OAuth token.
+            if path.endswith(embeddings.GEMINI_VERB):
                 headers = {"x-goog-api-key": sent[self._key], **self._dialect.headers()}
             for name, key in self._secret_headers.items():
                 headers[name] = headers[name].rpartition(secret.PREFIX)[0] + sent[key]
@@ -315,7 +316,7 @@ class Endpoint:
                 "the request could not be made: a header has a character that HTTP does not allow",
                 hint="check the secrets in `api_key` and `headers` for a line break or a trailing space",
             )
-        # Follow redirects only if no other header could leak: for another host, aiohttp removes only `authorization`.
+        # Do not follow redirects if a header could leak: on a redirect to another host, aiohttp removes only `authorization`.
         follow = headers.keys() <= {"authorization"}
         encoded = msgspec.json.encode(body)
         # Wrap a large body in a file object, which aiohttp sends in chunks.
@@ -329,7 +330,7 @@ class Endpoint:
 
         if isinstance(error, ModelFailed):
             return error
-        # The full text of a response error includes the proxy's URL, with its password.
+        # Avoid `str(error)` for a response error, since it includes the HTTP proxy's URL with its password.
         reason = self._without_key(
             error.message if isinstance(error, aiohttp.ClientResponseError) else str(error)
         )

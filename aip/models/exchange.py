@@ -46,7 +46,7 @@ SCHEMA_UNKNOWN = (400, 404, 415, 422, 501)  # HTTP statuses that may mean an uns
 # The maximum number of refused schemas to remember. Forgetting one only causes another refusal, which is free.
 SCHEMAS_MAX = 1_000
 ATTEMPT_S_MIN = 0.1  # With less time left, an attempt would cost money and not finish in time.
-# If an endpoint requests a longer delay, the plan's retry handles it (`orchestration/retry.py`).
+# The longest pause before a retry. A longer wait is left to the plan's retry of the task (`orchestration/retry.py`).
 PAUSE_S_MAX = 60.0
 BACKOFF = Backoff(initial_s=0.5, max_s=PAUSE_S_MAX)
 
@@ -257,7 +257,7 @@ class Exchange:
         """Parse an answer and return its value and problems. If it is not JSON, later requests put the schema in the prompt."""
         value, problems = structured_output.parsed(answer.text, schema)
         if answer.finish != "length" and problems and problems[0].startswith(structured_output.NOT_JSON):
-            # The endpoint ignores the schema field, so each later call would otherwise need a paid repair too.
+            # The endpoint ignored the schema field. Treat that as a refusal, or each later answer would need a paid repair.
             self.model.remember_refused(schema)
         return value, problems or structured_output.cut_problems(answer.text, answer.finish)
 
@@ -276,7 +276,7 @@ class Exchange:
     async def _pause(self, error: ModelFailed, failures: int) -> None:
         """Wait for the next attempt, or raise `error` if this was the last."""
         self._count_on(error, failures)
-        # `self.gate` has already retried rate limit errors, except those in the middle of an answer that may be billed.
+        # The rate limiter has already retried a 429, unless it came in the middle of an answer and so may have been billed.
         is_retried = error.cost_unknown if isinstance(error, RateLimited) else error.retried
         if not is_retried or failures > self.model.config.retries:
             raise error

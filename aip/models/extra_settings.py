@@ -189,7 +189,7 @@ def _why_unbounded(path: str, name: str, value: Any) -> str:
         return "lets the model work beyond the limit of the answer"
     if path == "prompt_cache_options.ttl" and value != "30m":
         return "changes the price of a cache write"
-    # OpenRouter's price caps can only lower the cost.
+    # Allow OpenRouter's `max_price` fields for images and audio: they are price caps, so they cannot raise the cost.
     if path.endswith(("max_price.image", "max_price.audio")):
         return ""
     return next((why for why, names in UNBOUNDED.items() if name in names.split()), "")

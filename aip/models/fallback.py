@@ -53,7 +53,7 @@ def _named(ctx: Context, config: ModelConfig, answer: Mapping[str, Any]) -> dict
 
 
 def _for_caller(ctx: Context, config: ModelConfig, error: AIPError) -> Fallback:
-    """Return the `Fallback` to use for a task or a client, which has no turn to try fallbacks itself.
+    """Return a `Fallback` that tries other models for a calling task or client. Only calling agents do that themselves.
 
     Raises `error` if the caller is an agent, or if the error is not an outage.
     """

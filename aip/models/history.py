@@ -57,7 +57,10 @@ def marked(answer: Answer, origin: str) -> Answer:
 
 
 def for_endpoint(messages: Sequence[Message], origin: str, *, as_written: bool) -> tuple[Message, ...]:
-    """Strip other endpoints' extra fields from the messages. With `as_written`, messages without an origin stay unchanged."""
+    """Return `messages` without the vendor-specific fields that came from endpoints other than `origin`.
+
+    With `as_written`, answers from this endpoint or of unknown origin keep their format and their tool call ids.
+    """
     result: list[Message] = []
     taken: set[str] = set()
     renamed: dict[str, str] = {}
@@ -121,7 +124,7 @@ def _free_id(given: str, taken: set[str], *, own: bool) -> str:
 
 
 def with_less_reasoning(messages: Sequence[Message]) -> Iterator[tuple[Message, ...]]:
-    """Yield the messages without the reasoning before the last user message, and then without any reasoning."""
+    """Yield two versions of `messages`: one with reasoning only after the last user message, and one with no reasoning."""
     last_user = max((index for index, message in enumerate(messages) if message["role"] == "user"), default=0)
     for end in (last_user, len(messages)):
         bare = (
@@ -134,7 +137,7 @@ def with_placeholders(messages: Sequence[Message], refusal: str) -> list[Message
     """Add placeholders to other models' answers for the reasoning fields that `refusal` reports as missing."""
 
     def filled(message: Message) -> Message:
-        if "reasoning_content" in refusal:  # DeepSeek, Kimi.
+        if "reasoning_content" in refusal:  # DeepSeek and Kimi require this field in every answer.
             return {"reasoning_content": "", **message}
         calls = message.get("tool_calls")
         if "thought_signature" in refusal and isinstance(calls, list) and calls and as_mapping(calls[0]):
@@ -209,7 +212,7 @@ def laid_out(
         parts.insert(first_call, {"type": text_type})
     lengths = [part.get("chars") for part in parts if part.get("type") == text_type]
     sizes = [length if isinstance(length, int) and length > 0 else 0 for length in lengths]
-    if sum(sizes) != len(text):  # The caller has changed the text.
+    if sum(sizes) != len(text):  # The stored lengths do not match if the caller has edited the text.
         sizes = [0] * (len(sizes) - 1) + [len(text)]
     for part in parts:
         if part.get("type") == text_type:

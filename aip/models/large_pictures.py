@@ -17,7 +17,7 @@ from .chat import Request
 
 URL_CHARS_MAX = 5_000_000  # Anthropic and Bedrock accept 5 MB of base64 per picture.
 SIDE_PIXELS_MAX = 8_000  # Anthropic and Bedrock accept this many pixels per side.
-PAGES_MAX = 8  # The maximum number of parts of a tall picture that are shown.
+PAGES_MAX = 8  # A tall picture is cut into slices, and the model is shown at most this many.
 _PNG = "data:image/png;base64,"
 
 

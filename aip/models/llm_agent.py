@@ -129,7 +129,7 @@ CLASS_SETTINGS = (
     "depth_max",
     "children_max",
 )
-NOT_SETTINGS = {  # Other frameworks' names, mapped to AIP's.
+NOT_SETTINGS = {  # Maps other frameworks' names for settings to AIP's names.
     "max_tokens": "max_output_tokens",
     "max_steps": "steps_max",
     "max_turns": "steps_max",
@@ -152,7 +152,7 @@ class Memory(BaseModel):
 
 
 class LLMConfig(BaseModel):
-    """The configuration in a plan. What it leaves out is as the class has it."""
+    """The settings of an `LLMAgent` in a plan. An omitted setting is taken from the class attribute of the same name."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -193,7 +193,7 @@ class LLMAgent(Agent):
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         add_functions(cls, cls.tools)
-        own = cls.on_start  # A mixin that is not an `LLMAgent` may define this method.
+        own = cls.on_start  # `on_start` may be inherited from a mixin that is not an `LLMAgent`.
         if "on_start" not in vars(cls) and any(
             issubclass(base, LLMAgent) and base.on_start is own for base in cls.__bases__
         ):
@@ -214,7 +214,7 @@ class LLMAgent(Agent):
         of_class = _settings_of(kind, [name for name in CLASS_SETTINGS if name not in configured], ctx)
         self._has_team_of_class = "team" in of_class
         config = self.config = self.config.model_copy(update=of_class)
-        # Only warn, because the author's own code may use this attribute.
+        # Only warn about attributes named like other frameworks' settings, since the subclass may have its own use for them.
         for name in _attributes(kind, NOT_SETTINGS):
             ctx.log.warning(
                 "%s.%s is not a setting of an LLMAgent: write %s", kind.__name__, name, NOT_SETTINGS[name]
@@ -283,7 +283,7 @@ class LLMAgent(Agent):
     async def clear_conversation(self, ctx: Context) -> int:
         """Forget the earlier prompts and answers of this conversation, and return how many turns it had."""
         turns = len(self._memory)
-        # Without this setting, a subclass may use the checkpoint for its own state.
+        # Without `turns_max`, leave the checkpoint alone: it may hold a subclass's own state.
         if self.config.memory.turns_max:
             empty = self._new_conversation()
             empty.cleared_at_s = time.time()
@@ -309,7 +309,7 @@ class LLMAgent(Agent):
                             part.update({"left_out": [*part.get("left_out", ()), *gaps]} if gaps else {})
                         yield part
         except (AIPError, asyncio.CancelledError) as error:
-            # Durable work that has to wait is suspended by cancelling it, so check for that case too.
+            # Also report the cost if the cancellation only suspends this turn while it waits, such as for an approval.
             if isinstance(error, AIPError) or isinstance(getattr(turn_of(ctx), "stopped", None), WAITS):
                 await self._report(ctx, spent)
             raise
@@ -364,7 +364,8 @@ class LLMAgent(Agent):
                 memory.bytes_max if is_own or "bytes_max" in memory.model_fields_set else WINDOW_BYTES_MAX
             )
             window.bound_turns(turns_max, bytes_max, halves=memory.summary)
-        streams = streamed and (self._schema is None or bool(tools))  # A streamed answer cannot be repaired.
+        # Streamed output could not be repaired to fit a schema.
+        streams = streamed and (self._schema is None or bool(tools))
         library, left_out = Library(ctx, tools), dict[str, None]()
         while True:
             limits.begin_step()
@@ -385,7 +386,8 @@ class LLMAgent(Agent):
                 async for part in parts:
                     if "delta" not in part:
                         answer = part
-                    elif self._schema is None:  # Structured output is sent only after validation.
+                    # With an output schema, withhold deltas until the answer is validated.
+                    elif self._schema is None:
                         yield part
             yield {"spent": spent.in_detail()}
             left_out |= dict.fromkeys(answer.get("left_out", ()))
@@ -412,7 +414,7 @@ class LLMAgent(Agent):
                 self._act(ctx, children, limits, checked, pictures, window, library)
             ) as ended:
                 async for place, results[place] in ended:
-                    # In a chat, yield each result at once, so a stopped turn keeps it.
+                    # In a chat, yield each result at once, so that it is saved even if the turn is stopped later.
                     if history is not None:
                         yield {"tool": calls[place].name, "result": results[place], "id": calls[place].id}
             read = zip(calls, limits.end_step(checked, results), strict=True)
@@ -449,7 +451,7 @@ class LLMAgent(Agent):
     def _is_own(self, history: History | None, ctx: Context) -> bool:
         """Return whether earlier turns come from the agent's checkpoint rather than from `history`.
 
-        Outside a chat, `history` only provides the checkpoint's first turns.
+        If `memory.turns_max` is set and the call is not part of a chat, `history` only initialises an empty checkpoint.
         """
         is_chat = "turn" in history[-1] if history else False
         return history is None or bool(
@@ -526,7 +528,7 @@ class LLMAgent(Agent):
                         begun = True
                         if "delta" not in part:
                             spent.add(part["usage"])
-                            # Measure the window only on a plain request: pictures, `more` or a fallback model would distort it.
+                            # Estimate the window's size only without pictures, extra messages or a fallback model.
                             if not more and messages == plain and not part.get("instead_of"):
                                 self._measure(part, window.size_bytes(), refused_bytes)
                         yield part
@@ -550,7 +552,7 @@ class LLMAgent(Agent):
 
         async def ask(messages: list[dict[str, Any]]) -> str:
             request = {"messages": messages, "limit": spent.left()}
-            # In this scope a replay matches calls by their arguments, as another attempt may have summarised other turns.
+            # Replay summary calls by their arguments, not their order: an earlier attempt may have summarised other turns.
             scope = Scope(f"{turn_of(ctx).keys.scope().name}/summary".lstrip("/"))
             (answer,) = [part async for part in self._asked(ctx, scope, request, streamed=False)]
             spent.add(answer["usage"])
@@ -657,7 +659,7 @@ class LLMAgent(Agent):
             try:
                 self._members = await self._team.tools(ctx)
             except (NotFound, UsageError) as error:
-                # If `team` is a class attribute that names no usable agent, assume that it serves another purpose.
+                # Only warn if the class attribute `team` names no usable agent: the subclass may use it for something else.
                 is_foreign = isinstance(error, NotFound) or not ctx.run
                 if not (self._has_team_of_class and is_foreign) or self._team.capabilities:
                     raise
@@ -711,7 +713,7 @@ class LLMAgent(Agent):
                     yield place, call.reply or window.read(call.arguments)
             for place, call in enumerate(checked):
                 if call.tool is not None and call.tool is not _READ:
-                    # Number equal tool calls across the whole turn, since a turn may answer several prompts.
+                    # Number identical tool calls across all prompts of the turn, so that each gets its own idempotency key.
                     keys[place] = f"{ctx.idempotency_key}:{turn_of(ctx).keys.numbered(call.key)}"
                     tasks.append(asyncio.create_task(make(call, keys[place])))
                     tasks[-1].add_done_callback(
@@ -780,7 +782,7 @@ async def _written(instructions: Callable[..., Any], ctx: Context) -> str:
     text = write() if inspect.iscoroutinefunction(write) else await asyncio.to_thread(write)
     text = await text if inspect.isawaitable(text) else text
     if not isinstance(text, str):
-        raise UsageError(f"the function of `instructions` returned {type(text).__name__}, not a text")
+        raise UsageError(f"the `instructions` function returned {type(text).__name__}, not a text")
     return text
 
 
@@ -806,7 +808,7 @@ async def _shortened(ctx: Context, window: Window, error: AIPError) -> bool:
     async def recorded() -> str:
         return left
 
-    # Record the result. A replay gets the same "too long" error, and must send again even if it has nothing left to remove.
+    # Record what was removed, so that a replay resends after the recorded error even if its own window cannot shrink further.
     if turn_of(ctx).is_durable:
         left = await ctx.step("window", recorded)
     if left:

@@ -260,7 +260,7 @@ def _kept(block: Mapping[str, Any]) -> Mapping[str, Any]:
 def _usage(reported: Any, *, wrote: bool) -> dict[str, Any] | None:
     """Convert the usage to the chat completions format. Return None if it is missing or implausible.
 
-    This API counts cached tokens separately from `input_tokens`, not as part of them.
+    `wrote` means that the answer is not empty. This API does not include cached tokens in `input_tokens`.
     """
     usage = as_mapping(reported) or {}
     fresh, output = usage.get("input_tokens", -1), usage.get("output_tokens", -1)

@@ -34,8 +34,8 @@ from .config import TOKENS_MAX, ModelConfig
 from .prices import Prices, Rates
 from .profiles.traits import traits_of
 
-# Tokens that an endpoint's chat template adds: once (begin marks, a default system text, dates, how to call a tool), for each
-# message (4 to 8 in those of Llama, Qwen, Mistral and ChatML), and for each tool.
+# Allowances for the tokens that an endpoint's chat template adds per request, per message and per tool. Per request it adds
+# start markers, a default system text, dates and tool instructions. Per message, Llama, Qwen, Mistral and ChatML add 4 to 8.
 REQUEST_TOKENS = 512
 MESSAGE_TOKENS = 16
 TOOL_TOKENS = 64
@@ -44,8 +44,8 @@ TOOL_TOKENS = 64
 PICTURE_TOKENS = 49_152
 REASONING_TOKENS = 16_384  # An estimate, not a bound, for reasoning that the output limit does not cover.
 BYTES_PER_TOKEN = 3  # English has about 4, source code and CJK about 3.
-# The output limit is at least a 16th of the window, and at least `ROOM_TOKENS_MIN` (up to half of the window). A prompt that
-# leaves less room is refused rather than answered with a single word.
+# A prompt must leave 1/16 of the context window for the answer, and at least `ROOM_TOKENS_MIN` tokens (or half the window, if
+# that is less). A longer prompt is refused rather than answered with a single word.
 ROOM_PART_MIN = 16
 ROOM_TOKENS_MIN = 512
 UNSEEN_TOKENS_PER_S = 1_000  # An estimate, not a bound, of how fast a model thinks or writes tool calls.
@@ -147,7 +147,7 @@ def prompt_bytes(request: Request) -> int:
     """Return the UTF-8 size of everything that a chat template can turn into prompt text."""
     # The messages' JSON is longer than their texts, and includes the names of roles and arguments.
     texts = sum(len(msgspec.json.encode(_without_pictures(message))) for message in request.messages)
-    # Some templates render JSON values indented by 4 and escaped, so measure that longest form.
+    # Tools, schemas and tool calls are measured as escaped JSON indented by 4, the longest form that chat templates produce.
     calls = [call for message in request.messages for call in message.get("tool_calls") or ()]
     return texts + sum(_widest(part) for part in (*request.tools, request.schema, *calls) if part is not None)
 
@@ -190,7 +190,7 @@ def _file_tokens(request: Request) -> int:
             elif message.get("role") != "assistant" and (
                 not isinstance(part, Mapping) or part.get("type") != "text"
             ):
-                # Assistant messages are exempt: their parts, including thinking, are text, so their size bounds their tokens.
+                # Non-text parts are refused except in assistant messages, whose parts (such as thinking) are text in effect.
                 raise InvalidPayload(
                     f"messages[{index}].content has a part that is not text, whose cost cannot be bounded before it is sent",
                     hint="send text, or pictures as image_url with a data: or https: address",
@@ -308,7 +308,10 @@ def measured(
     config: ModelConfig,
     clock: Callable[[], float] = time.time,
 ) -> Usage:
-    """Return an answered request's usage: the endpoint's figures, or the bound if they are missing or implausible."""
+    """Return an answered request's usage from the `reported` figures.
+
+    If those are missing or implausible, charge all of `held`.
+    """
     counts, prices = _counts(reported), config.prices
     if counts is None:
         used = held.as_usage()
@@ -359,7 +362,7 @@ def _counts(reported: Mapping[str, Any] | None) -> _Counts | None:
     output = max(completion or 0, (total or 0) - prompt)
     # DeepSeek reports cached tokens as `prompt_cache_hit_tokens`.
     cached = _detail(reported, "prompt", "cached_tokens", "prompt_cache_hit_tokens")
-    written = _detail(reported, "prompt", "cache_write_tokens", "cache_creation_input_tokens")  # LiteLLM.
+    written = _detail(reported, "prompt", "cache_write_tokens", "cache_creation_input_tokens")
     written_1h = min(_detail(reported, "prompt", "cache_write_1h_tokens"), prompt)
     written = min(max(written, written_1h), prompt)
     reasoning = _detail(reported, "completion", "reasoning_tokens") or output - _either(completion, output)

@@ -13,7 +13,8 @@ from .chat import PARTS, Answer, Request, check_extra_size
 from .errors import OutputLimitReached
 
 PAUSED = "pause_turn"
-CONTINUATIONS_MAX = 10  # Each continuation resends all earlier search results.
+# How often a paused answer is continued. Each time, all earlier search results are sent again.
+CONTINUATIONS_MAX = 10
 
 
 class Continuation:
@@ -34,7 +35,7 @@ class Continuation:
         answer = piece if self._paused is None else _joined(self._paused, piece)
         if answer.finish != PAUSED:
             return answer
-        if answer.tool_calls:  # No endpoint accepts tool calls without their results.
+        if answer.tool_calls:  # Stop here: the answer cannot be sent back until its tool calls have results.
             return replace(answer, finish="tool_calls")
         if self._count >= CONTINUATIONS_MAX:
             raise OutputLimitReached(

@@ -69,7 +69,7 @@ class TieredRates(Rates):
     @model_validator(mode="after")
     def _has_whole_tiers(self) -> Self:
         if any(lower.above >= upper.above for lower, upper in pairwise(self.tiers)):
-            raise ValueError("write tiers in rising order of `above`")
+            raise ValueError("the price tiers are out of order: write tiers in rising order of `above`")
         for name in Rates.model_fields:
             if getattr(self, name) is not None and any(getattr(tier, name) is None for tier in self.tiers):
                 raise ValueError(

@@ -1,10 +1,10 @@
 """The rate limits that vendors announce in the headers of their answers.
 
-    OpenAI, Azure, Groq   x-ratelimit-{limit,remaining,reset}-{requests,tokens}   reset: `2m59.56s`, or seconds
-    Anthropic             anthropic-ratelimit-{requests,[input-,output-]tokens}-{limit,remaining,reset}   reset: RFC 3339
+    OpenAI, Azure and Groq send x-ratelimit-{limit,remaining,reset}-{requests,tokens}, with `reset` as `2m59.56s` or in seconds.
+    Anthropic sends anthropic-ratelimit-{requests,[input-,output-]tokens}-{limit,remaining,reset}, with `reset` in RFC 3339.
 
-`reset` is when the allowance is full again, so the rate can be derived from the three values. No period is assumed, since Groq
-counts requests per day. Azure may send -1. Sources: the rate limit pages of Anthropic and Groq, and openai-dotnet's issue 838.
+`reset` is when `remaining` will be back at `limit`, which gives the refill rate. No fixed period is assumed, since Groq counts
+requests per day. Azure may send -1 as a value. Sources: Anthropic's and Groq's rate limit pages, and openai-dotnet's issue 838.
 """
 
 from __future__ import annotations

@@ -219,7 +219,7 @@ def _kept(items: list[Mapping[str, Any]]) -> dict[str, Any]:
 
 
 def _usage(reported: Any, *, wrote: bool) -> dict[str, Any] | None:
-    """Convert the usage to the chat completions format. Return None if it is missing or implausible."""
+    """Return the usage in the chat completions format, or None if missing or implausible. `wrote` marks a non-empty answer."""
     usage = as_mapping(reported) or {}
     details = as_mapping(usage.get("input_tokens_details")) or {}
     prompt, output = usage.get("input_tokens", -1), usage.get("output_tokens", -1)

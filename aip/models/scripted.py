@@ -119,8 +119,9 @@ class ScriptedModel(AgentType):
 
 
 def scripts_by_name(models: Mapping[str, ScriptedModel]) -> type[Agent]:
-    """Return an agent class that picks its script by the agent's name, since a plan's models with equal settings share one
-    type.
+    """Return an agent class that looks up its script in `models` by the agent's name.
+
+    One class must serve several scripts, since a plan's models with equal settings share one agent type.
     """
 
     class ByName(_Scripted):

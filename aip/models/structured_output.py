@@ -53,7 +53,7 @@ class Output:
                 f"{'.'.join(map(str, issue['loc'])) or 'the value'}: {issue['msg']}"[:PROBLEM_CHARS_MAX]
                 for issue in error.errors()[:PROBLEMS_MAX]
             ]
-        # Callers rely on the schema, and a type may serialize to a different form than it accepts.
+        # A type's serialized form may not fit the schema that callers rely on. In that case, return the model's own value.
         written, differs = parsed(dumped.decode(), self.schema or {})
         return value if differs or _MASK in dumped else written, []
 

@@ -12,7 +12,7 @@ from .errors import PromptTooLong
 CHARS_MIN = 400
 CHARS_MAX = 4_000  # The maximum length of a summary. Every later request includes it.
 ROOM_PART = 4  # A summary takes at most a quarter of a known window.
-# Converts the character limit to a word limit. It is high, since models exceed word limits.
+# Converts a summary's character limit to a word limit. It overstates word length on purpose, since models exceed word limits.
 CHARS_PER_WORD = 10
 CALLS_MAX = 24  # The maximum number of model calls for one summary, including requests that were too long.
 INCOMPLETE = "\n[The summary breaks off here. The rest is missing.]"
@@ -43,4 +43,4 @@ async def summarised(
             pieces.extendleft((piece[len(piece) // 2 :], piece[: len(piece) // 2]))
         if not pieces:
             return summary
-    raise PromptTooLong(f"the texts do not fit into {CALLS_MAX} requests")
+    raise PromptTooLong(f"the summary failed: the texts do not fit into {CALLS_MAX} requests")

@@ -30,7 +30,7 @@ from ..runtime.guard.credential import CAPABILITIES_FORM, PATTERNS_MAX
 from ..runtime.transcripts.transcript import party
 from .input.model_tools import DOC_CHARS_MAX, Found, Reference, chosen
 
-# The maximum depth of children, as in the strict policy. Each level adds two levels of budget accounts.
+# The deepest nesting of child agents, as in AIP's `strict` policy. Each level of children nests two more budget accounts.
 DEPTH_MAX = 4
 # The maximum number of child agents per prompt, the same as in AIP's `strict` policy. Each child may get a sub-budget, and a
 # turn can have at most 256 sub-budgets.
@@ -46,7 +46,7 @@ ASK = "ask"
 
 
 class AskBudget(BaseModel):
-    """The most that an ask may use: its model calls and its children. Its tools spend from the budget of the run."""
+    """The budget for answering one prompt. It covers model calls and child agents; tools spend from the run's budget."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -58,7 +58,7 @@ class AskBudget(BaseModel):
 
 
 class Member(BaseModel):
-    """The terms on which an agent of the plan is delegated to."""
+    """The options of one team member, which is an agent of the plan that an `LLMAgent` may delegate work to."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -130,8 +130,8 @@ class Team:
 
     async def _described(self, ctx: Context, text: str) -> Mapping[str, Any]:
         name, _, capability = text.partition(".")
-        # Request the description from a new instance. The plan's own instance may be this agent, or may be waiting for this
-        # agent, and so could not reply.
+        # Send `aip.describe` to a new instance of the member. The member's existing instance could not reply if it is this very
+        # agent, or is waiting for this agent.
         address = f"{await _type_of(ctx, name)}/{child_key(ctx.run, name, 0, '0' * MARK_CHARS)}"
         try:
             matches = chosen(Reference(name, capability or ASK), await ctx.call(address, "aip.describe"))

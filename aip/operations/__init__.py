@@ -1,4 +1,4 @@
-"""Backups and cluster deployments of a whole platform. Each folder serves one command. Begin with `backup`.
+"""Backups and cluster deployments of a whole platform. Each subpackage below implements the commands next to it.
 
 backup     `aip backup` and `aip restore`
 cluster    `aip cluster`: the files that `ray up`, KubeRay and Kubernetes read

@@ -26,7 +26,8 @@ SHORTENED = "aip.history_shortened"  # A turn has this label if its history lack
 
 
 class Details(msgspec.Struct, frozen=True, omit_defaults=True):
-    number: int = 0  # The turn's position in the log, from 1, or 0 if another turn replaced it.
+    # The turn's position in the chat, from 1. It is 0 if a later turn has replaced this turn.
+    number: int = 0
     at_s: float = 0.0
     work: list[dict[str, Any]] = []  # The turn's tool calls and their results, as chat completions messages.
     state: dict[str, Any] = {}  # The latest state that the agent yielded. Only the last turn has it.

@@ -5,8 +5,8 @@
     {"aip_history": [FIRST, COUNT]}         a model request       COUNT messages of the history, from index FIRST
     {"aip_history": [AT, 1, CHARS, END]}    a model request       message AT cut to CHARS characters, plus the text END
 
-The broker labels a chat turn with the digest of its arguments. References are used only in the transcript of a call with
-exactly these arguments. A message is still recognised as part of the history if a framework has only changed its format. A
+The broker labels a chat turn with the digest of its arguments, and only a call whose arguments match that digest gets
+references in its transcript. A message is recognised as part of the history even if a framework has changed its format. A
 replay need not expand the references, because it compares digests of requests.
 """
 

@@ -138,8 +138,8 @@ class Tool:
         if self.is_effect and isinstance(error, DeadlineExceeded):
             return EffectInDoubt(
                 f"{self.agent}.{self.capability} was cut off, and its outcome is not known: {error.message}",
-                # No unknown outcome is recorded under this id. So the message or task is redelivered once, and then checks what
-                # the effect itself has recorded.
+                # This id matches no effect that awaits a person's decision. So the message or task is redelivered once, and the
+                # repeated call finds out from the effect's own record whether it was performed.
                 doubt=doubt_id(f"{self.agent}.{self.capability}"),
             )
         return error
@@ -206,7 +206,7 @@ def offered(found: Iterable[Found]) -> dict[str, Tool]:
             and "aip-file:" in str(named["files"])
             and schema.get("required") == ["prompt"]
         ):
-            # For the schema of `ask`, omit `files`, because links go into the prompt.
+            # This is the schema of `LLMAgent.ask`. Hide its `files` parameter, since a model puts file links in `prompt`.
             schema = {
                 **schema,
                 "properties": {"prompt": named["prompt"]},

@@ -4,9 +4,9 @@ The tools read the files that user messages and tool results link to, and the do
 agent with `knowledge` already has these tools, so only its calls about a linked file are intercepted here. Other agents are
 offered the tools when a file is linked. `aip/memory/linked_files.py` serves the files.
 
-Reads of linked files are not recorded for replay: a read changes nothing, and a replay uses the model's recorded answers
-whatever a second read returns. Whether a call goes to `knowledge` depends only on the messages, so every attempt decides the
-same way.
+Reads of linked files are not recorded for replay. A read changes nothing, and a replay uses the model's recorded answers even
+if the read returns something else. The messages alone determine whether a call reads a linked file or `knowledge`, so a retry
+makes the same choice.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ from .model_tools import Found, Reference, chosen
 
 SERVERS = "tools."
 START_S_MAX = 60.0  # The time limit for a server to start. It is capped at half of the turn's remaining time.
-SILENT_S_MAX = 5.0  # The time limit for a server that timed out last time.
+SILENT_S_MAX = 5.0  # The shorter wait for the tool list of an MCP server whose previous request timed out.
 # The fields of a tool's description that are recorded for replay. `model_tools.offered` needs only these.
 RECORDED = (
     "doc",
@@ -87,7 +87,7 @@ class ToolList:
             else:
                 tools += chosen(ref, self._described.get(ref.agent or ""))
         for agent, setting in self._folders.items():
-            # Describe it for each prompt, because a plan update may change the skills without restarting the owner.
+            # List the folder's tools anew for each prompt: a plan update may change skills without restarting this agent.
             try:
                 tools += chosen(Reference(agent, ""), await ctx.call(agent, "aip.describe"))
             # Only warn: the agent's class may use an attribute such as `knowledge` for its own purposes.

@@ -43,15 +43,17 @@ Message = dict[str, Any]
 
 # The estimate for text that no endpoint has counted yet. English has about 4, code and CJK about 3.
 BYTES_PER_TOKEN = 3
-BYTES_PER_TOKEN_MAX = 5  # An endpoint that reports fewer tokens may have cut the prompt, as Ollama does.
+# A higher measured ratio is not trusted: the endpoint may have cut the prompt, as Ollama does.
+BYTES_PER_TOKEN_MAX = 5
 ANSWER_PART = 4  # At most a quarter of the window is kept free for the answer.
 FREED_PART = 3  # Each call of `Window.shorten` tries to remove a third of the request.
 # The characters kept of an old result. A short one, such as "refunded", stays complete.
 OLD_RESULT_CHARS = 80
 # The latest tool results are cut to fewer characters than this only when nothing else can be removed.
 LAST_RESULT_CHARS = 1_000
-ROUNDS_KEPT = 10  # This many rounds are kept until the endpoint refuses the request.
-LARGE_PART = 4  # A text that fills a quarter of the window is truncated before any turn is dropped.
+# This many of the latest rounds of tool calls are kept, unless the endpoint refuses the request as too long.
+ROUNDS_KEPT = 10
+LARGE_PART = 4  # A text longer than 1/4 of the context window is truncated before any turn is dropped.
 WINDOW_BYTES_MAX = 4 * 2**20  # The limit for any model, since a message between agents holds at most 8 MiB.
 # The size limit for the full texts that are kept after truncation, so that the model can still read them.
 READABLE_CHARS_MAX = 16 * 2**20
@@ -149,7 +151,7 @@ class Window:
 
     @classmethod
     def of(cls, messages: Sequence[Message], prompt: str, fixed_bytes: int, capped: Container[str]) -> Window:
-        """Build a window from the `messages` of a framework's request.
+        """Build a window from the `messages` of a framework's request. `fixed_bytes` is the size of its tool definitions.
 
         Results of the tools named in `capped` are cut to `RESULT_CHARS_MAX`. Other results stay complete while they fit.
         """
@@ -195,7 +197,7 @@ class Window:
     def read(self, arguments: Mapping[str, Any]) -> str:
         """Return the result of a `READ` tool call: the next page of a truncated text."""
         id, offset = str(arguments.get("id")), arguments.get("offset", 0)
-        # A retried attempt may have a better estimate of the window's size, and so may not have truncated this text.
+        # Also search the uncut messages: a retry replays the model's request for a text that only the first attempt truncated.
         texts = (
             message["content"]
             for message in self.messages(has_lead_in=False)
@@ -375,7 +377,7 @@ def _free(cuts: Iterator[int], needed_bytes: int) -> int:
 
 
 def _share(message: Message, bytes_max: int) -> int:
-    """Return how many characters of the message fit a quarter of `bytes_max`: all, or else a power of two."""
+    """Return how many characters of `message` fit in a quarter of `bytes_max`, rounded down to a power of two unless all fit."""
     text = str(message["content"] or " ")
     chars = bytes_max // LARGE_PART * len(text) // size_bytes(text)
     return len(text) if len(text) <= chars else 1 << max(chars, OLD_RESULT_CHARS).bit_length() - 1

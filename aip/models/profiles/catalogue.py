@@ -63,7 +63,7 @@ def with_listed(config: Mapping[str, Any], now_s: float) -> Json:
         names = [entry.id for entry in _provider(provider.listed_as).models] if provider.listed_as else []
         similar = nearest(name, [other for other in names if other != name])
         raise UsageError(
-            f"{version()} has no prices of text tokens for {config['provider']}:{name}",
+            f"the price list {version()} has no prices of text tokens for {config['provider']}:{name}",
             hint=f"{similar} Otherwise {_FIELDS}" if similar else _FIELDS,
         )
     return {**listed, **config}
@@ -113,8 +113,8 @@ def _is_counted(price: ModelPrice) -> bool:
         return True  # A free model.
     if "input_mtok" not in billed or billed.intersection(_UNCOUNTED):
         return False
-    # A chat model's usage counts picture tokens as text tokens, so accept it only if pictures cost no more. A model without an
-    # output price is an embedding model, which gets only text.
+    # Picture tokens are metered at the text price, so a chat model's prices are usable only if pictures cost no more than text.
+    # A model without an output price is an embedding model, which never gets pictures.
     return "output_mtok" not in billed or _at(price.input_image_mtok or Decimal(0), 0) <= _at(
         price.input_mtok, 0
     )

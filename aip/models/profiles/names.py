@@ -64,7 +64,7 @@ def with_defaults(config: Mapping[str, Any]) -> dict[str, Any]:
         named = {"provider": prefix, "model": name}
     if (provider := PROVIDERS.get(str(named.get("provider") or config.get("provider")))) is not None:
         implied = {"base_url": provider.base_url, "api": provider.api}
-        # A local server sends nothing while it loads a model, so it needs long timeouts.
+        # A provider without an API key is a local server. It needs long timeouts, since it is silent while it loads a model.
         implied |= {"api_key": f"secret:{provider.key}"} if provider.key else SLOW
         thinks = thinks or (reasoning is None and traits_of(name).thinks)
     if thinks:

@@ -58,7 +58,7 @@ _TABLE: tuple[tuple[str, dict[str, Any]], ...] = (
     (r"grok-([4-9]|3-mini|code|build)", {"thinks": True}),
     (r"grok-(?!2|.*non-reasoning)", {"thinks_beyond_limit": True}),
     (r"grok-4-[567]\b", {"thinking_off": None}),
-    # Others
+    # Models of other vendors
     (r"gemini-(2-5|[3-9]|(flash|pro)(-lite)?-latest)", {"thinks": True}),
     (r"deepseek-(r1|flash|v[4-9])|magistral|qwen-?3|qwq|(zai-)?glm-[4-9]|kimi-k[2-9]", {"thinks": True}),
     (r".*(think|(?<!non-)reason)", {"thinks": True}),

@@ -76,7 +76,7 @@ class AnswerReader:
     def usage(self, *, is_whole: bool) -> Mapping[str, Any] | None:
         """Finish reading. Return the final usage in the chat completions format, or None if there is none.
 
-        Clients disconnect after the last event, so a stream may be finished even if `is_whole` is false.
+        `is_whole` means that the body was read to its end. A stream also counts as finished once its last event has arrived.
         """
         if self.failure is not None or not (is_whole or (self._stream and self._stream.done)):
             return None

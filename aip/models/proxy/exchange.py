@@ -51,7 +51,7 @@ class Budget(Protocol):
 
 
 class Reply(Protocol):
-    """The response to the client. Its creator is responsible for ending it."""
+    """The HTTP response that the proxy writes to its client. The code that creates a `Reply` must also close it."""
 
     async def begin(
         self, status: int, headers: Iterable[tuple[bytes, bytes]], *, is_stream: bool

@@ -21,14 +21,17 @@ SHARES = 4  # One call's output may reserve at most a quarter of a budget.
 def output_limits(
     request: ProxyRequest, config: ModelConfig, budget: Mapping[str, int], configured: int | None
 ) -> Iterator[tuple[int, bool]]:
-    """Yield decreasing output limits to try, each with whether the request must be changed to use it."""
+    """Yield pairs of an output token limit to try, highest first, and whether the request must be changed to use it.
+
+    `configured` is the proxy's own output limit for requests that set none.
+    """
     stated, largest = request.output_limit(), traits_of(config.model).output_tokens_max
     unchanged = stated if stated is not None else largest or config.context_tokens
     is_chosen = stated is not None and (largest is None or stated < largest)
     if is_chosen:
         yield stated or 0, False
     elif not configured and not budget.keys() & {"usd_micro", "tokens"} and stated is None:
-        # No limit is sent. This estimate is charged if the call is cut off.
+        # The request is sent without an output limit. This number only estimates the charge if the call is cut off.
         yield config.max_output_tokens, False
         return
 
@@ -41,8 +44,8 @@ def output_limits(
     least = request.thinking_tokens + min(configured or ANSWER_TOKENS, ANSWER_TOKENS)
     usual = max(least, configured or config.max_output_tokens)
     limit = usual if unchanged is None else unchanged
-    # Halve only a real output limit, never the context window: vendors accept neither the window nor half of it as an output
-    # limit.
+    # If `limit` is only the size of the context window, go straight to `usual` instead of halving: vendors refuse even half the
+    # window as an output limit.
     halves = not configured and bool(stated or largest)
     while limit > usual and (configured or not is_a_share(limit)):
         limit = max(usual, limit // 2) if halves else usual

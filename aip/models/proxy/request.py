@@ -26,7 +26,7 @@ from ..profiles.traits import traits_of
 Json = dict[str, Any]
 Api = Literal["chat", "responses", "messages", "embeddings", "free"]
 
-# The API and the capability of each path that takes a POST.
+# For each vendor, maps a POST path to its API format and to the name of the capability that it counts as.
 ROUTES: Mapping[str, Mapping[str, tuple[Api, str]]] = {
     "openai": {
         "/chat/completions": ("chat", "chat"),
@@ -196,7 +196,8 @@ def _parsed(body: bytes) -> Json:
         raise InvalidPayload(
             f"the body is not an object with a `model` of up to {MODEL_CHARS_MAX} characters"
         )
-    if len({name.casefold() for name in document}) < len(document):  # Go's JSON parser ignores case.
+    # A server written in Go would confuse such fields.
+    if len({name.casefold() for name in document}) < len(document):
         raise InvalidPayload("two fields of the body differ only by case")
     for name in document:
         if name not in _READ and name.casefold() in _READ:

@@ -59,7 +59,7 @@ class Upstream:
         self._tls = httpx2.create_ssl_context() if url.scheme == "https" else None
         self._stored: dict[tuple[str, str], int] = {}
         self.config = lru_cache(MODELS_MAX)(self._config)
-        catalogue.find(vendor, "")  # This loads the price data.
+        catalogue.find(vendor, "")  # A dummy lookup loads the price data before the first request.
 
     def _config(self, model: str) -> ModelConfig:
         settings = with_defaults({"provider": self._provider, "model": model, "base_url": self.base_url})
@@ -117,7 +117,8 @@ class Upstream:
 
     async def _send(self, request: ProxyRequest, body: bytes, key: str) -> aiohttp.ClientResponse:
         headers = [header for header in request.headers if header[0] != KEY_HEADER]
-        if key:  # Use the same header as the client did, since Anthropic's clients use either.
+        # Anthropic accepts the key as a bearer token or in `x-api-key`. Use the form that the client used.
+        if key:
             is_bearer = request.vendor == "openai" or len(headers) == len(request.headers)
             headers.append(("authorization", f"Bearer {key}") if is_bearer else (KEY_HEADER, key))
         headers.append(("content-type", "application/json"))
@@ -133,7 +134,7 @@ class Upstream:
         ) as error:
             why = getattr(error, "strerror", None) or type(error).__name__
             raise Unreachable(f"no connection to {self.base_url}: {why}") from None
-        except ValueError:  # The error's text may quote the key.
+        except ValueError:  # Do not pass on this error's text, since it may quote the API key.
             raise Rejected(
                 "a header has a character that HTTP does not allow",
                 hint="does the vendor's key have a line break?",

@@ -128,7 +128,7 @@ class Fallback:
 
     def _is_outage(self, error: AIPError) -> bool:
         if isinstance(error, DeadlineExceeded):
-            # The cost of a timed-out call is unknown here, and so is what remains of its `limit`.
+            # A call with a spending `limit` gets no fallback after a timeout, since it is unknown how much it has spent.
             return self._turn.remaining_s() > 0 and not self._arguments.get("limit")
         return error.code in OUTAGES or isinstance(error, UNANSWERED)
 
@@ -142,7 +142,7 @@ class Fallback:
         except Killed:
             raise
         except AIPError:
-            return []  # The caller gets the original call's error instead.
+            return []  # The fallbacks are unknown, so the caller gets the error of the model call.
         return list(described.get("fallback", ()))
 
     def _next(self) -> str:

@@ -90,7 +90,7 @@ class VendorCall:
         self.queue.leave()
 
     def check_orders(self) -> None:
-        """Raise if a kill order refuses this call. There must be no wait between this check and the request."""
+        """Raise if a kill order refuses this call. Send the request right after this check, with no `await` in between."""
         turn = self._turn
         if (refusal := turn.cell.guard.fence.enters(turn.envelope, turn.cell.clock())) is not None:
             note_refusal(turn.cell.audit, turn.envelope, refusal)

@@ -8,9 +8,9 @@ waiting calls and the vendor's responses. In return it gets its share of two lim
 - `starts` limits how many calls may begin, once the vendor has shown a rate limit. The waiting call with the highest priority,
   in any cell, begins next.
 
-**The rate.** A 429 pauses the gate. At each such pause the vendor's allowance is used up. So the calls accepted between two
-pauses show the vendor's rate limit, whether it counts tokens or requests. The gate continues at that rate and probes for a
-higher one, slowly at first. Rate limit headers slow the gate before any 429.
+**Estimating the rate limit.** A 429 means that the vendor's allowance is used up, and pauses all calls. So the calls accepted
+between two pauses show the vendor's rate limit, whether it counts tokens or requests. The gate continues at that rate and
+probes for a higher one, slowly at first. Rate limit headers slow the gate before any 429.
 
 A configured `concurrency` is never exceeded among live cells, because a slot moves to another cell only after its holder has
 reported it free. Nothing here is journaled. A wrong estimate costs 429s or time, never money.
@@ -79,7 +79,8 @@ class _Holder:
     report: Report
     at: float
     slots: int = 0  # An upper bound on the number of calls that the cell is running at once.
-    starts: int = 0  # How many more calls the rate limit allows the cell. It is told so at its next report.
+    # How many more calls the cell may start under the rate limit. Sent in the reply to its next report.
+    starts: int = 0
     served_at: float = 0.0
 
 
@@ -95,8 +96,8 @@ class _Rate:
         self._is_measured = self._is_pausing = False
         self._accepted = 0.0
         self._busy_s = 0.0  # Seconds with waiting calls since the last pause began.
-        self._span_s = 0.0  # Seconds with waiting calls between the last two pauses.
-        # How long the estimated rate has been tested: in seconds, or in calls if those are fewer.
+        self._span_s = 0.0  # How many seconds calls were waiting between the last two pauses after a 429.
+        # The seconds for which calls have run at the estimated rate. Below one call per second, this advances more slowly.
         self._tried = 0.0
 
     @property
@@ -123,7 +124,8 @@ class _Rate:
         if now - self._told_at > TOLD_S:
             self._told = math.inf
         if self._found == math.inf and not self._is_pausing:
-            self._accepted *= math.exp(-passed_s)  # Decay, to count only about the last second's calls.
+            # Decay the count of accepted calls, so that it covers about 1 s.
+            self._accepted *= math.exp(-passed_s)
         if (per_s := self.per_s) < math.inf:
             self.starts = min(self.starts + open_s * per_s, 1 + 3 * REPORT_S * per_s)
 
@@ -131,7 +133,7 @@ class _Rate:
         """Estimate the vendor's rate limit at the end of a pause, when all 429s that caused the pause have been reported."""
         self._is_measured = self._found < math.inf
         if self._is_measured:
-            # Subtract a second from a long span: a vendor that allows no bursts accumulates no allowance during the pause.
+            # Leave the pause (about 1 s) out of a long interval: a vendor that allows no bursts grants no calls for that time.
             span_s = self._span_s - 1.0 if self._span_s > 4.0 else max(self._span_s, REPORT_S)
             self._found = max(PER_S_MIN, max(1.0, self._accepted) / span_s)
         else:

@@ -36,19 +36,19 @@ BEGUN_MAX = 50_000  # The most tasks and messages whose queue position is rememb
 
 
 class LaneQueue:
-    """This cell's queue of the calls that share one concurrency limit. `news` is its next report to the orchestrator."""
+    """A cell's queue of the model calls that share one concurrency limit. `news` collects the next orchestrator report."""
 
     def __init__(self, lane: Lane, hurry: Callable[[], None]) -> None:
         self.news = Report(lane)
         self.calls = 0
         self.used_at = self._now()
         self.paused_until = -math.inf
-        self.quickest = math.inf  # The smallest fraction of its timeout that an answer has taken.
+        self.quickest = math.inf  # The lowest ratio of response time to timeout seen so far.
         self.overloaded_at = -math.inf
         self.refusing_since = math.inf
         # The time of the last 429, and a marker of the call that got it. Cleared when a later request succeeds.
         self.last_refusal: tuple[float, object] | None = None
-        self.tolerance = 0.0  # How many more 429s may delay only their own call, rather than pause all calls.
+        self.tolerance = 0.0  # The number of further 429s that are tolerated without pausing the whole queue.
         # For each task or message that has begun, the queue position of its first model call.
         self.begun: OrderedDict[str, Place] = OrderedDict()
         self._hurry = hurry
@@ -78,9 +78,7 @@ class LaneQueue:
 
     @property
     def crowding(self) -> float:
-        """The factor by which polling intervals are stretched, so that many waiting calls cost no more than a few hundred
-        would.
-        """
+        """The factor by which waiting calls lengthen their polling intervals, so that the total polling stays bounded."""
         return 1 + self.calls / 200
 
     @property
@@ -90,7 +88,7 @@ class LaneQueue:
     def place(self, rank: int, run: str, work: str) -> Place:
         """Return the queue position for a call of `work`, which identifies a task or message.
 
-        If `work` has made a call before, it keeps that position, at priority `rank`. Otherwise it gets the lower `rank + 1`.
+        If `work` has called before, it keeps its position, at priority `rank`. New work gets `rank + 1`, which is served later.
         """
         if (first := self.begun.get(work)) is not None:
             return rank, first[1], first[2]
@@ -178,7 +176,8 @@ class LaneQueue:
 
     def adopt(self, share: Share) -> None:
         if self.running <= share.slots <= self._slots // 2 < self._slots:
-            self._hurry()  # Report soon: this cell's share was halved, so another cell is waiting for it.
+            # Another cell is waiting for the slots that this cell has just lost, so report them free soon.
+            self._hurry()
         self._slots = min(share.slots, self._slots_max)
         # If a 429 has paused the queue since the last report, the rate limit in `share` is out of date.
         if self.news.pause_s is None:
@@ -189,7 +188,7 @@ class LaneQueue:
 class VendorQueues:
     """All of one cell's queues for calls to model vendors.
 
-    `gates` sends reports to the orchestrator's limiters. Without it, as in tests, limiters in this process are used.
+    `gates` is the function that sends reports to the orchestrator's rate limiters. Tests omit it, and get local limiters.
     """
 
     def __init__(self, tasks: Tasks, gates: Gates | None = None) -> None:
@@ -217,7 +216,8 @@ class VendorQueues:
             queue.used_at = asyncio.get_running_loop().time()
 
     async def _keep_reporting(self) -> None:
-        last: list[Report] = []  # Final reports are resent until delivered, since they free slots.
+        # The final reports of closed queues. They free slots, so they are resent until delivered.
+        last: list[Report] = []
         try:
             while self._lanes or last:
                 self._due.clear()

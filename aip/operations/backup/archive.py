@@ -31,7 +31,7 @@ FORMAT = 2  # Format 1 did not include agents' files.
 HEAD, HOME, CONTENTS, CHECKSUM = "backup.json", "home/", "contents.json", "sha256"
 COMPRESSION_LEVEL = 1  # The fastest level, since a backup shares the processors with a running platform.
 CHUNK_BYTES = 2**20
-PATH_BYTES_MAX = 4_096  # Linux's limit on the length of a path. The next constant is its limit for a name.
+PATH_BYTES_MAX = 4_096  # Linux's limit on the length of a path.
 NAME_BYTES_MAX = 255
 DEPTH_MAX = 200  # Limits the depth, because folders are moved and removed recursively.
 HEAD_BYTES_MAX = 64 * 2**10
@@ -120,7 +120,7 @@ class ArchiveReader:
 
     def __init__(self, file: BinaryIO, name: str) -> None:
         self._name = name
-        is_packed = file.read(len(_GZIP_MAGIC)) == _GZIP_MAGIC  # Some programs decompress their downloads.
+        is_packed = file.read(len(_GZIP_MAGIC)) == _GZIP_MAGIC  # A browser may have unzipped the backup.
         file.seek(0)
         self._file = gzip.GzipFile(fileobj=file) if is_packed else file
         self._digest = hashlib.sha256()
@@ -195,7 +195,9 @@ class ArchiveReader:
         header = self._block()
         if header.type == tarfile.GNUTYPE_LONGNAME:
             if header.size > PATH_BYTES_MAX:
-                raise self.damaged(f"a member's name has {header.size} bytes, limit {PATH_BYTES_MAX}")
+                raise self.damaged(
+                    f"a member's name is too long: {header.size} bytes, limit {PATH_BYTES_MAX}"
+                )
             name = b"".join(self.chunks()).removesuffix(b"\0").decode(*_TEXT)
             header = self._block()
             header.name = name.removesuffix("/") if header.isdir() else name

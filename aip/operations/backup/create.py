@@ -37,7 +37,8 @@ def back_up(
 ) -> Report:
     """Write a backup to a stream, or atomically and durably to a file. With `force` an existing file is replaced.
 
-    Raises `UsageError`, `NotFound`, `DiskFull` and `Unavailable`.
+    `with_keys` includes private keys and secrets, and `with_data` the files that agents write themselves. Raises `UsageError`,
+    `NotFound`, `DiskFull` and `Unavailable`.
     """
     with disk_errors("the backup"):
         _check_home(home)

@@ -51,7 +51,7 @@ class Drill:
 
 
 def drill(path: Path, by: str, on_progress: Callable[[str], None]) -> Drill:
-    """Restore a backup into a temporary folder, start it and report its contents. Errors of either step propagate."""
+    """Restore a backup into a temporary folder, start a platform on it, and report its contents. `by` names the operator."""
     with tempfile.TemporaryDirectory(prefix="aip-drill-") as folder:
         home = Home(Path(folder) / "home")
         report = restore(home, path, by, hold=True, is_drill=True)
@@ -60,7 +60,7 @@ def drill(path: Path, by: str, on_progress: Callable[[str], None]) -> Drill:
         try:
             with closing(connect(home, start=True, on_progress=on_progress)) as platform:
                 rows, runs = platform.approvals(all=True, kinds=[RESTORED]), platform.runs()
-                # Wait until the store of agents' state has read its journal.
+                # This call returns only after the agents' state store has loaded its journal, which is part of the start time.
                 platform.get(platform.shard.standing())
                 schedules = len(platform.schedules())
             start_s = time.monotonic() - began_s

@@ -64,7 +64,7 @@ class LoggedEffect(NamedTuple):
     run: str
     work: tuple[str, ...]
     is_done: bool
-    # Whether the effect's key is readable. If its arguments are masked, this needs the person's encryption key.
+    # Whether the idempotency key is readable. A key with personal arguments is masked unless the entry could be decrypted.
     has_key: bool
 
 
@@ -232,14 +232,14 @@ class NewerLog:
     def _may_run_again(self, work: str) -> bool:
         """Return whether the message or run `work` can safely run again.
 
-        It must have performed no effect, must neither be nor have received an outside event, and must not have been stopped.
+        That is unsafe if it has performed an effect, was stopped, is an external event, or has received such an event.
         """
         marked = self._effects_of, self.claims, self._claimers
         stopped = self.cancelled_runs, self.paused_runs, self.unsuccessful_runs
         return self.states.get(work) not in STOPPED and not any(work in ids for ids in (*marked, *stopped))
 
     def _caused_by(self, work: str, held: Container[str]) -> dict[str, None]:
-        """Return the ids of all work that this work caused after the backup, directly or indirectly."""
+        """Return the ids of the messages and runs that `work` caused after the backup, even indirectly. Skip those in `held`."""
         caused, unvisited = dict[str, None](), [work]
         while unvisited:
             new = [id for id in self.caused.get(unvisited.pop(), ()) if id not in caused and id not in held]

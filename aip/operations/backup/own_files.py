@@ -62,9 +62,9 @@ class OwnFiles:
             return copy
 
     def is_unchanged(self, path: str) -> bool:
-        """Return whether a locked database equals its copy.
+        """Return whether the locked database at `path` still has the same bytes as its copy.
 
-        The notification of a change made before the lock can arrive after the copy.
+        The bytes are compared because an inotify event may arrive late, for a change that the copy already includes.
         """
         held = self._held.get(path)
         if held is None or held.copy.closed or not _is_at(path, held.file):

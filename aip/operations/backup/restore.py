@@ -1,9 +1,9 @@
 """Restores a backup into a data directory that has no data yet.
 
-    1  verify     the whole file is read and checked; nothing is written
-    2  unpack     into `.restoring/` inside the data directory, which may be a separate volume. That folder blocks any start
-    3  prepare    the unpacked audit log is verified, and gets the entry `home.restored`
-    4  move       the paths are listed in `.restoring/moves.json`, moved into place and synced; then `.restoring/` is removed
+    1. Verify: read and check the whole file, without writing anything.
+    2. Unpack into `.restoring/` inside the data directory, which may be its own volume. No platform starts while it exists.
+    3. Prepare: verify the unpacked audit log, and append the entry `home.restored`.
+    4. Move: list the paths in `.restoring/moves.json`, move them into place, sync them, and remove `.restoring/`.
 
 A failed restore undoes its moves and removes what it created. After `kill -9` or a power cut, the next restore does that.
 Existing settings, keys, secrets and agents' folders take precedence over those in the backup. Restored files are accessible
@@ -72,9 +72,9 @@ def restore(
     hold: bool | None = None,
     is_drill: bool = False,
 ) -> Report:
-    """Restore a backup, or only verify it with `dry_run`.
+    """Restore the backup at `path` into `home`, or only verify it with `dry_run`. `by` names the operator for the audit log.
 
-    By default, work is held unless the platform was stopped at the backup.
+    With `hold`, unfinished messages and runs wait for an operator. That is the default, except for a stopped platform's backup.
 
     Raises `Corrupt`, `FromLater`, `UsageError`, `NotFound`, `HomeKeyNeeded`, `DiskFull` and `Unavailable`.
     """
@@ -240,7 +240,7 @@ def _refuse_later(staged: Home, backup: Path) -> None:
 
 
 def _keep_own_folders(home: Home, staged: Home) -> list[str]:
-    """Drop staged agent folders that already exist, since mixing a database with another database's log would corrupt it."""
+    """Do not restore agent folders that `home` already has, since mixed files could corrupt a database. Return their paths."""
     folders = (path.relative_to(staged.root) for path in stores.DATA.at(staged).glob("*/*/"))
     kept = sorted(folder for folder in folders if any(_files_in(home.root / folder)))
     for folder in kept:
@@ -250,7 +250,7 @@ def _keep_own_folders(home: Home, staged: Home) -> list[str]:
 
 def _prepare(home: Home, staged: Home, found: _Verified, report: Report, by: str, is_drill: bool) -> Report:
     warnings = keys_elsewhere(staged)
-    with suppress(AIPError):  # Invalid settings are reported when the platform starts.
+    with suppress(AIPError):  # Ignore invalid settings here; the platform reports them when it starts.
         if folder := folder_of(home) or folder_of(staged):
             warnings.append(f"if the original still runs, change `consensus.folder`: its nodes use {folder}")
     if stores.LABELS.at(staged).is_dir():
@@ -266,7 +266,7 @@ def _prepare(home: Home, staged: Home, found: _Verified, report: Report, by: str
             f"bring the keys and secrets that {stores.TO_BRING.at(home)} lists before the first start"
         )
     problems = audit_problems(staged)
-    # The `Restore` record is needed only if the backup may have runs or messages, or if a Kubernetes pod is waiting for it.
+    # Record the restore only if the backup may have runs or messages to put on hold, or a Kubernetes pod waits for this record.
     if stores.ORCHESTRATOR.at(staged).is_dir() or IN_POD in os.environ:
         _write_record(
             staged, found.contents, is_held=report.is_held, is_intact=not problems, is_drill=is_drill
@@ -283,7 +283,7 @@ def _prepare(home: Home, staged: Home, found: _Verified, report: Report, by: str
 def _write_record(
     staged: Home, contents: Contents, *, is_held: bool, is_intact: bool, is_drill: bool
 ) -> None:
-    """Write the `Restore` record that makes the platform hold restored work. Work held by an earlier restore stays held."""
+    """Write the `Restore` record. With `is_held`, restored work waits for an operator, as does work still held from before."""
     restored_at_s, log = max(contents.taken_at_s, time.time()), log_path(staged.audit)
     index = last_index(log) if is_intact and is_log(log) else None
     last = None if index is None else next(entries(staged.audit, index), None)
@@ -308,8 +308,8 @@ def _enter_restore(home: Home, staged: Home, found: _Verified, by: str) -> list[
     except HomeKeyNeeded as error:
         if not has_key:  # Without the key, the platform could not continue the audit log when it starts.
             raise HomeKeyNeeded(
-                f"the backup lacks {AUDIT_KEY}, and a new one cannot be encrypted: {error.message}",
-                hint=f"provide that key, or copy {AUDIT_KEY} into {home.root} first",
+                f"the backup lacks {AUDIT_KEY}, and a new audit key cannot be encrypted: {error.message}",
+                hint=f"provide the encryption key, or copy {AUDIT_KEY} into {home.root} first",
             ) from None
         return ["the audit log has no entry about this restore, since its key could not be decrypted"]
     except UsageError:

@@ -102,7 +102,7 @@ class Settler:
             return
         with ProjectStore(home).changed(record) as page:
             for id in log.revoked_keys:
-                # An unknown key was issued after the backup, or is an agent's credential.
+                # Skip an access key that the backup lacks: it was issued later, or is an agent's credential.
                 if (key := page.keys.get(id)) is None:
                     self._not_repeated["credential.revoked"] += 1
                 elif not key.revoked_at:
@@ -125,9 +125,9 @@ class Settler:
         return result
 
     def settle(self, platform: Platform) -> Settlement:
-        """Apply the log's effects, spending, erasures and schedule changes, then its verdicts on held work.
+        """Apply the logged effects, spending, erasures and schedule changes.
 
-        Call `restrict` first.
+        Then release, resolve or cancel the messages and runs on hold, where the log allows it. Call `restrict` first.
         """
         self._enter_effects(platform)
         sums = [(ends_s, name, amount) for (ends_s, name), amount in self._log.sums.items()]
@@ -164,7 +164,7 @@ class Settler:
 
     def _verdicts(self, platform: Platform) -> list[tuple[ApprovalRow, Verdict]]:
         rows = platform.approvals(all=True, kinds=[RESTORED])
-        # True marks a repeating timer: only it has a name.
+        # Map the id of each item on hold to whether it is a repeating timer. Only such timers have a name.
         held = {work_of(row): bool(row["name"]) for row in rows}
         verdicts = {work: self._log.verdict(work, held, repeats=repeats) for work, repeats in held.items()}
         # If a child run is not released, hold its parent run too. Otherwise the parent would see the child as failed, and might

@@ -147,7 +147,7 @@ class Snapshot:
     def take(self) -> Taken:
         """Take the snapshot. Raises `OSError`, or `Unavailable` if the files never stop changing."""
         self._scan("", is_busy=False)
-        # From here on, every changed file counts as recent, whatever its timestamp.
+        # After the first scan, no changed file counts as old enough to be copied at once, whatever its timestamp.
         self._old_before_s = -math.inf
         deadline_s = time.monotonic() + SETTLE_WITHIN_S
         while True:
@@ -226,7 +226,7 @@ class Snapshot:
             self._pin(path)
 
     def _scan(self, folder: str, *, is_busy: bool) -> None:
-        # Treat a folder that is already watched as busy, so that the limit on watches cannot mark it as unwatched.
+        # `is_busy` bypasses the limit on inotify watches. Set it for an already watched folder, so that it stays watched.
         is_busy |= folder in self._stamps and folder not in self._unwatched
         try:
             # Watch before listing, so that a file created in between is either listed or reported by an event.
@@ -333,7 +333,7 @@ class Snapshot:
         with pin.file:
             self._sink.add_file(path, pin.size_bytes, pin.changed_s, chunks())
         self._copied.add(path)
-        # The writer truncated an incomplete last record. The file's next copy will replace this copy.
+        # The file shrank during the copy, as when its writer removes an incomplete last record. Mark it to be copied again.
         if not is_whole:
             self._changed[path] = None
         return is_whole

@@ -67,7 +67,7 @@ def own_addresses() -> tuple[str, ...]:
 def _is_address(text: str) -> bool:
     try:
         ipaddress.ip_address(text)
-    except ValueError:  # The text may be a MAC address.
+    except ValueError:  # A network interface also lists its MAC address, which is not an IP address.
         return False
     return True
 

@@ -48,12 +48,13 @@ TLS_VOLUME, TLS_FOLDER = "ray-tls", "/etc/ray/tls"
 GCS_VOLUME, GCS_FOLDER = "gcs-storage", "/data/gcs"
 MANAGERS = ("ray.io/kuberay-operator", "kueue.x-k8s.io/multikueue")
 
-# k8s.io/apimachinery/pkg/util/validation
+# These name patterns follow Kubernetes' own, in k8s.io/apimachinery/pkg/util/validation.
 _LABEL_1035 = re.compile(r"[a-z]([-a-z0-9]{0,61}[a-z0-9])?")
 _LABEL_1123 = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
 _NAME = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?")
 _SUBDOMAIN = re.compile(r"(?=.{1,253}$)[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*")
-_VERSION = re.compile(r"\s*v?(\d+)\.(\d+)")  # Like ParseGeneric in pkg/util/version, this ignores the rest.
+# Like Kubernetes' ParseGeneric, this ignores text after the version.
+_VERSION = re.compile(r"\s*v?(\d+)\.(\d+)")
 
 
 def problems(document: Json, gates: Gates = GATES) -> Iterator[str]:
@@ -548,7 +549,7 @@ def _is_mapping(text: str) -> bool:
         return False
 
 
-# Accessors that tolerate any value, since a definition may leave types open.
+# The helpers below accept values of any type, since a CustomResourceDefinition may not constrain a field's type.
 
 
 def _without_nulls(value: Any) -> Any:

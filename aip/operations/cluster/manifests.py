@@ -27,7 +27,8 @@ from .spec import ClusterSpec, Provider
 
 Json = Mapping[str, Any]
 LINE_CHARS = 110
-OPERATOR = "Deployment"  # The kind by which KubeRay's operator is recognised among the definitions.
+# A resource of this Kubernetes kind, passed along with the CRDs, is taken to be KubeRay's operator.
+OPERATOR = "Deployment"
 # Prefer the faster C loader, since each of KubeRay's CustomResourceDefinitions is a megabyte of YAML.
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 

@@ -30,9 +30,9 @@ SILENCE = {
     "RAY_health_check_period_ms": "2000",
     "RAY_health_check_failure_threshold": "4",
 }
-# Without this, Prometheus would need Ray's token, which allows running code on every node, and would send it without TLS.
+# Serve metrics without authentication, or Prometheus would send Ray's token unencrypted. That token can run code on any node.
 OPEN_METRICS = {"RAY_AUTH_SKIP_METRICS": "1"}
-# By default Ray's control store remembers 100,000 dead actors and workers, and each run adds one.
+# Limit the dead actors and workers that Ray remembers, to save memory. The default is 100,000, and each run adds one.
 ENDED_KEPT = {
     "RAY_maximum_gcs_destroyed_actor_cached_count": "100",
     "RAY_maximum_gcs_dead_worker_cached_count": "100",

@@ -81,9 +81,9 @@ def document(spec: ClusterSpec) -> dict[str, Any]:
 def _autoscaled_hosts(spec: ClusterSpec, found: dict[str, Any], least: int, most: int) -> dict[str, Any]:
     """Return the settings that let Ray add existing hosts when agents need them, and release them afterwards.
 
-    By default Ray gives all hosts one node type without resources, so demand for slots would never start a host. Ray accepts
-    other types only in a file that also has its own type. It treats such a file as complete, and so neither adds defaults nor
-    merges commands.
+    By default Ray gives all hosts one node type without resources, so waiting agents would never make it start a host. Ray
+    accepts a custom node type only if the file also defines the built-in `HOST_TYPE`. Ray then adds no defaults and does not
+    merge the lists of setup commands, so both are done here.
     """
     agents = {
         "resources": node.worker_resources(spec.workers.slots),
@@ -191,11 +191,11 @@ FAMILIES = (38, 40)
 def seccomp_profile() -> str:
     """Return the seccomp profile of AIP's container as one line of JSON, for Docker, podman, containerd and CRI-O.
 
-    `isolation: container` unshares namespaces and builds its own root in them. Docker's profile and Kubernetes'
-    `RuntimeDefault` allow that only to administrators. This profile is a denylist instead: the calls that Docker refuses,
-    without the five in `SANDBOX`. It also allows calls of later kernels, and `clone` with new namespaces, which adds nothing to
-    `unshare`; and it refuses `chroot` and `personality`, which AIP does not need. Programs of another architecture are killed.
-    Source: moby/profiles `seccomp/default.json`, `apparmor/template.go`.
+    AIP's sandbox (`isolation: container`) creates namespaces and its own root file system. The default profiles of Docker and
+    Kubernetes allow that only to administrators. So this profile denies the system calls that Docker denies, except the five in
+    `SANDBOX`. Unlike Docker's, it allows calls added by later kernels, and `clone` with new namespaces, which is no more
+    powerful than `unshare`. It also denies `chroot` and `personality`, which AIP does not need. Programs of another
+    architecture are killed. Source: moby/profiles `seccomp/default.json`, `apparmor/template.go`.
 
     This profile confines AIP's own code. A sandboxed agent has its own filter, which is an allowlist.
     """

@@ -69,7 +69,7 @@ class Hosts(_Part):
 
 
 class ClusterSpec(_Part):
-    """The settings in `cluster.yaml`. `fits` checks that the provider's required fields are set."""
+    """The settings in `cluster.yaml`. Which fields are required depends on the `provider`."""
 
     name: str = Field("aip", pattern=NAME)
     provider: Provider
@@ -128,7 +128,7 @@ class ClusterSpec(_Part):
             raise ValueError("say where AIP is on the nodes: set exactly one of `image` and `environment`")
         if self.tls and self.provider is Provider.KUBERAY:
             raise ValueError(
-                "`tls` is not allowed: KubeRay makes certificates itself: use `tlsOptions` and its feature gate RayClusterMTLS"
+                "`tls` is not allowed, since KubeRay makes certificates itself: use `tlsOptions` and feature gate RayClusterMTLS"
             )
         if self.replicas != 1:
             self._check_replicas()
@@ -158,7 +158,7 @@ class ClusterSpec(_Part):
     def hosts_in_use(self, hosts: Hosts) -> tuple[int, int]:
         """Return the minimum and maximum number of listed hosts that run a worker. Without `workers.min` they are equal."""
         count = len(hosts.workers) + len(hosts.edge)
-        if hosts.edge:  # Ray uses any free host for a node, regardless of its kind.
+        if hosts.edge:  # Start all hosts, since Ray's autoscaler cannot tell edge hosts from the others.
             return count, count
         most = min(self.workers.max or count, count) if self.is_given("workers.max") else count
         return min(self.workers.min, most) if self.is_given("workers.min") else most, most

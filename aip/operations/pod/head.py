@@ -110,7 +110,7 @@ def _serve(start: Start, platform: Platform, mounted: MountedFiles) -> None:
                     mounted.copy(record)
                 except (AIPError, OSError) as error:
                     say(f"{start.mounted} is not copied yet: {text_of(error)}")
-                # The supervisor reacts if reports are missing for long.
+                # A status report that fails is skipped. The supervisor gives up the head role if none arrives for long.
                 with suppress(TimeoutError, AIPError):
                     listening.result(REPORT_EVERY_S)
                     report = report_of(

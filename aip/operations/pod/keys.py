@@ -66,7 +66,9 @@ class KeySecret:
             return
         secret = await self._api.get(SECRETS, self._name)
         if _data(secret).get(TOKEN, self._token.encode()) != self._token.encode():
-            raise PlatformUnavailable(f"the Secret {self._name} belongs to another head", hint="")
+            raise PlatformUnavailable(
+                f"this pod was replaced: the Secret {self._name} belongs to another head", hint=""
+            )
         fitting = _fitting(files)
         await self._replace(secret, FILES, msgspec.msgpack.encode(fitting))
         self._stored = files
@@ -82,7 +84,9 @@ class KeySecret:
             name: base64.b64encode(raw).decode() for name, raw in changed.items()
         }
         if await self._api.replace(SECRETS, secret | {"data": data}) is None:
-            raise PlatformUnavailable(f"another writer has changed the Secret {self._name}", hint="")
+            raise PlatformUnavailable(
+                f"write conflict: another writer has changed the Secret {self._name}", hint=""
+            )
 
 
 def _data(secret: Json) -> dict[str, bytes]:

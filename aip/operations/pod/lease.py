@@ -46,7 +46,8 @@ class Lease:
         self._stored: Json = {}
         self._unchanged_since_s: float | None = None
         self._own_term = ""
-        self._first_term: str | None = None  # The `Notes.term` in the Lease when this process first read it.
+        # The id of the leadership term that this process first saw in the Lease.
+        self._first_term: str | None = None
         # The notes last read or, while this pod holds the Lease, the notes to write next.
         self.notes = Notes()
 
@@ -101,13 +102,13 @@ class Lease:
         if self._first_term is None:
             self._first_term = notes.term
         if self.is_held and (notes.term == self._own_term or not (notes.term or self.holder)):
-            # If the Lease was deleted and recreated, the holder reclaims it, unless another pod is faster.
+            # Keep this pod's notes, even if the Lease was recreated empty: the next renewal reclaims it if it is still free.
             return
         self.notes = notes
 
     def _is_free(self) -> bool:
-        # The Lease is also free if this pod has held it since before this process started. Kubernetes runs one container per
-        # pod name, so the process that took the Lease has exited.
+        # The Lease is also free if an earlier process of this pod took it. That process must have exited, since Kubernetes runs
+        # only one container per pod name.
         if not self.holder or (self.holder == self._pod and self.notes.term == self._first_term):
             return True
         duration_s = self._spec.get("leaseDurationSeconds") or DURATION_S
@@ -115,8 +116,8 @@ class Lease:
 
     async def _take(self) -> None:
         self._own_term = os.urandom(8).hex()
-        # Clear `writer` unless it is this pod. Any other new head first restores from the replicas, which invalidates the
-        # previous head's local data even if the restore fails.
+        # `writer` names the pod whose local data is current. Clear it if it names another pod: this pod will restore from the
+        # replicas, and even a failed restore makes the other pod's data stale.
         notes = Notes(self.notes.group, self._pod if self.notes.writer == self._pod else "", self._own_term)
         transitions = self._spec.get("leaseTransitions", -1) + 1
         if await self._write(notes, self._pod, acquireTime=_now(), leaseTransitions=transitions):

@@ -33,7 +33,7 @@ class MountedFiles:
         self._refused: set[str] = set()
 
     def copy(self, record: Record | None = None) -> None:
-        """Copy the files that have changed. The file of projects and access keys is skipped without `record`, which audits it."""
+        """Copy the mounted files that have changed. Access keys are copied only if `record`, an audit log callback, is given."""
         path = stores.MOUNTED.at(self._home)
         copied = msgspec.json.decode(path.read_bytes(), type=dict[str, str]) if path.exists() else {}
         for name in (*SETTINGS, PurePath(stores.PROJECTS.path).name):

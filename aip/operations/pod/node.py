@@ -16,7 +16,7 @@ from aip.actors.records.platform import PlatformRecord, nodes_of, write_private
 from ...storage.settings import Home
 from ..cluster.node import PORT, SILENCE
 
-# The time for the node's agents to move. Its Raft member never exits, so Ray always waits this long.
+# The time for a stopping node's agents to move away. Ray always waits all of it, since the node's Raft process never exits.
 DRAIN_S = 20
 END_S = 5  # The extra seconds that Ray gets to exit after `DRAIN_S`.
 
@@ -31,7 +31,7 @@ class Node:
         self._scratch = Home.find(folder)
         write_private(self._scratch.root / "token", token.encode())
         options = LaunchOptions(slots_per_node=slots, ray_environment=SILENCE)
-        # Use the same node number as the head, 0. The replica's folder is named after it, and must not change with the role.
+        # A pod has node number 0 both as head and as node, because its replica's folder is named after that number.
         environment = {NODE_NUMBER: "0", "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": str(DRAIN_S)}
         self._process, self._node = local_nodes.begin(self._record, options, environment=environment)
 

@@ -43,7 +43,8 @@ LEASE_EVERY_S = 1.0
 LOOK_EVERY_S = 0.2
 KEYS_EVERY_S = 5.0  # How often a node fetches the keys. The head stores a change within a second.
 REST_S = 5.0  # The pause after failing as the head, which lets another pod try.
-NEWCOMER_S = 30.0  # A pod with a new volume waits this long, since other pods can take over faster.
+# A pod without a replica waits this long before taking the Lease: pods with one take over faster.
+NEWCOMER_S = 30.0
 # A head resigns after this long without a majority, since it may be cut off from the network or run an old version.
 NO_MAJORITY_S = 30.0
 # The timeout for each step of a start, since a restore that loses a Raft member would wait forever.
@@ -72,7 +73,9 @@ class Pod:
                 f"{self.ip[:80]!r} is not an IPv4 address", hint="pods need an IPv4 network"
             ) from None
         if self.port in (GATEWAY_PORT, RAY_PORT):
-            raise UsageError(f"the head needs port {self.port} itself", hint="choose another --port")
+            raise UsageError(
+                f"--port is reserved: the head needs port {self.port} itself", hint="choose another --port"
+            )
 
 
 def run(pod: Pod) -> None:
@@ -98,7 +101,7 @@ class Supervisor:
         self._versions = versions_here()
         self._writing = asyncio.Lock()  # Serialises writes to the Lease.
         self._is_ending = False
-        # Whether this pod forwards requests. It stays true, so that a rollout can proceed.
+        # Whether this pod forwards requests. It is never reset, since an unready pod would stall a Kubernetes rollout.
         self._has_joined = False
         self._resting_until_s = 0.0
         self._new_until_s = 0.0 if self._has_replica() else time.monotonic() + NEWCOMER_S
@@ -189,7 +192,7 @@ class Supervisor:
             await self._attempt("Lease", self._lease.release())
 
     def _note_members(self, own: str, notes: Notes) -> None:
-        """Start forwarding requests once this pod's replica, on the node `own`, has caught up, or enough other replicas have."""
+        """Start forwarding requests once the replica on this pod's node, named `own`, has caught up, or enough others have."""
         is_settled = own in notes.members or len(notes.members) >= REPLICAS
         if own and notes.is_serving and is_settled and not self._has_joined:
             self._has_joined = True
@@ -209,7 +212,7 @@ class Supervisor:
                 *(sys.executable, "-P", "-m", "aip.operations.pod.head"),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
-                # Use a process group, so that a restore subprocess is killed with it.
+                # Give the head its own process group, so that killing the group also kills a running restore subprocess.
                 start_new_session=True,
             )
         return self._standby
@@ -217,7 +220,8 @@ class Supervisor:
     async def _lead(self) -> None:
         say(f"this pod holds the Lease {self._pod.lease}, and is the head")
         if not await self._attempt("head", self._run_head()) or not self._is_ending:
-            self._lease.note(writer="")  # The local data may be at fault, so force a restore next time.
+            # This pod's data may have caused the failure, so the next head must restore.
+            self._lease.note(writer="")
         await self._release()
 
     async def _run_head(self) -> None:
@@ -255,7 +259,7 @@ class Supervisor:
                 if not has_started and line.isspace():
                     deadline_s = time.monotonic() + STEP_WITHIN_S
                 report = msgspec.json.decode(line, type=Report)
-            # No report arrived, or the line only marks a step of the start.
+            # Keep waiting after a timeout, or after an empty line, which only signals progress during startup.
             except (TimeoutError, msgspec.DecodeError):
                 continue
             if report.has_majority:
