@@ -47,7 +47,7 @@ from .run_tasks import TaskRun
 IDEMPOTENCY_KEY_CHARS_MAX = 512
 # A file name must be a single path segment, so that no file escapes its folder.
 FILE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_. +-]{0,199}\Z")
-# A run measures its work in expression steps. Starting an attempt counts as 100 steps, plus one per 16 bytes of arguments.
+# A run measures its work in expression evaluation steps. Starting an attempt counts as 100, plus 1 per 16 bytes of arguments.
 START_STEPS, STEP_BYTES = 100, 16
 
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
@@ -114,7 +114,10 @@ class Scopes:
         return base
 
     def unit(self, task: TaskRun, unit: int, attempt: int) -> dict[str, Any]:
-        """Return the expression variables for an attempt. In a `for_each`, `unit` determines `item` and `index`."""
+        """Return the expression variables for an attempt.
+
+        In a `for_each`, `unit` is the call's number, which determines `item` and `index`.
+        """
         base = self.base(task)
         if attempt > 1:
             base = {**base, "run": {**base["run"], "attempt": attempt}}
@@ -166,7 +169,7 @@ class Scopes:
         }
         return seen
 
-    # What attempts are given
+    # The inputs of an attempt
 
     def arguments(self, task: TaskRun, unit: int, attempt: int) -> tuple[Any, str, bytes]:
         """Return an attempt's arguments, its idempotency key, and the hash of the arguments. Raises `AIPError`.
@@ -178,7 +181,7 @@ class Scopes:
             original = self.arguments(self._run.tasks[work.task], work.unit, work.number)
             if original[2] != work.arguments_sha256:
                 raise Corrupt(
-                    f"the arguments of {task.name} differ from those recorded for the attempt that it cleans up"
+                    f"the arguments of clean-up task {task.name} differ from those recorded for the original attempt"
                 )
             return original
         scope = self.unit(task, unit, attempt)
@@ -259,7 +262,7 @@ class Scopes:
         decisions: list[dict[str, Any] | None] = []
         for item, tally in enumerate(task.votes.tallies):
             assert tally is not None, f"task {task.name} has succeeded without a tally of item {item}"
-            # A vote without a decision fails. If its task succeeded anyway, `allow_failures` tolerated the failure.
+            # An item's vote can be undecided although the task succeeded, if `allow_failures` tolerated that failure.
             undecided = tally.decision is None
             decisions.append(None if undecided else vote.output(tally, self.answers(task, item), rule))
         return decisions
@@ -313,7 +316,7 @@ def _templates(task: TaskRun) -> list[Template]:
 
 
 def _with_text_keys(value: Any) -> Any:
-    """Convert all keys to strings, since agents may return a `dict[int, str]` and only strings can be sorted for the hash."""
+    """Convert all dict keys to strings. Values are hashed with sorted keys, and that sorting fails for other key types."""
     if isinstance(value, dict):
         return {
             key if isinstance(key, str) else f"{type(key).__name__} {key!r}": _with_text_keys(item)
@@ -323,5 +326,5 @@ def _with_text_keys(value: Any) -> Any:
 
 
 def default_key(run: str, task: str, unit: int, generation: int) -> str:
-    """Return the idempotency key of a unit whose task does not set one."""
+    """Return the default idempotency key of call number `unit` of a task. `generation` grows when a person retries the task."""
     return f"{run}/{task}/{unit}" + ("" if generation == 1 else f"/g{generation}")

@@ -77,7 +77,7 @@ def _overview(run: Run, tasks: dict[str, Any]) -> RunView:
     }
     if run.released_at_s:
         result["released_at_s"] = run.released_at_s
-    if (at_s := run.wakes_at_s) is not None:  # The run has no attempt in flight and is asleep.
+    if (at_s := run.wakes_at_s) is not None:  # This time is set only while the whole run sleeps.
         first = next(number for number, until_s in run.sleepers().items() if until_s == at_s)
         until = datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
         gates = (run.approvals[number].asked for number in run.open_gates.get(first, ()))
@@ -162,7 +162,7 @@ def _items(task: TaskRun, units: Units, run: Run) -> dict[str, int]:
             "running": len(flying),
             "waiting_for_retry": len(delayed - flying),
         }
-    if units.kept:  # Items that had finished before a person retried the others.
+    if units.kept:  # `kept` counts results retained when a person retried the task.
         counts["kept"] = units.kept // task.spec.voter_count
     return counts
 
@@ -192,7 +192,7 @@ def _gate(task: TaskRun, run: Run) -> GateView:
         "expires_at_s": task.gate.expires_at_s,
         "default": task.spec.gate.default,
     }
-    if task.spec.gate.schema is not None:  # The gate asks an agent's question.
+    if task.spec.gate.schema is not None:  # A schema means an agent's question, not an approval.
         result["schema"] = task.spec.gate.schema
     if task.generation:
         result["generation"] = task.generation
@@ -201,7 +201,7 @@ def _gate(task: TaskRun, run: Run) -> GateView:
     asked = run.asked_by(task.name)
     if asked is not None and asked.is_doubt:
         result["doubt"] = asked.digest
-    # The gate awaits an approval or an event.
+    # A request without an answer schema waits for an approval or an event. Show which task made it.
     elif asked is not None and asked.schema is None and task.adder is not None:
         result |= {"for_task": task.adder.name, "goes_on": asked.goes_on}
         result |= cast(GateView, waiting.shown(asked))

@@ -76,7 +76,7 @@ class Overlap(StrEnum):
 
 
 class CatchUp(StrEnum):
-    """How many missed times a schedule runs after the platform was down. `ALL` is the latest ten."""
+    """How many missed runs a schedule makes up for after the platform was down. `ALL` is limited to the latest ten."""
 
     NONE = "none"
     ONE = "one"
@@ -202,7 +202,7 @@ def passed(schedule: Schedule, after: float, now: float) -> list[int]:
     planned = list(islice(_until(schedule, after, now), LOOK_BACK_MAX + 1))
     window_s = WINDOW_S
     while len(planned) > LOOK_BACK_MAX:
-        # There are too many: search backwards from now, in a window that grows until it has enough of them.
+        # Too many planned times have passed. Find the newest by searching backwards from now, in a growing window.
         newest = list(_until(schedule, max(after, now - window_s), now))
         if len(newest) >= CATCH_UP_MAX:
             return newest[-LOOK_BACK_MAX:]
@@ -275,7 +275,7 @@ def restored(schedule: Schedule, progress: Progress, held_before_s: float) -> Pr
 
 
 def hold_ended(progress: Progress, at: float, *, is_released: bool) -> Progress:
-    """Record that a held time will run after all if `is_released` is true, or else that it is skipped."""
+    """End the hold that a restore from backup put on the planned time `at`. It runs if `is_released`, or else is skipped."""
     progress = msgspec.structs.replace(progress, held=_without(progress.held, at))
     if is_released:
         return msgspec.structs.replace(progress, owed=tuple(sorted((*progress.owed, at))))
@@ -283,7 +283,7 @@ def hold_ended(progress: Progress, at: float, *, is_released: bool) -> Progress:
 
 
 def _caught_up(rule: CatchUp, late: list[int], followed: bool) -> list[int]:
-    """Return the `late` planned times that should still run. `followed` means that an on-time run comes after them."""
+    """Return the missed times in `late` that `rule` says to run. `followed` means that a later run is due on time."""
     match rule:
         case CatchUp.NONE:
             return []
@@ -337,7 +337,7 @@ def ended(progress: Progress, runs: Collection[str]) -> Progress:
 
 
 def paused(progress: Progress) -> Progress:
-    """Pause the schedule. Times that still wait for their turn are skipped."""
+    """Pause the schedule, and skip the runs that are due but have not started."""
     skipped = progress.skipped + len(progress.owed)
     return msgspec.structs.replace(progress, paused=True, owed=(), skipped=skipped)
 

@@ -98,7 +98,7 @@ def _machine(folder: Path, artifacts: Path) -> RunMachine | None:
 
 def _replayed(folder: Path, artifacts: Path, events: list[ev.AnyEvent]) -> RunMachine:
     if not events:
-        raise NotFound(f"run {folder.name} has no journal yet", hint="wait until it has been accepted")
+        raise NotFound(f"run {folder.name} has no journal yet", hint="wait until the run has been accepted")
     last = ev.last_plan(events)
     assert last is not None
     plan = _parsed(last.plan_source, f"{folder.name}/plan.yaml")

@@ -18,11 +18,14 @@ WRAPPERS = frozenset({"json", "arguments", "input"})
 _KINDS = {bool: "a boolean", int: "a number", float: "a number", str: "a text", list: "a list", dict: "a map"}
 _JSON = re.compile(r'\s*(\[\s*[-\d"\[\]{]|\{\s*["}])')
 
-Bound = Mapping[str, list[Any]]  # The values that each name takes.
+Bound = Mapping[str, list[Any]]  # Maps each variable's name to its possible values.
 
 
 def holds_strictly(text: str, scope: Mapping[str, Any], *, is_validated: bool) -> bool:
-    """Return whether the condition holds. `is_validated` means the recipient gets exactly `args`. Raises `ExpressionFailed`."""
+    """Return whether the condition `text` holds, or raise `ExpressionFailed`.
+
+    `is_validated` means that the called agent or tool gets exactly the arguments in `scope["args"]`.
+    """
     # Evaluate before the type check, since only evaluation limits an expression's cost.
     result = holds(text, scope)
     _check(text, scope, is_validated)
@@ -42,7 +45,7 @@ def _check(text: str, scope: Mapping[str, Any], is_validated: bool) -> None:
         ((name, value),) = arguments.items()
         read = {ref.path[1:2] for ref in expression.references if ref.path[0] == "args"}
         if name in WRAPPERS and isinstance(value, str) and read and (name,) not in read:
-            raise ExpressionFailed("cannot read a field, since the arguments are one text, not a map,", text)
+            raise ExpressionFailed("the call's arguments are a string, not a map: cannot read a field", text)
     walk, bound = _TypeChecker(text, is_validated), {name: [value] for name, value in scope.items()}
     if expression.tree is not None:
         walk.values(expression.tree, bound)
@@ -60,9 +63,9 @@ class _TypeChecker:
         self._is_validated = is_validated
 
     def values(self, node: Node, bound: Bound) -> list[Any]:
-        """Return the values that `node` may take, given the variables in `bound`.
+        """Return the values that the syntax tree `node` may evaluate to. `bound` maps variables to their possible values.
 
-        A literal is represented by a sample value of its type. For most computed nodes, the result is [].
+        A literal is represented by a sample value of its type. For most computed values, the list is empty, meaning unknown.
         """
         if node.kind == "macro":
             members = _members(self.values(node.children[0], bound))
@@ -75,7 +78,7 @@ class _TypeChecker:
                 result = bound.get(name, [])
             case "text", text:
                 result = [text]
-            case "number", word:  # This kind also covers booleans, null and byte strings.
+            case "number", word:  # The parser labels booleans, null and bytes as "number" too.
                 other = 0 if re.fullmatch(r"[.\d][\w.+-]*", word) else ""
                 result = [{"true": True, "false": False, "null": None}.get(word, other)]
             case "field", name:
@@ -103,7 +106,8 @@ class _TypeChecker:
                     isinstance(value, str) and _JSON.match(value) for value in parts[0]
                 ):
                     raise ExpressionFailed(
-                        "ambiguous size of a text that the recipient may parse as JSON", self._text
+                        "ambiguous size: the recipient may parse as JSON the text passed to `size`",
+                        self._text,
                     )
                 result = [0]
         return result
@@ -114,7 +118,7 @@ class _TypeChecker:
         if not self._is_validated and any(
             key != name and _bare(key) == _bare(name) for key in _members(maps)
         ):
-            raise ExpressionFailed(f"ambiguous field: `{name}` is given in another spelling", self._text)
+            raise ExpressionFailed(f"ambiguous field: the call has another spelling of `{name}`", self._text)
         return [value[name] for value in maps if name in value]
 
     def _compare(self, left: list[Any], right: list[Any]) -> None:

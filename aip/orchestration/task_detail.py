@@ -39,7 +39,7 @@ class TaskValues:
 
 
 def attempts(run: Run, events: Iterable[ev.AnyEvent], name: str) -> list[AttemptView]:
-    """Return the attempts of the task's latest generation, reconstructed from the run's events."""
+    """Return the attempts of the task `name` from the run's events. If a person retried the task, omit earlier attempts."""
     by_lease: dict[int, AttemptView] = {}
     for event in events:
         if isinstance(event, ev.TaskReady | ev.MapExpanded) and event.task == name:
@@ -111,13 +111,13 @@ def task_values(run: Run, load: Load, task: TaskRun, unit: int) -> TaskValues:
     units, values = task.units, TaskValues()
     if unit and (units is None or unit >= units.count):
         raise NotFound(
-            f"{task.name} has {units.count if units else 0} units, so there is no unit number {unit}"
+            f"task {task.name} has {units.count if units else 0} units (calls), so there is no unit number {unit}"
         )
     scopes = Scopes(run, load, DEFAULT_LIMITS)
     if task.spec.gate is not None:
         values.input = task.gate and {"question": task.gate.question}
     elif units is not None and units.count and (units.attempts[unit] or unit in units.delays):
-        # `attempts` does not count an attempt that was suspended and will be repeated, so add 1 for such an attempt.
+        # Find the latest attempt's number. `units.attempts` omits an interrupted attempt (in `run.repeats`), so add 1 for it.
         number = units.attempts[unit] + ((task.number, unit) in run.repeats) or 1
         values.input = _value(lambda: task.spec.arguments.evaluate(scopes.unit(task, unit, number)))
     if task.spec.for_each is None:

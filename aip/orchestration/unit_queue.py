@@ -23,7 +23,7 @@ class UnitQueue:
     def __init__(self, run: Run, weights: Mapping[str, float] | None = None) -> None:
         """`weights` holds the expected duration of each task in seconds."""
         order, ranks = run.order, upward_ranks(run.plan, weights)
-        # The run has extra tasks that collect bids. Rank each above the task that is auctioned.
+        # Each auctioned task has an extra task that collects its bids. That task is not in the plan, and must rank higher.
         if len(order) > len(ranks):
             ranks |= {task.bids.name: 1.0 + ranks[task.name] for task in order if task.bids is not None}
         self._run = run
@@ -39,7 +39,7 @@ class UnitQueue:
     def add_new(self) -> list[TaskRun]:
         """Register and return the tasks that were added to the run since the last call.
 
-        Among tasks of equal urgency they start last, in the order in which they were added.
+        Among tasks of equal priority and rank, the new tasks start last, in the order in which they were added.
         """
         new = self._run.order[self._tasks.task_count :]
         for task in new:
@@ -64,9 +64,9 @@ class UnitQueue:
         self._tasks.push(task.number)
 
     def started(self, task: TaskRun, unit: int) -> None:
-        """Remove a unit that has started from the retries that are due.
+        """Remove the task's call number `unit`, which has just started, from the queue of due retries.
 
-        Otherwise, if the unit failed again soon, the stale entry would make its next retry start without the delay.
+        Otherwise, if that call failed again soon, the stale entry would make its next retry start without the delay.
         """
         due = self._due.get(task.number)
         while due and due[0] == unit:
@@ -83,9 +83,9 @@ class UnitQueue:
             self.budget_returned()
 
     def next(self) -> tuple[TaskRun, int] | None:
-        """Return the (task, unit) to start next, or None.
+        """Return the task to start next and the number of its call (such as a `for_each` item), or None.
 
-        The same unit is returned until it starts, fails or waits for budget.
+        The same call is returned until it starts, fails or waits for budget.
         """
         tasks = self._tasks
         while tasks or tasks.aside:
@@ -106,7 +106,7 @@ class UnitQueue:
         return None
 
     def _room(self, label: str) -> int:
-        """Return how many more attempts with this label may be in flight."""
+        """Return how many more attempts may start under the plan's `concurrency_by_label` limit for `label`."""
         return self._run.plan.limits.concurrency_by_label[label] - self._run.label_loads[label]
 
     def _next_of(self, task: TaskRun) -> int | None:
@@ -123,7 +123,7 @@ class UnitQueue:
             heappop(due)
         gates = self._run.open_gates.get(task.number)
         if gates and (len(gates) >= OPEN_GATES_MAX or sum(gates.values()) >= CALLS_CHARS_MAX):
-            return None  # The task is queued again when one of its gates ends.
+            return None  # Too many of the task's calls wait for people. It is queued again when a wait ends.
         return units.cursor if units.cursor < units.count else None
 
     # Budget

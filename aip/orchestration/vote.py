@@ -79,7 +79,7 @@ class Undecided(AIPError):
 
 
 class NoBids(AIPError):
-    """A market got no valid bid within its `max_price`."""
+    """An auction for a task got no valid bid within its `max_price`."""
 
     code = "market.no_bids"
     default_hint = "raise max_price, or find out why the agents made no valid bid"
@@ -91,7 +91,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     decision: str | bool | None
     counts: dict[str, int]
     valid: int
-    # The price paid in an auction weighted by reputation. It is stored because reputations change.
+    # The price paid in an auction weighted by reputation. It cannot be recomputed later, because reputations change.
     price: int | None = None
 
 

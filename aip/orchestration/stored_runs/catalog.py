@@ -69,7 +69,8 @@ CREATE TABLE spent (run TEXT PRIMARY KEY, project BLOB, ended_s REAL, usd_micro 
 
 class Progress(StrEnum):
     BUILDING = "building"
-    CATCHING_UP = "catching up"  # Runs were copied in or deleted by hand.
+    # The catalog is being updated for runs that were copied in or deleted by hand.
+    CATCHING_UP = "catching up"
     WHOLE = "whole"
 
 
@@ -86,7 +87,7 @@ class Entry(NamedTuple):
     size_bytes: int = 0
     usd_micro: int = 0
     uses: Collection[str] = ()
-    released: Collection[str] = ()  # The artifacts that the run has dropped.
+    released: Collection[str] = ()  # The digests of the artifacts that the run no longer needs.
     person: str = ""
     accepted_s: float | None = None
 
@@ -157,7 +158,7 @@ class RunCatalog:
     def ended_of(
         self, person: str, project: str | None, states: Collection[str], before: str, limit: int
     ) -> tuple[list[str], int]:
-        """Return one person's runs as `ended_runs` does, and the total number of their runs in these states."""
+        """Return a person's newest run ids in `states` that sort before `before`, and the count of all their runs in `states`."""
         digest, page, count = _person(person), list[str](), 0
         groups = "SELECT project, state, runs FROM people WHERE person = ?1 AND (?2 IS NULL OR project = ?2)"
         query = """SELECT run FROM runs INDEXED BY by_person
@@ -270,7 +271,7 @@ class CatalogWriter(RunCatalog):
         self.note(term=term + 1)
 
     def _is_of(self, term: int) -> bool:
-        """Return whether the catalog was written for this very `runs/` folder, by orchestrator number `term` or the next.
+        """Return whether the catalog belongs to this `runs/` folder and to the orchestrator's start number `term` or the next.
 
         The catalog in a copy of a data directory is rejected, since it may not match the copied runs.
         """
@@ -281,12 +282,12 @@ class CatalogWriter(RunCatalog):
                 and str(self.noted("stamp")).split(" ")[0] == _stamp(self._home).split(" ")[0]
             )
         except sqlite3.OperationalError:
-            raise  # The disk has failed, not the catalog's content.
+            raise  # This is an I/O or locking error, which does not mean that the catalog is damaged.
         except sqlite3.DatabaseError:
             return False
 
     def reset(self, term: int = 0) -> None:
-        """Replace the catalog with an empty one."""
+        """Replace the catalog with an empty one. `term` is the number of the orchestrator's start, which is stored in it."""
         path = self._home.root / FILE
         with self._lock:
             self.connection.close()
@@ -339,7 +340,7 @@ class CatalogWriter(RunCatalog):
         return sorted(on_disk - listed, reverse=True), sorted(listed - on_disk)
 
     def enter(self, entries: Iterable[Entry]) -> None:
-        """Add or replace the entries of runs. A run that is reopened keeps its idempotency key and its list of used resources."""
+        """Add or replace runs' entries. An ended run that becomes active again keeps its stored idempotency key and `uses`."""
         run = self.connection.execute
         with self._transaction():
             for entry in entries:
@@ -386,8 +387,9 @@ class CatalogWriter(RunCatalog):
 
 def _connect(path: Path) -> sqlite3.Connection:
     path.parent.mkdir(mode=0o700, exist_ok=True)
-    os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))  # SQLite gives its auxiliary files the same mode.
+    # Create the database file as private. SQLite gives its auxiliary files the same mode.
+    os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))
     connection = sqlite3.connect(path, timeout=BUSY_S, isolation_level=None, check_same_thread=False)
-    with suppress(sqlite3.DatabaseError):  # A damaged file is replaced next.
+    with suppress(sqlite3.DatabaseError):  # If the file is damaged, `CatalogWriter` replaces it later.
         connection.executescript(f"PRAGMA synchronous = FULL; PRAGMA journal_size_limit = {LOG_BYTES_MAX};")
     return connection

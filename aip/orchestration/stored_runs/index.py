@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 FORMAT = 1  # Increase this when the keys of a row change.
 # The maximum number of rows that `rows_of` caches in memory. Each takes about a kilobyte.
 RECENT_MAX = 20_000
-# The index file is rewritten after this many new entries; reading that many views takes a few milliseconds.
+# The index file is saved once it lacks this many runs. Reading that many runs' own files takes only a few milliseconds.
 KEPT_EVERY = 100
 
 
@@ -74,12 +74,12 @@ _decode_file = msgspec.msgpack.Decoder(_File).decode
 
 class RunIndex:
     def __init__(self, home: Home, *, keeps: bool = False) -> None:
-        """If `keeps` is true, the index is also saved to its file."""
+        """If `keeps` is true, the index is saved to disk; otherwise it is updated only in memory."""
         self._home = home
         self._path = stores.RUN_INDEX.at(home)
         self._keeps = keeps
         self._entries: dict[str, _Entry] | None = None
-        self._recent: dict[str, _Entry] = {}  # The cache of `rows_of`.
+        self._recent: dict[str, _Entry] = {}  # The rows that `rows_of` has read, by run id.
         self._new = 0  # The number of entries that are not in the file yet.
         self._lock = threading.Lock()
 
@@ -122,7 +122,7 @@ class RunIndex:
         if live is not None:
             return msgspec.convert(live, ShortView).row(run, project_of_run(self._home, run))
         try:
-            status = os.stat(f"{runs}/{run}/{VIEW_FILE}")  # A `Path` takes five times as long.
+            status = os.stat(f"{runs}/{run}/{VIEW_FILE}")  # Using `Path` here would be five times slower.
         except OSError:  # The run has no saved view, or the folder is not a run.
             return self._short(run).row(run, project_of_run(self._home, run))
         entry = entries.get(run)

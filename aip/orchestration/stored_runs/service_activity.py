@@ -115,9 +115,9 @@ class _FiguresReader:
 
 
 def health(home: Home, run: str, now: float) -> Json:
-    """Count the service's latest finished `turns`, and how many of them `failed`. These counts are exact, not sampled.
+    """Return exact counts of the latest finished `turns` of the service with run id `run`, and of those that `failed`.
 
-    `failed_calls` is a lower bound on the outside calls that failed in the last hour.
+    The result's `failed_calls` is a lower bound on the calls from outside the service that failed in the last hour.
     """
     files, outcomes, last_at_s = _FiguresReader(home, now), Counter[str](), None
     for row in islice(files.index.newest(("run", run), 2**63), HEALTH_READ_MAX):
@@ -148,7 +148,7 @@ def _failed_calls(path: Path, since_s: float) -> int:
         return 0
     opened, count = line_opener(path), 0
     for line in lines:
-        with suppress(ValueError, Corrupt):  # The first line may be cut off.
+        with suppress(ValueError, Corrupt):  # Reading began mid-file, so the first line may be partial.
             record = json.loads(opened(line))
             count += (
                 isinstance(record, dict)

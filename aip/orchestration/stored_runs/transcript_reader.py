@@ -51,7 +51,7 @@ _NEWEST = 10**18, b""
 class Viewer:
     """A project member whose rights limit which transcripts are shown. The platform's owner needs no viewer.
 
-    transcript of           the person it was made for   an admin                other members
+    transcript of           the person who asked for it  an admin                other members
     a task of a run         may read                     may read                may read
     a call or a message     may read                     may read                no access
     a conversation's work   may read                     sees it in lists only   no access
@@ -60,7 +60,7 @@ class Viewer:
     tenant: str
     person: str
     is_admin: bool = False
-    has_tasks: bool = True  # Whether the scopes of the member's key cover runs.
+    has_tasks: bool = True  # Whether the member's API key has a scope for runs.
     has_calls: bool = True  # Whether the member's API key has a scope for calls to agents.
 
     def sees(self, work: Work) -> bool:
@@ -148,7 +148,7 @@ class TranscriptReader:
         """Return the view of a log that this reader has returned."""
         result = view(log, whole=whole)
         result["rating"], result["comment"] = self.rating_of(log.work)
-        # Tracebacks need the API key's scope for runs.
+        # Hide tracebacks from a member whose API key lacks the scope for runs.
         if self._viewer is not None and not self._viewer.has_tasks:
             for error in filter(
                 None, (part["error"] for part in (result, *result["attempts"], *result["steps"]))
@@ -219,7 +219,7 @@ class TranscriptReader:
             ((row, True) for row in sorted(in_journal, reverse=True))
         ]
         sources += [self._filed(key, wanted, until[0]) for key, wanted in self._keys(run, agent, message)]
-        # Keyed by id, because a clock that was set back can give one transcript two equal rows.
+        # A dict by id removes duplicates: after the clock was set back, the index can list one transcript twice.
         listed: dict[str, TranscriptRow] = {}
         unreadable: list[str] = []
         rows, reads, read_bytes, last, more = 0, 0, 0, None, None
@@ -240,7 +240,7 @@ class TranscriptReader:
                         listed[row.id] = entry
             except (Corrupt, InvalidPayload):
                 unreadable.append(row.id)
-        # The owner of a damaged file is unknown, so viewers are not told about it.
+        # Nobody knows whose transcript a damaged file holds, so project members (`viewer`) are not told about such files.
         return {"transcripts": [*listed.values()], "next": more, "damaged": [] if viewer else unreadable}
 
     def _row(self, log: Log, state: str, words: set[str]) -> TranscriptRow | None:
@@ -292,25 +292,25 @@ class TranscriptReader:
         """
         indexed, missing = {*self._files.index.ids(person_key(person)), *self._table.logs}, []
         for id in (name for name in self._files.ids_on_disk() if name not in indexed):
-            # Skip damaged files. A separate search, for remaining mentions of the person, reports them.
+            # Skip damaged files. They are reported by the separate search for remaining mentions of an erased person.
             with suppress(Corrupt):
                 if (log := self._files.read(id)) and lifetime.is_of_person(log.work, person, None):
                     missing.append(id)
         return missing
 
     def people_like(self, person: str) -> set[str]:
-        """Return the ids of the people whose transcripts would be removed by erasing this name in all projects."""
+        """Return the ids of all people, in any project, who match the name `person` and whose transcripts an erasure removes."""
         works = [log.work for log in self._table.logs.values()]
         for id in self._files.index.ids(person_key(person)):
-            with suppress(Corrupt):  # A damaged file names no person.
+            with suppress(Corrupt):  # Skip a damaged file, whose owner cannot be read.
                 if log := self._files.read(id):
                     works.append(log.work)
         return {work.person for work in works if lifetime.is_of_person(work, person, None)}
 
     def knows(self, person: str) -> bool:
-        """Return whether the spending totals or the transcript index mention this person.
+        """Return whether the stored spending totals per person, or the transcript index, have an entry for `person`.
 
-        They may still do so if the erasure of the person's data was interrupted.
+        Such entries can remain if the erasure of the person's data was interrupted.
         """
         return self._table.spending.knows(person, None) or bool(self._files.index.ids(person_key(person)))
 
@@ -323,7 +323,7 @@ class TranscriptReader:
             try:
                 log = self._log(id)
             except Corrupt:
-                # Match the count of the erasure itself, which deletes damaged files but does not count them.
+                # Skip a damaged file: erasing a person deletes such files without counting them, and the two counts must agree.
                 continue
             count += log is not None and lifetime.is_of_person(log.work, person, tenant)
         return count

@@ -19,7 +19,7 @@ from .transcript_view import UNITS, WAIT_CODES
 
 Json = dict[str, Any]
 
-# The tree stops following calls after this many transcript lookups, or after reading `BYTES_MAX` bytes.
+# The tree includes no further called agents after this many transcript lookups, or after reading `BYTES_MAX` bytes.
 LOOKS_MAX = 2_000
 BYTES_MAX = 16 * 2**20
 AGENTS_DEEP_MAX = 32
@@ -39,7 +39,7 @@ def tree(reader: TranscriptReader, id: str) -> Json:
         for sums in (total, *(outer["total_usage"] for outer in above)) if step["usage"] else ():
             for unit in UNITS:
                 sums[unit] += step["usage"][unit]
-        # A call that is repeated after a wait can be dated later than its own steps, so use their earliest start.
+        # Date each enclosing step by its earliest nested step. A call that was repeated after a wait has a later time itself.
         for outer in above:
             outer["first_at_s"] = min(outer["first_at_s"], step["first_at_s"])
     return {**view, "steps": steps, "total_usage": total, "is_partial": walk.is_partial}
@@ -49,7 +49,7 @@ class _TreeWalker:
     def __init__(self, reader: TranscriptReader, id: str) -> None:
         self.is_partial = False
         self._reader = reader
-        # The ids of the visited transcripts. All repeats of a call share one, which counts once.
+        # The ids of the visited transcripts. A call that was repeated has only one transcript, which must be counted once.
         self._seen = {id}
         self._looks = self._size_bytes = 0
 
@@ -95,7 +95,7 @@ class _TreeWalker:
 
 
 def _ids_of_call(work: Work, step: StepBegun) -> Iterator[str]:
-    """Yield the possible ids of this call's transcript (see `Recorder.open`): first in the caller's run, then in the callee's."""
+    """Yield the ids that the transcript of the call in `step` may have, depending on its run (see `Recorder.open`)."""
     item = work.labels.get("attempt", "").rpartition(".")[0]
     for run in (work.run,) if work.run else ("", step.target.partition("/")[2].partition(".")[0]):
         yield work_id(

@@ -197,7 +197,7 @@ def _usage(step: Step) -> dict[str, int] | None:
 
 
 def told_by(begun: StepBegun, ended: StepEnded) -> Json | None:
-    """Return a step's result, or its error's details if it failed. Return None unless that value is a dict with a `usage`."""
+    """Return a step's result, or a failed step's error details, if that value is a dict with a `usage` dict. Else return None."""
     payload = ended.error.details if ended.error else result_of(begun, ended)
     return payload if isinstance(payload, dict) and isinstance(payload.get("usage"), dict) else None
 
@@ -212,7 +212,7 @@ def _sum(usages: Iterable[Mapping[str, Any]]) -> dict[str, int]:
 
 
 def _approvals(step: Step, granted: Grants) -> list[Json]:
-    """Return the approvals that a step requested. Each decision is inferred from the step's next outcome."""
+    """Return the approvals that a step requested. A decision is inferred from how the step ended when it was run again."""
     by_digest: dict[str, Json] = {}
     waiting: Json | None = None
     for outcome in _outcomes(step):
@@ -223,7 +223,7 @@ def _approvals(step: Step, granted: Grants) -> list[Json]:
             waiting["decision"], waiting["by"] = ("denied", [by]) if by else ("expired", [])
             waiting["comment"] = error.details.get("comment", "")
         elif waiting is not None and (error is None or request is not None):
-            # This is overwritten below if the step asks for the same approval again.
+            # The step continued, so assume approval. This is reset below if the step asks for the same approval again.
             waiting["decision"] = "approved"
         waiting = None
         if request is not None:

@@ -33,7 +33,7 @@ class _StoredTurns:
     def history(self, work: Work) -> History | None:
         from ...messaging import chat_context
 
-        # Look up by idempotency key first: a retry has the key of the turn that it continues, and needs that turn's history.
+        # Try the idempotency key first. For a retried chat turn it is the id of the original turn, whose history is needed.
         located = self._find(work, work.idempotency_key) or self._find(work, work.labels.get("message"))
         return located and chat_context.history(*located)
 
@@ -53,7 +53,7 @@ class _StoredTurns:
                 replay(open_copy(messages.folder(self._home, work.tenant), messages.FORM), stored)
                 self._chats[work.tenant] = stored.chats
             chat = self._chats[work.tenant].find(sender, work.labels.get("conversation", ""))
-        except Corrupt:  # A compaction may have replaced a page meanwhile.
+        except Corrupt:  # A concurrent journal compaction can cause this error, so read again.
             self._chats.pop(work.tenant, None)
             if tries == 1:
                 raise

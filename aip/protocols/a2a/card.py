@@ -49,9 +49,9 @@ def agent_card(name: str, manifest: Mapping[str, Any], url: str, *, version: str
 
 
 def sign_card(card: Mapping[str, Any], key: SigningKey, *readings: Mapping[str, Any]) -> Json:
-    """Return the card signed with the platform's key, which is identified by its `did:key`.
+    """Return the agent card signed with `key`, which the signature identifies by its `did:key`.
 
-    Each of the `readings` gets a signature too. A reading is the card as seen by a client that drops members before verifying.
+    Some clients drop fields before verifying. `readings` are the card as those clients see it, and each gets a signature too.
     """
     unsigned = {name: value for name, value in card.items() if name != "signatures"}
     method = method_of(did_of(key.public_key()))

@@ -69,10 +69,10 @@ def protected_body(body: bytes) -> bytes:
 
 
 def restored_body(body: bytes) -> bytes:
-    """Restore the integers in a JSON body written by the SDK, before it is sent."""
+    """Return an outgoing JSON body with the numbers that protobuf stored as doubles or tags converted back to integers."""
     if not _TO_RESTORE.search(body):
         return body
     try:
         return msgspec.json.encode(restored(msgspec.json.decode(body)))
-    except msgspec.DecodeError:  # A client's id may contain a lone surrogate, which msgspec refuses.
+    except msgspec.DecodeError:  # The body may echo a request id with a lone surrogate.
         return body

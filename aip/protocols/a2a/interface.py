@@ -119,7 +119,7 @@ class Interface:
             if self.binding == HTTP_JSON:
                 return conversions.to_core_task(FromProto.task(_parsed(result, legacy_proto.Task())))
             old = legacy_types.Task.model_validate(_protected(result))
-            old.status.timestamp = None  # 0.3 allows times without a zone, and protobuf does not.
+            old.status.timestamp = None  # Drop the time: A2A 0.3 may omit its zone, which protobuf requires.
             return conversions.to_core_task(old)
 
 

@@ -163,7 +163,7 @@ def _nests_deeper(plain: Any, levels: int) -> bool:
 
 
 def _known(part: Any) -> Part | None:
-    """Convert a part in one of AIP's formats to an A2A part. Return None for any other value."""
+    """Convert one of AIP's content dicts (text, data, image, file, link) to an A2A part. Return None for any other value."""
     match part:
         case {"type": "text", "text": str(text)}:
             result = Part(text=text)

@@ -148,7 +148,7 @@ class RemoteAgent(Agent):
             reply = await self._send(_parts(arguments), key, metadata=metadata)
         if isinstance(reply, Message):
             return read_message_answer(reply.parts)
-        # Repeat the questions already answered: a restarted turn must ask in the same order.
+        # A turn restarts after each answer, and must ask its questions in the same order. So repeat those already answered.
         for text in answered:
             await ctx.question(text, WholeMessage)
         try:
@@ -325,7 +325,7 @@ class RemoteAgent(Agent):
         if usable := [i for i in fitting if _has_origin(i.url, own)]:
             return usable
         raise Denied(
-            f"the card of {self.config.name} leads to another host: {clean(fitting[0].url, 200)}",
+            f"the agent card of {self.config.name} leads to another host than the plan names: {clean(fitting[0].url, 200)}",
             hint="name that host in the plan if you trust it",
         )
 

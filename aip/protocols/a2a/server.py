@@ -139,11 +139,11 @@ class Call:
         stream: Callable[[], AbstractContextManager[None]] = nullcontext,
         version: str = VERSION,
     ) -> None:
-        """`stream` returns a context manager that counts a stream while it is open."""
+        """`stream` returns a context manager to enter while a response streams, so that open streams can be limited."""
         self.recipient = recipient
         self.clock = clock
         self.stream = stream
-        self.until = clock() + wait_s  # The time until which the client may wait for a task to end.
+        self.until = clock() + wait_s  # The deadline for a request that waits for its task to end.
         self.version = version
         self.refusal: AIPError | None = None
 
@@ -239,7 +239,9 @@ class Tasks(RequestHandler):
         with translated(call, about_task=True):
             message = await call.recipient.show(params.id)
             if message["state"] in ENDED:
-                raise TaskNotCancelableError(f"The task has ended: it is {message['state']}")
+                raise TaskNotCancelableError(
+                    f"Too late to cancel. The task has ended: it is {message['state']}"
+                )
             try:
                 return call.shown(task_of(await call.recipient.cancel(params.id)))
             except UsageError as error:  # The task has ended since the check above.
@@ -296,7 +298,7 @@ class Tasks(RequestHandler):
 
 
 def _is_answer(message: Json) -> bool:
-    """Return whether a blocking request should stop waiting for this message. Unlike a stream, it stops at an approval too."""
+    """Return whether a blocking request can respond: the work has ended, waits for a person, or is in a long sleep."""
     return message["state"] in (*SETTLED, "held") or sleeps_long(message)
 
 
@@ -349,10 +351,10 @@ async def _accept(params: SendMessageRequest, call: Call, *, wait: bool) -> Json
 async def _go_on(message: Message, recipient: Recipient, webhook: WebhookView | None, *, wait: bool) -> Json:
     task = await recipient.show(message.task_id)
     if message.context_id not in ("", task["conversation"]):
-        raise InvalidParamsError("The task belongs to another context")
+        raise InvalidParamsError("The task belongs to another context than the message's contextId")
     if task["state"] != "asking" and not questions_in(task):
         raise UnsupportedOperationError(
-            f"The task is {task['state']} and is not waiting for a message: send one without a taskId"
+            f"The task is {task['state']} and is not waiting for a message: send the message without a taskId"
         )
     reply = read_message(message, task["conversation"])
     answers = answers_in(questions_in(task), reply)
@@ -388,12 +390,12 @@ async def _events(recipient: Recipient, id: str, *, ends_with_question: bool = F
                 latest["changed_at"],
             ):
                 latest = update["message"]
-                # The answer has already been streamed, so only the final chunk is missing.
+                # If the answer was already streamed in parts, send only an empty chunk that marks its end.
                 if has_parts and latest["state"] == "done":
                     yield _artifact_event(latest, artifact(""), append=True, last_chunk=True)
                 elif (chunk := artifact_of(latest)) is not None:
                     yield _artifact_event(latest, chunk, last_chunk=True)
-                has_parts = False  # A retry starts its answer from the beginning.
+                has_parts = False  # After a state change, any further output starts a new answer.
                 yield _status_event(latest, status_of(latest))
 
 

@@ -54,7 +54,7 @@ Json = Mapping[str, Any]
 
 
 def task_of(message: Json, history: int | None = None, *, artifacts: bool = True) -> Task:
-    """Convert a message to a task with the last `history` entries of its conversation, or all of them for None."""
+    """Convert a durable message to an A2A task. `history` limits the task's history to its last entries; None keeps all."""
     entries = message["said"]
     first = 0 if history is None else max(0, len(entries) - history)
     return Task(
@@ -120,7 +120,7 @@ def artifact_of(message: Json) -> Artifact | None:
     if result is not None and any(
         a.HasField("text") and b.HasField("text") for a, b in pairwise(result.parts)
     ):
-        result.metadata[UNCHUNKED] = True  # The broker has already joined the text chunks.
+        result.metadata[UNCHUNKED] = True  # Tell AIP clients not to join these texts: they are not chunks.
     return result
 
 

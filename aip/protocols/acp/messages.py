@@ -66,7 +66,8 @@ class Send(RequestBody):
     message: StrictStr | dict[Any, Any]
     capability: Address = ""
     conversation: Annotated[str, Field(max_length=CONVERSATION_CHARS_MAX)] = ""
-    key: Annotated[str, Field(max_length=KEY_CHARS_MAX)] = ""  # An alternative to the idempotency header.
+    # The idempotency key, as an alternative to sending it in a header.
+    key: Annotated[str, Field(max_length=KEY_CHARS_MAX)] = ""
 
 
 class Packed(RequestBody):

@@ -70,7 +70,7 @@ class Host(Protocol):
     async def watch(self, id: str) -> Json: ...
     async def updates(self, id: str, after: int) -> Sequence[Json]: ...
     def stream(self) -> AbstractContextManager[None]:
-        """Return a context manager that counts a stream while it is open."""
+        """Return a context manager to enter while a response streams, so that the gateway can limit open streams."""
 
     async def while_connected(self, request: Request, work: Awaitable[Json]) -> Json:
         """Return the result of `work`, or cancel it if the client disconnects."""
@@ -302,11 +302,11 @@ async def stream_events(host: Host, id: str) -> AsyncIterator[dict[str, Any] | N
                     for event in _output_events(run)[-1:] if is_open else _output_events(run):
                         yield event
                 yield {"type": f"run.{status}", "run": run}
-                is_open = False  # A retry starts its answer from the beginning.
+                is_open = False  # After a status change, any further output starts a new message.
 
 
 def create_app(problem: Problem, prefix: str) -> FastAPI:
-    """Create the ACP app. `problem` converts an error to a response."""
+    """Create the ACP app, with its routes under `prefix`. The function `problem` converts an `AIPError` to an HTTP response."""
 
     async def refuse(request: Request, error: Exception) -> Response:
         if isinstance(error, RequestValidationError):

@@ -34,7 +34,7 @@ Json = dict[str, Any]
 
 
 def place_of(url: str, name: str) -> str:
-    """Return the JSON-RPC URL of the agent type `name` at the gateway `url`, or the agent registry's URL if `name` is empty."""
+    """Return the JSON-RPC URL of the agent type `name`, below the gateway's `url`. An empty `name` gives the registry's URL."""
     return f"{url}{PATH}/{name}" if name else f"{url}{PATH}"
 
 
@@ -56,7 +56,7 @@ def collection_page(url: str, agents: Sequence[tuple[str, str]], page: int) -> J
 
 
 def agent_description(name: str, manifest: Mapping[str, Any], url: str, place: str, did: str) -> Json:
-    """Build an agent's ANP description from its type's manifest. `url` is the gateway's URL, and `place` the agent's own."""
+    """Build an agent's ANP description from its manifest. `url` is the gateway's URL, and `place` is the agent's JSON-RPC URL."""
     about = _text(manifest.get("doc"), name)
     return {
         "protocolType": "ANP",

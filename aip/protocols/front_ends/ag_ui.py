@@ -132,7 +132,7 @@ async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
     turns = list(await turns_from(host, agent, *place)) if place else []
     seen = {name[1] for message in dialog if (name := turn_named(message.id))}
     if place and given.resume and any(turn.get("overtaken") for turn in turns):
-        # Later turns ran while a turn awaited approval. Stream only the resumed turns and those that the client lacks.
+        # Later turns ran while one awaited approval. Collect the ids of the resumed turns and of those that the client lacks.
         ids = {name[1] for name in named if name}
         ids |= {turn["turn"] for turn in turns if turn["state"] in (*OPEN, "done")} - seen
         turns = [turn for turn in await turns_by_answer(host, agent, place[0]) if turn["turn"] in ids]
@@ -142,15 +142,15 @@ async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
     *history, last = _history(to_prompt) or [{}]
     if place and not given.resume and last.get("role") == "user":
         is_own = not turns or turns[0]["prompt"] == last["content"]
-        # The client's history ends with this turn, so omit later turns.
+        # If the first turn answers the client's last prompt (`is_own`), the client's history ends there: omit later turns.
         turns = turns[:1] if is_own else turns
         if is_own and _lacks_only_the_answer(dialog, turns) and await host.takes_tool_choice(agent):
             return [await _send(host, agent, given, to_prompt, history, last["content"], "none")]
     if is_asking:
         if last.get("role") != "user":
             raise UsageError("the user's message is empty")
-        # Do not send the last user message again if it is a resumed turn's own prompt. The input ends with that prompt if the
-        # agent asked a question before producing any output.
+        # The last user message is not resent if it is the prompt of a turn being resumed, as when the agent asked a question
+        # before any output. Background or overtaken turns that the client has seen (`passed`) are exempt from this check.
         passed = seen & {turn["turn"] for turn in turns if turn.get("in_background") or turn.get("overtaken")}
         if not any(turn["prompt"] == last["content"] and turn["turn"] not in passed for turn in turns):
             turn = await _send(host, agent, given, dialog, history, last["content"])
@@ -162,7 +162,7 @@ async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
 
 
 async def _awaited(host: Host, agent: str, conversation: str, said: Sequence[Message]) -> list[Json]:
-    """Return the turns that the client still shows as awaiting approval, when it sent a new message without a `resume`."""
+    """Return the turns that still await approval according to the client's messages (`said`): a tool call has no result."""
     answered = {call for message in said if isinstance(call := getattr(message, "toolCallId", None), str)}
     ids = {
         name[1]
@@ -179,9 +179,9 @@ async def _awaited(host: Host, agent: str, conversation: str, said: Sequence[Mes
 
 
 def _lacks_only_the_answer(said: Sequence[Message], turns: Sequence[Json]) -> bool:
-    """Return whether the client's messages (`said`) end with a tool result, and only the final answer is missing.
+    """Return whether the client's messages (`said`) end with a tool result, and lack only the agent's final answer.
 
-    That requires all `turns` to be done, and all their tool results to be in `said`. A replaced turn is absent from `turns`.
+    That requires all `turns` to be done, and all their tool results to be in `said`. Empty `turns` meet both conditions.
     """
     held = {msg.id for msg in said}
     return said[-1].role == "tool" and all(

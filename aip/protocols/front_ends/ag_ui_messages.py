@@ -49,7 +49,7 @@ class Messages:
         # For each message id of the turn, the number of characters read so far.
         self._read: dict[str, int] = {}
         self._step, self._has_calls, self._has_results = 1, False, False
-        # True once reading has passed everything that the client has of this turn.
+        # True once the turn's events have been read past the content that the client already has.
         self._has_caught_up = False
 
     def take(self, event: Json) -> Iterator[Json]:
@@ -129,7 +129,7 @@ class Messages:
             self._open = ""
 
     def _drop_unread(self) -> Iterator[Json]:
-        """Remove from the client any content of this turn that goes beyond the events read so far."""
+        """Yield AG-UI events that make the client drop any content of this turn that the turn's events have not confirmed."""
         if self._has_caught_up:
             return
         self._has_caught_up, kept = True, {}

@@ -1,8 +1,8 @@
 """Handles pictures and files in OpenAI API and AG-UI messages. Each is stored, and becomes a link in its message's text.
 
 Clients resend all earlier attachments. So a bad attachment fails the request only while its message is new; later it is
-replaced by a placeholder. A file link typed by a user is turned into plain text: the users of a front end share its key, and
-must not reach each other's files by digest.
+replaced by a placeholder. A file link typed by a user is turned into plain text. Otherwise the users of a front end, who share
+one API key, could read each other's files by typing a file's hash.
 
 Front ends show only the text of an answer, so a note at its end lists the file content that did not reach the model. Clients
 send that note back, and it is stripped, because a conversation is looked up by the original text of its turns.
@@ -28,7 +28,7 @@ _NO_MARKUP = str.maketrans("[]<>", "()‹›")
 
 
 def note_of(end: Json) -> str:
-    """Return the note that lists a turn's omitted content, or "". Non-text answers get no note, since programs parse them."""
+    """Return a note on the file content that the model did not get, given a turn's `end` event. It is "" for non-text answers."""
     if not end.get("left_out") or not isinstance(end["answer"], str):
         return ""
     return f"{NOTE}{' '.join(' '.join(end['left_out']).translate(_NO_MARKUP).split())}]"

@@ -48,7 +48,8 @@ from .host import (
     turns_from,
 )
 
-RETRY_WITHIN_S = 3_600.0  # The SDKs make three attempts of ten minutes at most.
+# The maximum age of a retried request. OpenAI's SDKs make three attempts of at most ten minutes.
+RETRY_WITHIN_S = 3_600.0
 BREAK = "\n\n"
 ANEW = f"{BREAK}[The answer was interrupted, and begins again.]{BREAK}"
 REPEATED = "[Done once more: an earlier answer to the same message had already called "
@@ -67,7 +68,7 @@ class Bookmark:
     turn: str
     shown_chars: int
     question: str = ""  # The short id (`_short`) of the question that the answer asked.
-    # True if the bookmark refers to its own turn only, and not to all later turns too.
+    # True if the next response resumes only the bookmarked turn; False if it also covers all later turns.
     is_alone: bool = False
 
     def __str__(self) -> str:
@@ -89,13 +90,14 @@ class Bookmark:
 
 @dataclass(slots=True)
 class Reply:
-    """The answer to one request: the remaining output of turns that waited, followed by the request's own turn."""
+    """The answer to one request: first the unsent output of earlier turns that had paused, then the request's own turn."""
 
     host: Host
     turns: Sequence[Json]
     marks: Sequence[Bookmark] = ()  # The bookmarks at the end of the previous answer.
     usages: list[Json] = field(default_factory=list)  # The usage of each turn that has ended.
-    left_out: list[str] = field(default_factory=list)  # The file content that did not reach the model.
+    # Descriptions of file content that the model did not get.
+    left_out: list[str] = field(default_factory=list)
     has_failed: bool = False
     finish_reason: str = "stop"
 
@@ -157,7 +159,7 @@ class Reply:
             if turn is self.turns[-1]:
                 self.has_failed = True
                 error = error_in(event)
-                # Append the note on repeated effects, since a non-streamed response shows nothing but the error.
+                # Add the warning that an effect was repeated (`note`), since a non-streamed response shows only the error.
                 error.message = f"{error.message} {note}".rstrip()
                 raise error
             yield f"The earlier request has ended without an answer: {in_words(error_in(event))}"
@@ -189,7 +191,7 @@ class Reply:
 
 
 async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: float) -> Reply:
-    """Send the request's turn, or find it again. `key` is the client's idempotency key, if any."""
+    """Start a turn for the request `asked`, or find the turn if it is a repeat. `key` is the client's idempotency key or ""."""
     users = [msg for msg in asked.messages if msg.role == "user"]
     for message, text in zip(
         users, await texts_with_files(host, [msg.content for msg in users], True), strict=True
@@ -212,8 +214,8 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
     if asking := next((turn for turn in waited if turn["turn"] in questions), None):
         was_open = await _answer(host, asking, questions[asking["turn"]], text)
         if was_open or (history[-1]["role"] == "assistant" and asking["state"] in (*OPEN, "done")):
-            # This request answered a question, so it starts no new turn. Send the outcomes of finished turns first, and then
-            # continue the turn that asked.
+            # The user's message answered an agent's question, so it starts no new turn. Reply with the outcomes of the finished
+            # turns, and then continue the turn that asked.
             return Reply(
                 host,
                 sorted(waited, key=lambda turn: turn["state"] in OPEN) if marks[0].is_alone else waited,
@@ -231,10 +233,10 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
         "conversation": marks[0].conversation if waited else "",
     }
     if (asked.stream or user) and not (key or is_retry or waited):
-        options["run"] = digest(now_s)  # A person may have pressed "regenerate": mark this as a new request.
+        options["run"] = digest(now_s)  # A unique value tells a click on "regenerate" from a resend.
     try:
-        # With a bookmark (`waited`), do not force a new turn. Bookmarks are unique to one chat, so an identical request is a
-        # repeat, and only polls the same turn again.
+        # Force a new turn unless the request may be a repeat. `waited` has the paused turns that the history refers to. Such
+        # references are unique to one chat, so an identical request is then a repeat, which only polls the same turn.
         turn = await host.send(text, fresh=not (key or is_retry or waited), **options)
         is_old = is_retry and not waited and turn["at_s"] < now_s - RETRY_WITHIN_S
         if not key and (is_old or (waited and not is_retry and turn["state"] == "cancelled")):
@@ -245,9 +247,9 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
     if turn["turn"] in ids:
         waited = waited[: ids.index(turn["turn"])]
     elif waited and turn["conversation"] != waited[0]["conversation"]:
-        # Another conversation began: skip unfinished turns.
+        # The new turn began another conversation. Of the paused turns, report only the first, and only if it has ended.
         waited = [] if waited[0]["state"] in OPEN else waited[:1]
-    elif len(waited) > 1:  # The new turn may have replaced some of the waiting turns.
+    elif len(waited) > 1:  # Look up the paused turns again: the new turn may have replaced some.
         waited = [
             other for other in await _marked(host, asked.model, marks, user) if other["turn"] != turn["turn"]
         ]

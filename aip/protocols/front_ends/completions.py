@@ -123,7 +123,7 @@ def chunk(
 
 
 def _extra(left_out: Sequence[str]) -> Json:
-    """Return AIP's extra response field. OpenAI's SDKs preserve unknown fields."""
+    """Return the response field that lists file content which the model did not get. OpenAI's SDKs keep unknown fields."""
     return {"aip_left_out": list(left_out)} if left_out else {}
 
 

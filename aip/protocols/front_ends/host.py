@@ -23,7 +23,7 @@ M = TypeVar("M", bound=BaseModel)
 
 # The maximum number of messages per request, since parsing blocks the gateway's event loop.
 MESSAGES_MAX = 10_000
-# The number of recent turns to fetch. It exceeds the number that can wait in one conversation.
+# The number of recent turns to fetch. It is larger than a conversation's limit on waiting turns, so none is missed.
 RECENT_TURNS = 50
 INSTRUCTING = ("system", "developer")
 IN_DOUBT = "This waits until an operator has checked whether an action took place."

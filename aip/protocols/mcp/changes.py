@@ -99,7 +99,7 @@ class ProjectChanges:
         self._project = project
 
     async def publish(self, event: ServerEvent) -> None:
-        raise NotImplementedError  # Events come only from `Changes`.
+        raise NotImplementedError  # Nothing publishes to this bus: `Changes` polls for the events.
 
     def subscribe(self, listener: Callable[[ServerEvent], None]) -> Callable[[], None]:
         return self._changes.subscribe(self._project, listener)

@@ -90,7 +90,7 @@ class ServerConfig(BaseModel):
             return None
         parts = urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname:
-            raise ValueError("write http://HOST/PATH or https://HOST/PATH")
+            raise ValueError("not an HTTP URL: write http://HOST/PATH or https://HOST/PATH")
         if parts.username or parts.password:
             raise ValueError("a url cannot hold credentials; write `headers: {Authorization: secret:NAME}`")
         return url
@@ -121,7 +121,7 @@ class ServerConfig(BaseModel):
         try:
             for approval in approvals.values():
                 if unknown := approval.keys() - Approval.from_json(approval).as_json().keys():
-                    raise ValueError(f"an approval has the unknown field {min(unknown)!r}")
+                    raise ValueError(f"an entry of `approval` has the unknown field {min(unknown)!r}")
         except UsageError as error:
             raise ValueError(error.message) from None
         return approvals
@@ -135,11 +135,11 @@ class ServerConfig(BaseModel):
         if self.command is not None and (self.headers or self.login):
             raise ValueError("`headers` and `login` are for a `url`; a `command` takes `env`")
         if self.login not in ("", PERSONAL) and not is_reference(self.login):
-            raise ValueError("`login` is the name of a secret: write secret:NAME, or personal")
+            raise ValueError("invalid `login`: write secret:NAME, or personal for a login per person")
         if self.client_id and self.login != PERSONAL:
             raise ValueError("`client_id` needs `login: personal`")
         if self.client_secret and not (self.client_id and is_reference(self.client_secret)):
-            raise ValueError("`client_secret` needs a `client_id`, and is written secret:NAME")
+            raise ValueError("`client_secret` needs a `client_id`, and must be written secret:NAME")
         if self.is_shared and (self.login == PERSONAL or self.sessions_max):
             raise ValueError(
                 "`login: personal` and `sessions_max` cannot use a shared session: set `session` to `person` or `conversation`"
@@ -148,7 +148,7 @@ class ServerConfig(BaseModel):
         if ALL not in self.allow and (
             idle := [tool for tool in self.effects if normal_name(tool) not in allowed]
         ):
-            raise ValueError(f"`effects` names {idle[0]}, which `allow` does not list")
+            raise ValueError(f"`effects` names {idle[0]}, which `allow` does not list: add the tool there")
         return self
 
     @property
@@ -157,7 +157,7 @@ class ServerConfig(BaseModel):
         return self.session == "shared" if self.session else self.login != PERSONAL
 
     def has_effects(self, tool: str, own_name: Callable[[str], str] = str) -> bool:
-        """Return whether calling the tool is an effect. `own_name` maps any spelling to the server's name for the tool."""
+        """Return whether the `effects` setting lists the tool. `own_name` converts a listed name to the server's spelling."""
         return ALL in self.effects or tool in map(own_name, self.effects)
 
     def approval_of(self, tool: str) -> Approval | None:

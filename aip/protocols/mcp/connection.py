@@ -59,7 +59,8 @@ PAGES_MAX = 64  # The maximum number of pages in a tool list, in case pagination
 # The pause before listening for changes again, so that a server that closes the stream at once causes no busy loop.
 LISTEN_AGAIN_S = 5.0
 ROUNDS_MAX = 16  # The maximum number of times that one call may request input.
-ASK_AGAIN_S = 0.25  # The pause before repeating a request when the server needs time but no input.
+# The pause before resending a request that the server answered with "input required" but no questions.
+ASK_AGAIN_S = 0.25
 # How long a server's question waits for other calls to end, so that its call can be identified.
 ALONE_WITHIN_S = 5.0
 ALONE_LOOK_S = 0.05
@@ -145,7 +146,7 @@ class Connection:
         if self._owner is None:
             return
         if not self._opened.done() or self._opened.exception() is not None:
-            self._owner.cancel()  # The task is waiting for the server, not for `_closing`.
+            self._owner.cancel()  # The connection's task is still connecting, and ignores `_closing`.
         await asyncio.wait([self._owner])
 
     async def leave(self) -> None:
@@ -168,7 +169,7 @@ class Connection:
             async with Client(
                 self._transport,
                 mode=config.mode,
-                # This limits each request; `open` limits their total.
+                # This timeout applies to each startup request. The method `open` limits the whole startup.
                 read_timeout_seconds=config.start_timeout_s,
                 message_handler=self._on_message,
                 client_info=types.Implementation(name="aip", version=VERSION),
@@ -218,7 +219,7 @@ class Connection:
         self._listed_s = -math.inf
 
     async def list_again(self) -> None:
-        """Wait for a new list of tools, unless the last one is recent. Many servers report no changes."""
+        """Fetch the tool list again unless it is recent. This polling is needed because many servers do not announce changes."""
         if self._changed.is_set() or self._loop.time() - self._listed_s > REFRESH_S:
             self._listed.clear()
             self._changed.set()
@@ -241,7 +242,7 @@ class Connection:
         if (records, unusable) == self._listing:
             return self.catalogue
         self._listing = records, dict(unusable)
-        # If the plan fixes a protocol version that has no handshake, the server never declares its capabilities.
+        # The server's capabilities are unknown if the plan pins a protocol version that has no handshake to declare them.
         is_known = client.protocol_version not in MODERN_PROTOCOL_VERSIONS or config.protocol == "auto"
         return build_catalogue(
             config.name,
@@ -273,7 +274,7 @@ class Connection:
                 if isinstance(error, MCPError) and error.code == types.METHOD_NOT_FOUND:
                     return  # The server does not report changes.
             await asyncio.sleep(LISTEN_AGAIN_S)
-            self._changed.set()  # Changes may have been missed meanwhile.
+            self._changed.set()  # List the tools again: they may have changed while we did not listen.
 
     async def _refresh(self, client: Client) -> None:
         while True:
@@ -367,7 +368,7 @@ class Connection:
             if not isinstance(answer, types.InputRequiredResult):
                 return answer
             questions = answer.input_requests or {}
-            if not questions:  # The server is not ready.
+            if not questions:  # Without questions, the server is only asking us to retry later.
                 await asyncio.sleep(ASK_AGAIN_S)
             answers = dict(
                 zip(questions, await asyncio.gather(*map(call.ask, questions.values())), strict=True)
@@ -412,7 +413,7 @@ class Connection:
         except MCPError as error:
             if error.code != types.HEADER_MISMATCH:
                 raise
-        # The tool's schema, which determines the headers, has changed. Fetch it again and retry.
+        # The server rejected our HTTP headers, which are derived from the tool's schema. Fetch the schema again and retry.
         self.catalogue = await self._list_tools(self._client)
         return await send(request, answer)
 
@@ -423,7 +424,7 @@ class Connection:
             self._closing.set()
 
     async def _translated(self, tool: Tool, error: MCPError) -> AIPError:
-        """Convert an MCP protocol error to an `AIPError`."""
+        """Convert an MCP protocol error in a call of `tool` to an `AIPError`."""
         if isinstance(error.data, AIPError):
             return error.data
         if self._transport.login_needed is not None and not self._config.login:
@@ -431,7 +432,7 @@ class Connection:
         reason = self._said(error)
         match error.code:
             case types.CONNECTION_CLOSED:
-                if self._owner is not None:  # If the session ended, its task reports the reason.
+                if self._owner is not None:  # Give the connection's task time to record why it ended.
                     await asyncio.wait([self._owner], timeout=REASON_S)
                 return self._lost("" if self._transport.ended.is_set() else f"is gone: {reason}")
             case c if c == SESSION_UNKNOWN:
@@ -467,7 +468,7 @@ class Connection:
         what = what or f"is gone: {self._transport.fault or 'it ended'}"
         last = stderr.splitlines()[-1] if stderr else ""
         detail = f"; it last said: {last}" if last else ""
-        # Quote stray stdout text, unless stderr's last line is enough of an explanation.
+        # Quote any non-MCP text from the server's stdout, unless the `last` line of its stderr explains the failure.
         if hint or not last:
             detail += self._quoted(self._transport.stray())
         return kind(
@@ -498,7 +499,7 @@ def _transport(
         redaction = Redaction(secrets)
         login = None
         if config.login:
-            from .login import LoginStorage, StoredLogin  # Most servers need no login.
+            from .login import LoginStorage, StoredLogin  # Imported late because most servers need no login.
 
             login = StoredLogin(own or LoginStorage(config.url, config.login), redaction)
         return HttpTransport(config.url, headers, config.timeout_s, login), redaction

@@ -18,7 +18,7 @@ def main() -> None:
     if sys.platform == "linux":
         ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != parent:
-            # The cell exited before `prctl` took effect.
+            # The parent process exited before `prctl` asked the kernel to kill us on its exit.
             sys.exit("the cell ended while its tool server started")
     os.execvp(command[0], command)  # noqa: S606 - no shell, and the words are the plan's own
 

@@ -70,7 +70,8 @@ CLIENT_CHARS_MAX = 100  # The maximum length of the name that a client gives its
 SHOWN_CHARS_MAX = 200  # How much of a non-message line is logged; enough to find the `print` that wrote it.
 # The maximum number of non-message lines logged, since a server may write them endlessly.
 STRAYS_SHOWN_MAX = 20
-RESERVED = "aip."  # The prefix of the platform's own capabilities.
+# The name prefix of AIP's built-in capabilities. Calls of tools with such names are refused.
+RESERVED = "aip."
 
 PARSE_ERROR, INVALID_REQUEST, INVALID_PARAMS = -32_700, -32_600, -32_602  # JSON-RPC's standard error codes.
 REFUSED = -32_097  # Our error code for a refusal, from JSON-RPC's implementation-defined range.
@@ -100,11 +101,12 @@ class Call:
     capability: str  # The tool's name, or for other requests the method with dots: `resources.read`.
     line: bytes
     number: int  # The call's position in the conversation, starting at 1.
-    is_modern: bool  # Whether the call's answer needs a `resultType`.
-    is_task: bool  # Whether the answer describes a task instead of the tool's result.
+    is_modern: bool  # Whether the request uses MCP 2026-07-28 or later, where results need a `resultType`.
+    # Whether the client asked for an MCP background task, so the answer is not the tool's result.
+    is_task: bool
     given: msgspec.Raw = field(repr=False)
     is_sent: bool = False
-    # Whether to delay the answer until it is stored for policy rules that read earlier results.
+    # Whether the answer is withheld from the client until it is stored. Some policy rules read the results of earlier calls.
     is_held: bool = False
     answer: bytes = field(default=b"", repr=False)  # The server's raw answer line.
 
@@ -119,14 +121,13 @@ class Call:
             value = answer.get("structuredContent") or "\n".join(texts)
             msgspec.msgpack.encode(value)
         except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError):
-            raise AgentFailed(f"{self.capability} has no result") from None
+            raise AgentFailed(f"the call of {self.capability} has no result") from None
         if answer.get("isError"):
-            raise AgentFailed(f"{self.capability} has failed")
+            raise AgentFailed(f"the call of {self.capability} has failed")
         return value
 
     def arguments(self) -> Any:
-        """Return the arguments as plain values, or as JSON text if a message cannot hold them (a lone surrogate, a 70-bit
-        integer).
+        """Return the arguments as plain values, or as `{"json": TEXT}` if MessagePack cannot encode them (a 70-bit integer).
 
         Raises `InvalidPayload` if they are nested too deeply.
         """
@@ -252,7 +253,7 @@ class Conversation:
 
     def _notification(self, method: str, fields: Fields, message: bytes) -> Iterator[Action]:
         if not method.startswith("notifications/"):
-            # Some servers would execute such a request and merely not answer it, bypassing the guard.
+            # Drop a request that lacks an id. Some servers would execute it without answering, which would bypass the guard.
             yield Report(f"the client sent {method} without an id: it was not passed on")
             return
         if method != CANCELLED:

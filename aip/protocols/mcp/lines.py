@@ -16,7 +16,7 @@ T = TypeVar("T")
 MESSAGE_BYTES_MAX = 16 * 2**20  # The platform's frame limit; a larger message could not be passed on.
 # The maximum number of messages to find in a malformed line. Each search may read the full line.
 LINE_MESSAGES_MAX = 16
-EDGE_BYTES = 256  # The bytes kept from each end of a discarded line; enough to find its id.
+EDGE_BYTES = 256  # The bytes kept from each end of an oversized line; enough to find its JSON-RPC id.
 
 _ID = rb'"id"\s*:\s*(\d{1,15}|"[^"\\]{0,128}")\s*'
 _VERSION = rb'"jsonrpc"\s*:\s*"2\.0"\s*'

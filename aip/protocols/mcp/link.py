@@ -92,10 +92,10 @@ class Link:
                 is_busy = self.calls or self.asking
                 if is_busy or all(resolve(ref) == old for ref, old in self._of_env.items()):
                     return self.connection
-                # The connection is idle, and one of its secrets in `.env` has changed.
+                # A secret that this idle connection uses has changed in `.env`, so reconnect with the new value.
                 await self.connection.close()
             elif self.connection.forgotten and not self._reopening:
-                self._reopening = True  # The server is still running, so reconnect without a delay.
+                self._reopening = True  # The server only forgot our session, so skip the restart delay.
                 await self.connection.leave()
             else:
                 await self._wait_to_restart()
@@ -124,7 +124,7 @@ class Link:
     async def _wait_to_restart(self) -> None:
         """Count a failure and wait until the server may be restarted. Raise `ToolServerDown` if it has failed too often."""
         clock = asyncio.get_running_loop().time
-        # While restarts are suspended, count no further failures. Otherwise steady calls would keep the server down forever.
+        # While restarts are suspended, do not count this call as a failure. Otherwise frequent calls would extend that forever.
         if not self._backoff.given_up(clock()):
             self._backoff.failed(clock())
         if self._backoff.given_up(clock()):
@@ -140,7 +140,7 @@ class Link:
         used: dict[str, str] = {}
         connection = Connection(self.config, lambda ref: used.setdefault(ref, resolve(ref)), self._login)
         self._of_env: dict[str, str] = {ref: value for ref, value in used.items() if in_env_files(ref)}
-        # Use a fresh context: the session's tasks and timers retain theirs, and the turn's context would keep this agent alive.
+        # The connection's long-lived tasks must not inherit the turn's context variables, which keep this agent in memory.
         await asyncio.create_task(connection.open(), context=contextvars.Context())
         self._abandon = weakref.finalize(self, connection.abandon)
         return connection

@@ -30,7 +30,7 @@ from .schemas import Output
 from .untrusted import clean
 
 PAGE_BYTES_MAX = 512 * 1024  # Pages are large, because many clients read only the first page.
-KEY = "any"  # The agent key used when the client names only a type.
+KEY = "any"  # The KEY in the agent address `TYPE/KEY` when the client names only the type.
 
 Manifest = Mapping[str, Any]
 """An agent class's manifest, as returned by `aip.agent.manifest`."""
@@ -52,7 +52,7 @@ class Call:
     arguments: Mapping[str, Any]
     wraps: bool | None = None
     output: Output | None = field(default=None, compare=False)
-    key: str = ""  # The key of an earlier call whose outcome is wanted (`waiting_calls`).
+    key: str = ""  # The idempotency key of an earlier call whose outcome the client wants.
 
 
 def kind_of(said: Mapping[str, Any]) -> Kind:
@@ -75,8 +75,8 @@ def named(found: Sequence[tuple[str, str]]) -> dict[str, tuple[str, str]]:
     names: dict[str, tuple[str, str]] = {}
     # Assign short names first, so that a shortened name cannot take their place.
     for name, (agent, capability) in sorted(whole_names(found).items(), key=lambda item: len(item[0])):
-        # `name` may already be cut off at `NAME_CHARS_MAX`. Shorten the uncut name instead, so that the result ends in the hash
-        # of the full name, by which kill orders identify the capability.
+        # `shortened` ends a long name with a hash of it, and kill orders identify the capability by that hash. So pass it the
+        # full name, since `name` may already be cut off at `NAME_CHARS_MAX`.
         uncut = (capability.replace(".", "_"), f"{agent}_{capability}".replace(".", "_"))
         short = shortened(next((full for full in uncut if full[:NAME_CHARS_MAX] == name), name))
         names[name if short in names else short] = (agent, capability)
@@ -87,7 +87,7 @@ def whole_names(found: Sequence[tuple[str, str]]) -> dict[str, tuple[str, str]]:
     """Map unshortened tool or prompt names to the (agent, capability) pairs in `found`. Clients may call these names too."""
     plain = {pair: free_name(None, pair[1], ()) for pair in found}
     shared = {name for name, count in Counter(plain.values()).items() if count > 1}
-    taken = set(shared)  # Reserve shared names from the start, so that no agent gets one.
+    taken = set(shared)  # A name that several agents share is given to none of them.
     names: dict[str, tuple[str, str]] = {}
     for agent, capability in sorted(found, key=lambda pair: plain[pair] in shared):
         name = free_name(agent, capability, taken)

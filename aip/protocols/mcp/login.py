@@ -181,7 +181,7 @@ class StoredLogin(httpx2.Auth):
         self._storage = storage
         self._redaction = redaction
         self.without_tokens = Redaction()
-        self.needed: AIPError | None = None  # The error of the last request, if it was refused.
+        self.needed: AIPError | None = None  # The error to raise if the server last refused our login.
         # The errors of refused requests, by request id. These never reached a tool.
         self.refused: dict[str, AIPError] = {}
 
@@ -202,7 +202,7 @@ class StoredLogin(httpx2.Auth):
                 return
             error: AIPError = login_needed(response, self._storage.reference)
             try:
-                # Shield the renewal, so that a cancelled call cannot lose the only refresh token.
+                # On a 401, renew the tokens once. `shield` keeps a cancellation from losing the newly issued refresh token.
                 if (
                     again
                     and tokens
@@ -224,7 +224,7 @@ class StoredLogin(httpx2.Auth):
             if login.tokens != refused or not refused.refresh_token:
                 return login.tokens not in (None, refused)
             if tokens := await new_tokens(login, "refresh_token", {"refresh_token": refused.refresh_token}):
-                # The response may omit unchanged fields (RFC 6749, 6).
+                # Merge the new tokens into the old ones, since the response may omit unchanged fields (RFC 6749, 6).
                 self._storage.change(tokens=refused.model_copy(update=tokens.model_dump(exclude_none=True)))
             return tokens is not None
 
@@ -232,7 +232,7 @@ class StoredLogin(httpx2.Auth):
 async def new_tokens(login: Login, grant: str, form: dict[str, str]) -> OAuthToken | None:
     """Exchange a grant for tokens, or return None if refused. Raise `LoginFailed` if the authorization server is down."""
     endpoint = str(login.server.token_endpoint) if login.server else urljoin(login.url, "/token")
-    resource = _context(login).get_resource_url()  # RFC 8707.
+    resource = _context(login).get_resource_url()  # The server that the token is for (RFC 8707).
     response = await post_form(login, endpoint, {"grant_type": grant, "resource": resource, **form})
     if response.is_server_error or response.status_code == 429:
         raise LoginFailed(
@@ -318,13 +318,14 @@ async def log_in(
         redirect_to not in map(str, client.redirect_uris or ())
         or not {*scope.split()} <= {*(client.scope or scope).split()}
     ):
-        storage.change(client=None)  # Register the OAuth client again: the port or the scopes have changed.
+        # Force a new OAuth client registration: the redirect URL or scopes changed.
+        storage.change(client=None)
     provider = _provider(url, storage, redirect_to, client_id, client_secret)
     provider.context.redirect_handler, provider.context.callback_handler = open_page, redirected
     async with _http(url, _Beginning(provider, scope)) as http:
         response = await http.post(url, json=_LISTING, headers=_HEADERS)
     if response.status_code == 401:
-        raise LoginFailed(f"{url} refuses the new login")
+        raise LoginFailed(f"{url} refuses the new login: it still answers with the status 401")
     if storage.read().tokens is None:
         raise LoginFailed(
             f"{url} does not ask for a login: it answers with the status {response.status_code}"

@@ -27,21 +27,21 @@ _ARGUMENT_SCHEMA = {
 
 class Wait(msgspec.Struct, frozen=True):
     seconds: float
-    run: str = ""  # The run to wait for; "" starts a new run.
+    run: str = ""  # The id of the run to wait for, or "" to start a new run.
 
 
 def can_wait(takes: Mapping[str, Any]) -> bool:
-    """Return whether a plan's input schema has no input named like `ARGUMENT`, so that this argument can be added."""
+    """Return whether the argument `wait_for_run` can be added to a plan's input schema (`takes`) without a name clash."""
     return ARGUMENT not in takes.get("properties", {})
 
 
 def with_argument(takes: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a plan's input schema with the `wait_for_run` argument added."""
+    """Return a plan's input schema (`takes`) with the `wait_for_run` argument added."""
     return {**takes, "properties": {**takes.get("properties", {}), ARGUMENT: _ARGUMENT_SCHEMA}}
 
 
 def with_wait(arguments: Mapping[str, Any], wait_s: float) -> dict[str, Any]:
-    """Convert a client's arguments to those of the plan's agent, including the `WAIT` entry."""
+    """Return the arguments for the agent that runs a plan, with a `WAIT` entry: which run to wait for, and for how long."""
     inputs = {name: value for name, value in arguments.items() if name != ARGUMENT}
     return {**inputs, WAIT: {"seconds": wait_s, "run": arguments.get(ARGUMENT) or ""}}
 

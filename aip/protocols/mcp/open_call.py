@@ -110,9 +110,9 @@ class OpenCall:
                 self.cancel()
 
     async def _answer(self, respond: Respond) -> None:
-        """Answer pending questions.
+        """Answer the server's pending questions with `respond`.
 
-        Questions for people are asked together, since asking ends the turn; others go one at a time.
+        All questions for a person are asked at once, since asking ends the turn. Other questions are answered one by one.
         """
         forms = [q for q in self._asked if isinstance(q.request, types.ElicitRequest)]
         batch = forms or self._asked[:1]

@@ -100,7 +100,7 @@ class PersonalStorage(LoginStorage):
         return PersonalLogin()
 
     def change(self, **parts: Any) -> None:
-        """Update and save the login. The caller must hold `locked`."""
+        """Set the login's fields given in `parts`, and save it. Call this only inside `async with self.locked()`."""
         with held(self.path.parent):
             while (cipher := self._cipher()) is None:
                 key = secrets.token_hex(KEY_ID_BYTES), os.urandom(KEY_BYTES)
@@ -146,9 +146,8 @@ class PersonalStorage(LoginStorage):
         scope = stored.wanted and union_scopes(stored.tokens.scope if stored.tokens else None, stored.wanted)
         password = resolve(stored.client_secret, self.home) if stored.client_secret else ""
         page, login = await consent_page(stored.url, redirect_to, scope or "", stored.client_id, password)
-        url = httpx2.URL(page).copy_set_param(
-            "code_challenge", pkce.code_challenge
-        )  # Use our own challenge, since the SDK does not expose its verifier.
+        # Use our own PKCE challenge: `finish` needs the matching verifier, and the SDK does not expose its own.
+        url = httpx2.URL(page).copy_set_param("code_challenge", pkce.code_challenge)
         query, until_s = dict(url.params), time.time() + CONSENT_S
         async with self.locked():
             self.change(
@@ -172,7 +171,7 @@ class PersonalStorage(LoginStorage):
             form["redirect_uri"] = pending.query["redirect_uri"]
             if (tokens := await new_tokens(login, "authorization_code", form)) is None:
                 raise LoginFailed(
-                    f"the authorization code or the OAuth client for {login.url} was refused",
+                    f"login failed: the authorization code or the OAuth client for {login.url} was refused",
                     hint="log in again",
                 )
             login.tokens, tokens.scope = tokens, tokens.scope or pending.query.get("scope")
@@ -209,7 +208,7 @@ def logins_of(home: Home, person: str, project: str = "") -> list[PersonalStorag
 
 
 async def erase_logins(home: Home, person: str) -> list[tuple[str, bool]]:
-    """Revoke a person's logins and destroy their key. Return each server's URL, and whether it confirmed the revocation."""
+    """Revoke a person's logins and destroy the encryption key. Return a (server URL, revocation confirmed) pair per login."""
     try:
         return [(login.read().url, await login.revoke(None)) for login in logins_of(home, person)]
     finally:
@@ -224,7 +223,7 @@ def _folder(home: Home, person: str) -> Path:
 
 def _key_name(person: str) -> str:
     return (
-        # Logins get their own encryption key. The person's key for the audit log has a single writer, and is erased separately.
+        # Logins do not share the person's audit log encryption key, which only one process may write and is erased separately.
         f"logins\0{person}"
     )
 

@@ -27,7 +27,7 @@ from ...errors import InputDeclined, InputNeeded
 from ...runtime.guard.question import Question, questions_in
 
 ANSWER = "answer"
-ANSWERED_WITHIN_S = 86_400.0  # One day, since a person may return to the chat tomorrow.
+ANSWERED_WITHIN_S = 86_400.0  # How long a client may take to answer; a person may return the next day.
 
 _CAPABILITIES = {"question": "elicitation", "sample": "sampling", "roots": "roots"}
 

@@ -38,9 +38,9 @@ from .guard import Action, Ask, Call, Conversation, Over, Report, ToClient, ToSe
 from .lines import LineSplitter, LongLine
 
 CHUNK_BYTES = 64 * 2**10  # The capacity of a Linux pipe.
-# The wait after closing the server's stdin, and after each signal. Our client waits 2 s per step.
+# The wait after closing the server's stdin, and after each signal. It is shorter than the 2 s per step that a client gives us.
 STOP_WAIT_S = 1.0
-CONFIRM_S = 2.0  # The time to answer a cancellation. A server that stays silent may still be working.
+CONFIRM_S = 2.0  # The time for the server to confirm a cancellation. A silent server may still be working.
 # How long to wait for the last output of an exited server. A process that it left behind may hold the pipe open.
 LAST_WORDS_S = 0.5
 
@@ -133,7 +133,8 @@ class Relay:
 
     def _carry_out(self, actions: Iterable[Action]) -> Coroutine[Any, Any, None] | None:
         """Perform actions in order. Return None if all are done, or a coroutine for the rest if one has to wait."""
-        left = deque(actions)  # Collect them first, since the conversation may change during a wait.
+        # Exhaust the generator at once: the state that it reads may change while we wait.
+        left = deque(actions)
         while left:
             if (room := self._do(left.popleft())) is not None:
                 return self._wait_and_go_on(room, left)
@@ -190,7 +191,7 @@ class Relay:
         if over is not None and not over.done():
             over.set_result(None)
         elif is_cancelled and (task := self._tasks.get(call)) is not None:
-            task.cancel()  # The call is still waiting for the platform's decision.
+            task.cancel()  # The client cancelled a call that the platform has not yet admitted.
 
     async def _end_unless_confirmed(self, call: Call) -> None:
         await asyncio.sleep(CONFIRM_S)
@@ -233,7 +234,8 @@ class _LineReader(asyncio.Protocol):
         self._is_over = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.ReadTransport, transport)  # uvloop's transports do not subclass it.
+        # Cast, since an `isinstance` check would fail for uvloop's transports.
+        self._transport = cast(asyncio.ReadTransport, transport)
 
     def data_received(self, data: bytes) -> None:
         self._lines.extend(self._splitter.feed(data))

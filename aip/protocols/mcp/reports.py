@@ -14,7 +14,8 @@ from mcp.server import ServerRequestContext
 from ...runtime.turns.caller_log import LogReader
 
 REPORTS_MAX = 1_000  # The maximum number of reports queued for a slow client. The oldest are dropped.
-STEP = 1e-4  # MCP requires progress to grow with each message, even if the agent gives no fraction.
+# The increment for a progress report without a higher fraction, since MCP requires progress to grow.
+STEP = 1e-4
 
 # Maps MCP's log levels, which are those of syslog (RFC 5424), to `logging` levels.
 LOG_LEVELS: dict[str, int] = {

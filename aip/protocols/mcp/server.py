@@ -53,7 +53,7 @@ from .reports import LOG_LEVELS, Reports
 from .resources import AgentResources, contents
 from .tools import AgentTools, answer, failure
 
-# The maximum number of cached tool lists, one per caller scope. Each may take a few hundred kB.
+# The maximum number of cached tool lists. Callers that may use the same agents share a list, of up to a few hundred kB.
 SCOPES_MAX = 256
 SESSIONS_MAX = 2_000  # The number of sessions that one gateway replica allows for older clients.
 # The maximum number of subscribed resources per session, since their URIs stay in memory.

@@ -51,13 +51,13 @@ class Respondent:
         match request:
             case types.ElicitRequest(params=types.ElicitRequestFormParams() as form):
                 return await self._ask_person(form)
-            case types.ElicitRequest():  # A request to open a URL, which could lead anywhere.
+            case types.ElicitRequest():  # Decline requests to open a URL, which could be malicious.
                 return types.ElicitResult(action="decline")
             case types.CreateMessageRequest(params=params) if self._model:
                 return await self._ask_model(params)
             case types.CreateMessageRequest():
                 raise self._failed("asks for a model, but its entry in the plan has no `sampling` setting")
-        raise self._failed(f"asks for {request.method} during its work, which is not supported")
+        raise self._failed(f"asks for {request.method} during its work, which is not supported by AIP")
 
     async def _ask_person(self, form: types.ElicitRequestFormParams) -> types.ElicitResult:
         text = clean(f"{self._server} asks: {form.message}", TEXT_CHARS_MAX)

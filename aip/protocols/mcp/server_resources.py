@@ -79,13 +79,13 @@ CALL_TOOL = Request(_call_tool, TypeAdapter(types.CallToolResult | types.InputRe
 
 @dataclass(frozen=True, slots=True)
 class Reading(Tool):
-    """A capability that reads a server's resources or prompts."""
+    """A capability that lists or reads an external MCP server's resources or prompts."""
 
     request: Request = CALL_TOOL
 
     def described(self) -> dict[str, Any]:
-        # `named_only` keeps this out of a model's default tools: in MCP, models do not choose resources or prompts ("Server
-        # Features").
+        # With `named_only`, a model is offered this capability only if it is listed by name. In MCP, applications and users
+        # choose resources and prompts, not models ("Server Features").
         return {**Tool.described(self), "named_only": True}
 
 

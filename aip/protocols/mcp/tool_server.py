@@ -61,7 +61,7 @@ from .server_resources import Reading, plain_reading
 from .sessions import NOBODY, Owner, Sessions
 from .untrusted import Tool, clean, plain_result
 
-REASON_S = 0.1  # The part of a turn's time reserved for reporting why the server did not answer.
+REASON_S = 0.1  # A call times out this long before the turn's deadline, to leave time to report why.
 PROGRESS_CHARS_MAX = 200
 # The maximum number of calls kept while they wait for a person. An evicted call is made again when its answer arrives.
 ASKING_MAX = 256
@@ -80,7 +80,7 @@ class ToolServer(Agent):
     open_ended: ClassVar[bool] = True
 
     async def on_start(self, ctx: Context) -> None:
-        # This limit covers all nodes together.
+        # The limit on concurrent calls to the server, which applies across all nodes.
         self._lane = Lane(ctx.agent, self.config.concurrency, is_written=True)
         self._is_personal = self.config.login == PERSONAL
         self._sessions = Sessions(self.config, cell_turn(ctx).cell.limits.idle_passivate_s)
@@ -91,11 +91,11 @@ class ToolServer(Agent):
             connection = await link.connected()
         keep_at_control = cell_turn(ctx).cell.services.keep_at_control
         if keep_at_control is not None and connection.has_session and not self.config.calls_from:
-            # Move this agent to the control node. The server may keep state per session, so callers on all nodes must share
-            # one.
+            # The server may keep state per session, so callers on all nodes must share one session. Close ours, and restart
+            # this agent on the control node.
             await connection.close()
             await keep_at_control(type_of(ctx.agent))
-            raise Fenced(f"{ctx.agent} must move to the control node, since its server uses sessions")
+            raise Fenced(f"{ctx.agent} must move to the control node, since its MCP server uses sessions")
 
     async def on_stop(self, ctx: Context) -> None:
         await self._sessions.close()
@@ -106,10 +106,10 @@ class ToolServer(Agent):
             return NOBODY
         envelope = cell_turn(ctx).envelope
         person = ctx.principal.id and owner_name(ctx.principal.id)
-        # An agent's `on_start` acts for the platform's owner, whoever owns the conversation. So the owners of the calling
-        # conversations also identify the session.
+        # Find the other people who own a conversation in the call chain. They are part of the session's identity, since a call
+        # from `on_start` is made in the name of the platform's owner, whoever owns the conversation.
         others = {conversation_owner(agent) for agent in (envelope.sender, *envelope.chain)} - {"", person}
-        # A trigger's events come from many people, so they must not share a session.
+        # Use one session per conversation if so configured, or if the call is not for one person (a trigger serves many).
         is_apart = self.config.session == "conversation" or ctx.principal.kind == "trigger" or not person
         return (
             envelope.tenant or DEFAULT,
@@ -139,7 +139,7 @@ class ToolServer(Agent):
         return {"protocol": connection.protocol, **described, **personal}
 
     async def _before_terms(self, ctx: Context) -> None:
-        """Connect before policy rules evaluate a call. The rules need the tool's schema, which may differ per person."""
+        """Connect before policy rules evaluate a call. The rules need the tool's schema, and each session may list its own."""
         if not self.config.is_shared:
             await self._linked(ctx, Link.connected)
 
@@ -180,9 +180,9 @@ class ToolServer(Agent):
     async def _linked(
         self, ctx: Context, work: Callable[[Link], Awaitable[T]], only_lists: bool = False
     ) -> T:
-        """Run `work` on the server session of the current turn.
+        """Call `work` with the connection to the MCP server that the current turn should use.
 
-        `only_lists` means that `work` only lists tools. A person who recently declined to log in is then not asked again.
+        `only_lists` means that `work` only lists tools. In that case, do not prompt a person who recently declined to log in.
         """
         owner = self._owner(ctx)
         if not self._is_personal:
@@ -190,14 +190,17 @@ class ToolServer(Agent):
                 NOBODY if only_lists and not self._sessions.link_of(owner) else owner
             ) as link:
                 return await work(link)
-        from .login import LoginNeeded  # Most servers need no login.
+        from .login import LoginNeeded  # Imported late because most servers need no login.
         from .personal_login import PersonalStorage
 
         envelope = cell_turn(ctx).envelope
         person, project = ctx.principal.id, envelope.tenant or DEFAULT
-        # Refuse calls from another person's conversation, where an agent's `on_start` would use the platform owner's login.
+        # Refuse a call made for nobody, or from another person's conversation. From there, `on_start` code calls in the name of
+        # the platform's owner, and would get the owner's login.
         if not person or any(is_of_another(agent, person) for agent in (envelope.sender, *envelope.chain)):
-            raise Denied(f"{self.config.name} takes personal logins, and this call is not made for a person")
+            raise Denied(
+                f"tool server {self.config.name} takes personal logins, and this call is not made for a person"
+            )
         if ctx.principal.kind == "trigger":
             raise Denied(
                 f"{self.config.name} takes personal logins, and the trigger {person} cannot log in",
@@ -246,7 +249,7 @@ class ToolServer(Agent):
             except ToolServerUnasked:
                 connection = await link.connected_again()
                 tool = connection.catalogue.find(tool.name)
-                # Check again: the server may have restarted with another schema.
+                # Validate the arguments again: the restarted server may have another schema.
                 self._check(tool, arguments)
                 result = await self._follow(link, connection, tool, arguments, ctx, None)
         name, bytes_max = self.config.name, self.config.result_bytes_max
@@ -259,7 +262,7 @@ class ToolServer(Agent):
                 )
             except AIPError as error:
                 connection.doubt_list()
-                if not result.is_error:  # The tool ran but its result is unusable, so the outcome is unknown.
+                if not result.is_error:  # The tool ran, so an unusable result leaves its effect in doubt.
                     error.details[UNKNOWN] = True
                 raise
         return plain_reading(tool, name, result, bytes_max)
@@ -292,7 +295,7 @@ class ToolServer(Agent):
             try:
                 return await self._call_tool(link, connection, tool, arguments, ctx)
             except ToolServerUnasked as unasked:
-                # The call never reached the tool, so the effect is not in doubt (E4).
+                # The call never reached the tool, so mark its outcome as known: nothing happened (guarantee E4).
                 unasked.details[UNKNOWN] = False
                 raise
 

@@ -117,7 +117,7 @@ class AgentTools:
     def _arguments(
         self, manifest: Manifest, capability: str, given: Mapping[str, Any]
     ) -> tuple[dict[str, Any], str]:
-        """Return the arguments for the agent, and the key of the earlier call that this call repeats, if any."""
+        """Split a client's arguments (`given`) into those for the agent, and the idempotency key in `wait_for_call` or ""."""
         takes = manifest["capabilities"].get(capability, {}).get("input") or _OPEN
         given, key = waiting_calls.split(given, takes)
         read = read_texts(given, takes)
@@ -289,7 +289,7 @@ def answer(result: Any, wraps: bool | None = None, output: Output | None = None)
     `wraps` says whether the structured content is nested under `result`. If it is None, there is no structured content.
     """
     if text := long_runs.still_running(result):
-        # Mark it as an error, since a successful result would have to fit the output schema.
+        # Report "still running" as an error, since a successful result would have to fit the output schema.
         return CallToolResult(content=[TextContent(text=text)], is_error=True)
     if output is not None:
         result = output.aliased(result)

@@ -66,7 +66,8 @@ READ_S = 300.0  # The read timeout of a stream. The SDK uses the same value for 
 # Our own codes, from the range that JSON-RPC leaves to implementations.
 OVERSIZED = -32_099  # The answer was too large to read.
 SESSION_UNKNOWN = -32_098  # The server does not know our session, and did not process the request.
-LOGIN_REFUSED = -32_097  # The server rejected our login. The error's `data` is the `AIPError`.
+# The server rejected our login. The JSON-RPC error's `data` holds the `AIPError` to raise.
+LOGIN_REFUSED = -32_097
 
 INHERITED = ("PATH", "HOME", "LANG")  # The variables that any program needs; others must be named in `env`.
 # Matches errors about an unknown session, such as "Bad Request: No valid session ID provided" (the TypeScript SDK's examples)
@@ -97,7 +98,7 @@ class Transport:
         return ""
 
     def stray(self, since: int = 0) -> str:
-        """Quote the last stdout text that was not an MCP message, or "" if the count of such lines has not passed `since`."""
+        """Describe the server's last non-MCP output on stdout. Return "" unless it has written more than `since` such lines."""
         return ""
 
     def lose(self, fault: str) -> None:
@@ -106,7 +107,7 @@ class Transport:
         self.ended.set()
 
     def accept(self, message: types.JSONRPCMessage) -> bool:
-        """Count a message from the server. If it has too many open requests, end the connection and return False."""
+        """Count the server's unanswered requests, including `message`. If there are too many, disconnect and return False."""
         if isinstance(message, types.JSONRPCRequest):
             self._unanswered += 1
         if self._unanswered <= REQUESTS_OPEN_MAX:
@@ -200,7 +201,8 @@ class ChildTransport(Transport):
         if self._cwd is not None and not self._cwd.is_dir():
             raise ToolServerUnusable(f"there is no folder {str(self._cwd)!r}", hint="correct `cwd`")
         named = self._argv[0]
-        if self._cwd is not None and os.sep in named:  # Resolve the path as a shell in that folder would.
+        # A relative program path is relative to the configured `cwd`.
+        if self._cwd is not None and os.sep in named:
             named = str(self._cwd.absolute() / named)
         program = shutil.which(named, path=self._env.get("PATH"))
         if program is None:
@@ -223,7 +225,7 @@ class ChildTransport(Transport):
         assert self._stderr_reader is not None
         await end_child(process, STOP_WAIT_S)
         self.ended.set()
-        # Read the rest of its stderr; another process may hold the pipe open.
+        # Wait only briefly for the rest of the server's stderr, since a process that it started may hold the pipe open.
         await asyncio.wait([self._stderr_reader], timeout=POLL_S)
         self._stderr_reader.cancel()
         await asyncio.wait([self._stderr_reader])
@@ -324,7 +326,7 @@ def _read(text: bytes) -> types.JSONRPCMessage:
 
 
 def refusal_of(head: bytes, tail: bytes, size: int) -> types.JSONRPCError | None:
-    """Build the error that replaces an oversized answer, from its first and last bytes. Return None if they hold no id."""
+    """Build the error that replaces an oversized response. Return None if its `head` and `tail` bytes hold no JSON-RPC id."""
     answered = answered_id(head, tail)
     if answered is None:
         return None
@@ -368,7 +370,7 @@ class HttpTransport(Transport):
                 error = types.ErrorData(code=LOGIN_REFUSED, message=refusal.message, data=refusal)
                 return types.JSONRPCError(jsonrpc="2.0", id=message.id, error=error)
             text = message.model_dump_json(by_alias=True, exclude_unset=True)
-            # A server may echo our request, including its token.
+            # Redact our OAuth tokens, since a server may echo them from our request.
             if (hidden := login.without_tokens(text)) != text:
                 message = _read(hidden.encode())
         if isinstance(message, types.JSONRPCError) and str(message.id) in self._session_unknown:

@@ -97,7 +97,7 @@ _NEEDED = ("name", "inputSchema")
 
 
 class ToolServerUnusable(UserError):
-    """The entry of an MCP server is wrong: its program or folder does not exist, or `allow` names a tool that it lacks."""
+    """An MCP server is misconfigured: its program or folder does not exist, or the `allow` setting names a missing tool."""
 
     code = "tool.server_unusable"
 
@@ -216,22 +216,21 @@ class Listings:
 def _fitted(tool: Any, listing: dict[str, Any], version: str) -> dict[str, Any]:
     """Return the tool repaired to conform to the protocol. Raise `ValueError` with the reason if that is impossible."""
     if not isinstance(tool, dict):
-        raise ValueError("it is not a JSON object")
+        raise ValueError("its definition is not a JSON object")
     fitted: dict[str, Any] = {**tool, "inputSchema": _input_schema(tool.get("inputSchema"))}
     wrong = _protocol_problems(fitted, listing, version)
     for needed in _NEEDED:
         if needed in wrong:
             raise ValueError(wrong[needed])
     if version in MODERN_PROTOCOL_VERSIONS and (why := find_invalid_x_mcp_header(fitted["inputSchema"])):
-        raise ValueError(
-            f"its schema has an invalid `x-mcp-header`: {why}"
-        )  # The SDK would drop the tool silently.
+        # Give a reason here, since the SDK would drop such a tool silently.
+        raise ValueError(f"its schema has an invalid `x-mcp-header`: {why}")
     return {key: value for key, value in fitted.items() if key not in wrong}
 
 
 def _input_schema(given: Any) -> Any:
     if given and not isinstance(given, dict):
-        return given  # The SDK's model will refuse this and give the reason.
+        return given  # Return it unchanged, so that the SDK's validation rejects it with a reason.
     schema = {keyword: value for keyword, value in (given or {}).items() if value is not None}
     if schema.get("properties") == []:
         schema["properties"] = {}
@@ -335,7 +334,7 @@ class Catalogue:
             there = self.tools if field != "allow" else self.tools.keys() | self.refused
             rest = "" if self.whole else f" (only the first {TOOLS_MAX} were looked at)"
             raise ToolServerUnusable(
-                f"{self.server} has no tool {_shown(absent)}; `{field}` names it",
+                f"{self.server} has no tool {_shown(absent)}; `{field}` names it in the plan",
                 hint=f"it has: {_shown(there)}{rest}",
                 missing=absent,
             )
@@ -361,10 +360,10 @@ def build_catalogue(
     unusable: Mapping[str, str] = MappingProxyType({}),
     others: Iterable[Tool] = (),
 ) -> Catalogue:
-    """Sort a listing's tools into usable, refused and unusable ones. If a name occurs twice, the first tool counts.
+    """Sort a server's tools (`records`) into usable, not allowed and unusable ones. Of duplicate names, the first counts.
 
-    `unusable` has the tools that were already left out. `others` has the capabilities for resources and prompts, whose names no
-    tool may use.
+    `unusable` maps the names of tools already rejected to the reasons. `others` are the capabilities that read the server's
+    resources and prompts, whose names no tool may use.
     """
     records, others = list(records), list(others)
     aliases = _aliases([*(tool.name for tool in records), *(tool.name for tool in others), *unusable])
@@ -439,7 +438,7 @@ def plain_result(
         refuse_large(tool, server, len(json.dumps(value)), bytes_max)
         if tool.gives is not None and (problems := tool.gives.problems(value)):
             raise ToolFailed(
-                f"{server}.{tool.name} broke its own contract (its output schema): {'; '.join(problems)}",
+                f"{server}.{tool.name} broke its own contract (its output schema) in its result: {'; '.join(problems)}",
                 type="return",
                 tool=tool.name,
                 server=server,
@@ -463,9 +462,9 @@ def plain_result(
 
 
 def _further_parts(result: CallToolResult) -> list[dict[str, Any]]:
-    """Return the content blocks that do not repeat the structured content.
+    """Return the result's content blocks that do not merely repeat its `structured_content`.
 
-    The Python SDK repeats the value of `result` as a block, and repeats a list as one block per item.
+    Servers on MCP's Python SDK also send the structured value as a content block, or a list as one block per item.
     """
     value = result.structured_content
     inner = value[next(iter(value))] if isinstance(value, dict) and len(value) == 1 else value
@@ -496,7 +495,7 @@ def _error_text(result: CallToolResult) -> str:
 
 
 def refuse_large(tool: Tool, server: str, size: int, bytes_max: int) -> None:
-    """Raise `InvalidPayload` if an answer exceeds the size limit."""
+    """Raise `InvalidPayload` if the `size` of a tool's answer exceeds `bytes_max`."""
     if size > bytes_max:
         raise InvalidPayload(
             f"{server}.{tool.name} answered {size} bytes, the limit is {bytes_max}",

@@ -79,9 +79,9 @@ def app(
     new_id: Callable[[], str] = lambda: str(uuid.uuid4()),
     clock_ns: Callable[[], int] = perf_counter_ns,
 ) -> Starlette:
-    """Create the ASGI application. `make` is called once, in the engine's own thread.
+    """Create the ASGI application. `make` creates the `Server`, and is called once, in the policy engine's own thread.
 
-    A token is required unless `open_to_all` is set, which is meant for tests on a closed port. To serve another policy, call
+    A token is required unless `open_to_all` is set, which is for tests that others cannot reach. To serve another policy, call
     `app.state.engine.run(lambda server: server.activate(bundle))`.
     """
     if not open_to_all and len(token or "") < TOKEN_CHARS_MIN:

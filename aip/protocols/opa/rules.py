@@ -108,7 +108,7 @@ class Regorus:
         if path in self._rule_paths:  # Evaluating a rule directly is three times as fast as a query.
             rule = ".".join(("data", *path))
             text = self._attempt(EVALUATING, lambda: engine.eval_rule_as_json(rule))
-            # A rule's real value could equal `UNDEFINED_TEXT`, so that case falls back to a query.
+            # `UNDEFINED_TEXT` may mean "undefined" or be the rule's real value. In that case the query below tells which.
             if text != UNDEFINED_TEXT:
                 return json.loads(text)
         query = query_of(path)
@@ -133,7 +133,7 @@ class Regorus:
         self._attempt(PARSING, lambda: alone.add_policy(QUERY, text))
         syntax = _syntax(json.loads(alone.get_ast_as_json())[0])
         if len(syntax.rules) != 1 or len(syntax.rules[0]["Spec"]["bodies"]) != 1:
-            raise invalid(PARSING)  # The text closed the rule and began another, so it is not a query.
+            raise invalid(PARSING)  # The query's text escaped from the rule that wraps it.
         return replace(syntax, package=())
 
     def _asked(self, input: Any, *, copy: bool = False) -> Any:

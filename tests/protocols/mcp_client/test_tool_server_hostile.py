@@ -97,7 +97,7 @@ async def test_malformed_tool_is_reported_and_other_tools_work(allow: list[str])
         assert "hello" in await x.call("greet", name="Ada")
         assert (await x.describe())["unusable"] == {
             "refresh": "its inputSchema.type is refused: Input should be 'object'",
-            "tool 4 of the list": "it is not a JSON object",
+            "tool 4 of the list": "its definition is not a JSON object",
         }
         assert (
             "'refresh' of x cannot be used: its inputSchema.type"
