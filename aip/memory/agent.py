@@ -210,7 +210,7 @@ class Memory(Agent):
                 self._store.remember, texts, like, old, estimated=importance is None
             )
         elif old:
-            raise InvalidPayload("replaces cannot be used with rows", hint="pass the correction as a text")
+            raise InvalidPayload("`replaces` cannot be used with rows", hint="pass `text` as a string")
         else:
             shared: dict[str, Any] = {**_remembered(like)}
             if at == "":
@@ -223,7 +223,7 @@ class Memory(Agent):
             ]
             checked = await asyncio.to_thread(_checked, rows, lambda row: said_of(row, now_s, run, labels))
             ids = await asyncio.to_thread(self._store.remember_rows, checked)
-        # Only a batch needs the background task. A single text is embedded at once, or joins a running task's backlog.
+        # Only a batch needs to start the embedding task. A single text is embedded at once, unless that task is running.
         if len(texts) > 1:
             self._embed_news()
         return ids[0] if isinstance(text, str) else ids
@@ -247,7 +247,7 @@ class Memory(Agent):
         if not query.strip() or len(query) > QUERY_CHARS_MAX:
             raise InvalidPayload(
                 f"invalid length of the question: {len(query)} characters",
-                hint=f"write 1 to {QUERY_CHARS_MAX}",
+                hint=f"write 1 to {QUERY_CHARS_MAX} characters",
             )
         search = Query(
             text=query,
@@ -304,7 +304,7 @@ class Memory(Agent):
         Without a part they come in the order of their ids, and `after` is the last id of the page before.
         """
         if to and not subject:
-            raise InvalidPayload("a path needs a subject to start from", hint="pass subject as well as to")
+            raise InvalidPayload("a path needs a subject to start from", hint="pass `subject` with `to`")
         if to and (relation or object):
             raise InvalidPayload(
                 "a path cannot be filtered: it follows all relations",
@@ -393,7 +393,7 @@ class Memory(Agent):
         Their own memory goes as a whole. `dry_run` changes nothing. `report` also lists doubtful mentions, which stay.
         """
         if len(person) > NAME_CHARS_MAX:
-            raise InvalidPayload(f"the person has {len(person)} characters; the limit is {NAME_CHARS_MAX}")
+            raise InvalidPayload(f"`person` has {len(person)} characters; the limit is {NAME_CHARS_MAX}")
         name = name_of_key(self._address.partition("/")[2])
         user = f"user:{person.strip().removeprefix('user:')}"
         if conversation_owner(self._address).casefold() == owner_name(user).casefold():

@@ -41,7 +41,7 @@ class Bert:
         self._weights = {name: np.asarray(stored.get_tensor(key), np.float32) for name, key in names.items()}
 
     def __call__(self, ids: Tokens, mask: Tokens, types: Tokens) -> Floats:
-        real = mask.astype(np.bool_)  # The tokens of all texts are rows of one matrix, without padding.
+        real = mask.astype(np.bool_)  # Selects the tokens that are not padding; only those are processed.
         lengths = mask.sum(1)
         starts = lengths.cumsum() - lengths
         state = np.concatenate([self._vocabulary[id : id + 1] for id in ids[real].tolist()], dtype=np.float32)

@@ -50,8 +50,8 @@ TEXT_BYTES_MAX = 16 * 2**10  # A model reads the hits, so longer texts must be s
 BYTES_MAX = 256 * 2**20
 NAME_CHARS_MAX = 256  # The maximum length of the name of a person, session, entity or relation.
 EARLIER_MAX = (
-    # The maximum number of past timestamps kept per item, since every change to the item journals them all. Only greetings are
-    # repeated more often.
+    # The maximum number of earlier timestamps per item. Every change to an item writes all its timestamps to the journal. In
+    # practice only greetings are said more often than this.
     32
 )
 CALLS_MAX = 4  # The number of recent calls remembered per item to detect retries.
@@ -124,8 +124,8 @@ class Contents:
         self.last_id = 0
         self.size_bytes = 0  # The total size of all texts.
         self.has_forgotten = False  # Whether the journal still holds data deleted since the last snapshot.
-        self._same: dict[bytes, int] = {}  # Maps a digest of person and words to the current item.
-        # Maps a digest of person and words to the ids of the replaced items.
+        self._same: dict[bytes, int] = {}  # Each unreplaced item's id, by `digest_of(item)`.
+        # The ids of the items that newer items have replaced, by `digest_of(item)`.
         self._corrected: dict[bytes, set[int]] = {}
         self._statements: dict[tuple[str, str, str], int] = {}
         self._degrees: Counter[str] = Counter()  # The number of relations of each entity.
@@ -167,7 +167,7 @@ class Contents:
                 self._check_id(id)
             digest = digest_of(row.item)
             item = change.say(row, digest, change.of_row(row, digest))
-            # If the text was said again after the row's time, the row's correction no longer applies.
+            # Mark the item as replaced if the row says so, unless the same text was said again after the row's time.
             if row.item.replaced_by and item.at_s // 1 <= row.item.at_s:
                 change.correct(item, digest, row.item.replaced_by)
             ids.append(item.id)
@@ -277,7 +277,7 @@ class Contents:
         if name.startswith(KIND) or "@" in name:
             return True
         persons = {item.person for item in self.items.values()} - {""}
-        # A single stored person counts as the owner even under another id: the memory `ada` may store `ada@example.org`.
+        # If all items name one person, that person is the owner even if the ids differ, as `ada` and `ada@example.org` do.
         return all(map(person.has_id, persons)) or (len(persons) == 1 and not id.strip().startswith(KIND))
 
     def _forget(self, ids: set[int]) -> list[Record]:
@@ -381,7 +381,7 @@ class _Change:
         return self._items.get(self._same.get(digest, 0))
 
     def of_row(self, said: Said, digest: bytes) -> Item | None:
-        """Return the existing item for a row: the item with its words and time, or else the current item with its words."""
+        """Return the stored item that has the text and time of the row `said`, or else the unreplaced item with that text."""
         current = self.current(digest)
         alike = [*(self._items[id] for id in sorted(self._corrected.get(digest, ()))), current]
         same = [item for item in alike if item and is_among(said, item)]
@@ -513,7 +513,10 @@ def check_relation(relation: Relation) -> None:
     parts = {"subject": relation.subject, "relation": relation.relation, "object": relation.object}
     _check_names(parts)
     if empty := [name for name, text in parts.items() if not text.strip()]:
-        raise InvalidPayload(f"the {empty[0]} of a relation is empty", hint="such as Ada, lives in, Oslo")
+        raise InvalidPayload(
+            f"the {empty[0]} of a relation is empty",
+            hint="give three parts, such as 'Ada', 'lives in', 'Oslo'",
+        )
 
 
 def _check_names(names: Mapping[str, str]) -> None:

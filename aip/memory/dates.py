@@ -22,7 +22,7 @@ YEARS_MAX = 10  # A date without a year matches in this many years, ending with 
 # An item's closeness to a date halves with these distances. People mention an event for days afterwards, but only shortly
 # before.
 BEFORE_HALVED_S, AFTER_HALVED_S = 0.5 * DAY_S, 2 * DAY_S
-# The closeness for "today" is low, since "What shall I cook today?" seldom asks what was said today.
+# The date score of today's items if a query says "today". It is low, since "What shall I cook today?" is not about those items.
 TODAY = 0.25
 # The closeness of any time within an open-ended period, such as "before 3 June" or "since May".
 OPEN_END = 0.5

@@ -75,7 +75,7 @@ class FolderIndex:
         self.documents: Mapping[str, IndexedFile] = {}
         self.unreadable: dict[str, str] = {}  # Why each unreadable file failed, by name.
         self.files = self.done = self.parsed = 0
-        self.may_improve = False  # Whether indexing again might read more files.
+        self.may_improve = False  # True if a read failed for a reason that may be transient.
 
     def __len__(self) -> int:
         return self._passages

@@ -20,7 +20,7 @@ import regex
 LEAST, MOST = 0.1, 0.8
 READ_CHARS_MAX = 1_000  # Only this much is read, since a longer text scores near the maximum anyway.
 BIAS, LENGTH, STATED, NAMES, NUMBERS, SPEAKER, LISTENER, TIMES = -1.3, 0.3, 0.2, 0.4, 0.6, 0.8, -0.5, 0.8
-SYLLABLE_LETTERS = 3  # A Chinese character or a syllable carries about as much as this many letters.
+SYLLABLE_LETTERS = 3  # In a text's length, a Chinese character or syllable counts as this many letters.
 FACT_LETTERS_MIN = 20  # A shorter text, such as "I see", says little about its speaker.
 
 

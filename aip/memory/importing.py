@@ -118,7 +118,7 @@ def bounded(file: IO[bytes], encoding: str, options: Options) -> bytes:
     head = next(rest, b"")
     with suppress(
         InvalidPayload, LookupError, UnicodeError
-    ):  # `text_of` and `read` report these errors with line numbers.
+    ):  # Ignored here, since parsing the file later reports these errors with line numbers.
         name = encoding or marked_encoding(head)[1]
         head.decode(name, "replace")  # This raises for a codec that is not a text encoding.
         texts = codecs.iterdecode(chain([head], rest), name, "replace")
@@ -145,7 +145,9 @@ def read(
     if records and (
         missing := [name for key, name in options.columns.items() if name and key not in columns]
     ):
-        raise InvalidPayload(f"there is no column {missing[0]!r}", hint=f"it has: {', '.join(names)[:400]}")
+        raise InvalidPayload(
+            f"there is no column {missing[0]!r}", hint=f"the file has: {', '.join(names)[:400]}"
+        )
     order = options.date_order or date_order(
         str(record.get(columns.get("at", "at"))) for _, record in records
     )
@@ -205,7 +207,7 @@ def _columns(names: Collection[str], chosen: Mapping[str, str]) -> dict[str, str
             columns[target] = free.pop(key)
     if _key(columns.get("at", "")) == "date" and "time" in free:
         columns["time"] = free["time"]
-    # Other files use these names for other things, such as the subject of a mail.
+    # Without a `relation` or `id` column, names such as `subject` mean something else, such as the subject of an email.
     unused = (() if "relation" in columns else (*PARTS, "source")) + (() if "id" in columns else ("sources",))
     return {target: name for target, name in columns.items() if target not in unused}
 

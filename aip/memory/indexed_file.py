@@ -28,7 +28,7 @@ FORM = 1  # Increment this when passages, terms or this record change.
 LEFT_OUT_CHARS_MAX = 2_000  # The maximum length of the note on what is missing from an opened page.
 COUNT_MAX = 255  # The cap on a term's count in a passage.
 STEPS = 254  # Quantization steps per 1.0 of a vector component; components rarely exceed 0.5.
-OBJECT_BYTES = 200  # Python's approximate overhead per part or context, excluding its text.
+OBJECT_BYTES = 200  # Python's approximate memory overhead for each stored piece of a page or set of headings.
 
 Hashes = npt.NDArray[np.uint64]
 PLACE = np.dtype([("part", "<u4"), ("start", "<u2"), ("end", "<u2"), ("context", "<u4"), ("terms", "<u4")])
@@ -46,8 +46,8 @@ class Postings(msgspec.Struct, frozen=True, array_like=True):
     """A file's inverted index. `terms`, `rows` and `counts` are parallel arrays of (term, passage, frequency)."""
 
     hashes: bytes = b""  # The hash of each distinct term, 8 bytes each.
-    terms: bytes = b""  # Indexes into `hashes`, 4 bytes each.
-    rows: bytes = b""  # Passage numbers, 4 bytes each.
+    terms: bytes = b""  # Each posting's term, as a 4-byte index into `hashes`.
+    rows: bytes = b""  # Each posting's passage, as a 4-byte number.
     counts: bytes = b""
 
 

@@ -38,7 +38,7 @@ REPORT_EVERY_S = 0.2
 NAMED_AT_ONCE, NAMED_MAX = 100, 1_000
 LEFT_OUT_CHARS_MAX, IN_HIT_CHARS_MAX = 2_000, 300
 
-# Runs and code versions with the same documents share an index. The latest index outlives its agents, for the next run.
+# The indexes in use, by the version of their documents. Agents with the same documents share an index, even across runs.
 _indexes: WeakValueDictionary[str, FolderIndex] = WeakValueDictionary()
 _latest: deque[FolderIndex] = deque(maxlen=1)
 
@@ -54,7 +54,7 @@ class Knowledge(Agent):
         code, version = Home.find().code, self.config["version"]
         index = _indexes.get(version)
         if index is None or index.may_improve:
-            # Under test, the address has no "@VERSION", and no cache is written to the data directory.
+            # Disable the on-disk cache in tests, which are recognized by an agent address without "@VERSION".
             texts = code if "@" in ctx.agent else None
             index = _indexes[version] = FolderIndex(
                 code / self.config["folder"], texts, project_of(ctx.agent)
@@ -71,7 +71,7 @@ class Knowledge(Agent):
     async def _read(self) -> None:
         while await asyncio.to_thread(self._index.read_next):
             continue
-        # This evicts the previous index only now, so that the new index could reuse its shards.
+        # Keep the new index for the next run. The previous index is dropped only now, so its shards could be reused above.
         _latest.append(self._index)
 
     async def _embed(self) -> None:

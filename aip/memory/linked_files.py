@@ -22,7 +22,7 @@ from .agent import QUERY_CHARS_MAX
 from .indexed_file import indexed
 from .passage_search import PassageSearch, Shard
 
-# The maximum amount of text that one call reads, newest files first. Other files are only named.
+# The maximum amount of text that one tool call reads, newest files first. Files beyond it are reported as not read.
 CHARS_MAX = 16_000_000
 HITS_MAX = 10
 NOTE_CHARS_MAX = 300
@@ -87,7 +87,7 @@ def _search(call: FilesCall, views: Mapping[str, View]) -> list[dict[str, Any]]:
     )
     gaps = {name: _gap(view) for name, view in views.items()}
     hits = [msgspec.structs.replace(hit, left_out=gaps.pop(hit.file, "")) for hit in passages]
-    # List the files that could not be searched, since a scan may contain the answer.
+    # Also list files with no text or with scanned pages: they cannot be searched fully, but may contain the answer.
     unseen = (name for name, gap in gaps.items() if name not in files or SCAN in gap)
     hits += [Passage(file=name, text="", weak=True, left_out=gaps[name]) for name in unseen]
     return list(msgspec.to_builtins(hits))

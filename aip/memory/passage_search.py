@@ -41,7 +41,7 @@ from .synonyms import synonyms
 from .terms import is_foreign, is_matched_by_parts, keywords, question_terms, term_counts
 from .words import LENGTH_SATURATION, LENGTH_WEIGHT, Scores
 
-# The weights of the score's components, relative to a weight of 1 for words.
+# The weights of a passage's score components, which the module docstring lists. Word matches have the weight 1.
 PAGE, SYNONYMS, PHRASES, LABEL, LINE = 0.2, 0.3, 1.2, 1.5, 0.3
 VECTORS_STATIC, VECTORS_TRANSFORMER = 0.5, 1.5
 CANDIDATES = 50
@@ -259,7 +259,7 @@ class PassageSearch:
         )
 
     def _postings(self, found: _TermRanges, terms: Sequence[str]) -> tuple[Rows, Scores]:
-        """Return the rows and counts of the postings of indexed terms, ordered by shard, term and row."""
+        """Return two parallel arrays: the passage and the count of each match of `terms`, ordered by shard, term and passage."""
         ranges = found.ranges[:, :, [found.places[term] for term in terms]]
         slices = [
             (shard, slice(start, end))
@@ -331,7 +331,7 @@ class _Wording:
                 continue
             if common := shares.keys() & cell:
                 line |= common
-                # Drop the trailing numbers of an unruled table row.
+                # A table row without `|` is a single cell. Drop its trailing numbers to get the row's label.
                 while cell[-1].isdigit() and not cell[0].isdigit():
                     cell.pop()
                 if common.issuperset(cell):

@@ -23,7 +23,7 @@ import msgspec
 from .items import Item, Relation
 
 KIND = "user:"
-CODE_CHARS_MIN = 6  # Shorter mixtures of letters and digits are common: A4, mp3, 10kg.
+CODE_CHARS_MIN = 6  # Shorter ids of letters and digits (A4, mp3) are too common to identify a person.
 NEIGHBOURS_MAX = 8  # The number of characters examined on each side of a mention.
 
 _ADDRESS = re.compile(r"[^\s@]+@[^\s@]+")
@@ -82,7 +82,8 @@ class Person:
 
     def in_text(self, text: str) -> Match:
         text = _folded(text)
-        loose = text.casefold()  # Casefolding turns ß into ss, so it can conflate two names.
+        # This turns ß into ss and may conflate names, so it gives only doubtful matches.
+        loose = text.casefold()
         if self._loose not in loose:
             return Match.NO
         if Match.CERTAIN in _mentions(self._distinctive, text):
@@ -93,12 +94,12 @@ class Person:
 class Mentions:
     """Finds unmistakable mentions of a person in other people's data: events, messages, transcripts and log lines.
 
-    The platform itself writes an approver's id, such as `user:ada`, into the work that they approved or denied. So `are_in`
-    counts an id in that form only in its argument `given`, which is the content that a sender supplied.
+    The platform itself writes an approver's id, such as `user:ada`, into the work that they approved or denied. So the method
+    `are_in(value, given=…)` ignores ids of that form in `value`. They count only in `given`, the sender's own content.
     """
 
     def __init__(self, id: str) -> None:
-        mailbox = id.rpartition("/")[2]  # An id like `user:app/shop/li@example.org` ends in an address.
+        mailbox = id.rpartition("/")[2]  # The id may end in an email address: `user:app/shop/li@example.org`.
         self._persons = [
             Person(id),
             *([Person(mailbox)] if "/" in id and _ADDRESS.fullmatch(mailbox) else ()),

@@ -34,7 +34,7 @@ LENGTH_WEIGHT = 0.2  # BM25's b. The usual value favours small talk, but useful 
 REACH, FADING = 5, 0.85
 COVERED = 0.7  # The weight of the query terms that the surrounding turns cover together.
 NEIGHBOUR = 0.5  # The weight of the best surrounding turn.
-ANSWER = 0.7  # The weight of a question directly before the turn.
+ANSWER = 0.7  # The weight of the previous turn's score, counted only if that turn is a question.
 SESSION = 0.9  # The weight of the session's best turn.
 # An item without a session gets no score from surrounding turns. To compensate, its own scores are multiplied by this.
 ALONE = 1 + COVERED + NEIGHBOUR + SESSION
@@ -75,7 +75,8 @@ def context(
 ) -> Scores:
     """Score each turn by how well the surrounding turns match the query.
 
-    Each column of `around` has the item rows of one turn and its neighbours. `own` has each item row's score without context.
+    Each column of `around` holds the indexes of the items said in one turn and in its neighbouring turns. `own` holds each
+    item's score without context, at those indexes.
     """
     fading = (FADING ** np.abs(np.arange(-REACH, REACH + 1, dtype=np.float32)))[:, None]
     nearby = own.take(around)

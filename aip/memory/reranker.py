@@ -51,7 +51,7 @@ def load(name: str) -> Reranker | None:
     def rerank(question: str, texts: Sequence[str]) -> Scores:
         scores = np.full(len(texts), -np.inf, np.float32)
         if model.english_only and is_foreign(question):
-            return scores  # These scores leave the order unchanged.
+            return scores  # Give all texts the same score, which keeps their order.
         order = np.argsort([len(text) for text in texts], kind="stable")
         for start in range(0, len(texts), BATCH_TEXTS):
             batch = order[start : start + BATCH_TEXTS]

@@ -22,7 +22,7 @@ AHEAD_S_MAX = (
     # would keep ranking as the newest.
     86_400.0
 )
-# The maximum number of data labels per row. A run that reads the row inherits them, and can hold no more.
+# The maximum number of data labels per row. A run inherits the labels of the rows that it reads, and has the same limit.
 LABELS_MAX = 64
 EARLIEST_S = datetime(1000, 1, 1, tzinfo=UTC).timestamp()
 

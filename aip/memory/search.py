@@ -43,8 +43,9 @@ TALKING = 30  # The surrounding turns of this many top candidates are scored too
 # The top LINKING hits boost items that share names with them. LINKED is the weight of that boost, and LINKED_MOST caps it at a
 # multiple of the hit's own score.
 LINKING, LINKED, LINKED_MOST = 5, 10.0, 1.5
-LINKED_IN_SESSION = 0.3  # The link weight for chat messages, whose rare words are less often names.
-NEAR = 1.4  # The boost for the entity closest to those that the query names.
+# Scales the boost for shared names if the hit is a chat message, whose rare words are seldom names.
+LINKED_IN_SESSION = 0.3
+NEAR = 1.4  # The largest boost for items about an entity that is related to an entity in the query.
 # The number of hits reranked, and the reranker's weight. Reranking more was slower and no better.
 RERANKED, RERANKER = 24, 4.0
 # Two of the top TIES_AMONG hits are tied if they match the same query words, and their scores differ by less than the fraction
@@ -53,7 +54,7 @@ TIES_AMONG, TIE = (
     10,
     0.03,
 )
-TIE_LOG_ODDS = 3.0  # A larger difference in the reranker's log-odds breaks a tie.
+TIE_LOG_ODDS = 3.0  # Two hits are not tied if the reranker prefers the older one by at least these log-odds.
 LOG_ODDS_MAX = 12.0  # A reranker's scores are clipped to plus or minus this value.
 CONTEXT_CHARS_MAX = 160  # The maximum length of the preceding question that the reranker sees with a hit.
 WHOLE = 3.0  # A hit's score is 1 - exp(-total / WHOLE), where total is the sum of its score components.
@@ -79,7 +80,7 @@ class Scored(NamedTuple):
     turns: Rows
     around: Rows  # The rows of each turn's neighbours, as in `Turns.around`.
     shares: dict[str, Scores]
-    support: Scores  # A hit whose support is below `STRONG` is weak.
+    support: Scores  # How well each turn or its neighbours match the query; below `STRONG` is weak.
     path_to: Callable[[int], tuple[str, ...]]
 
 
@@ -294,7 +295,7 @@ class MemorySearch:
             rows = np.flatnonzero(compared).astype(np.int32)
             meaning[rows] += self._meaning * np.maximum(0, self._vectors.likeness(asked.vector, rows))
         turns = best(count := limit + SCORED)
-        # Widen the search until it has enough distinct items, since one item that was said often may fill many turns.
+        # Fetch more turns until there are enough distinct items, since a text that was said often appears in many turns.
         while len(firsts := _firsts(row_of[turns])) < limit + SCORED and len(turns) == count:
             turns = best(count := count * CANDIDATES)
         return turns[: firsts[limit + SCORED]] if len(firsts) > limit + SCORED else turns

@@ -57,7 +57,7 @@ class Speakers:
                 if is_common and (word.islower() or not match.start()):
                     return original
                 names[_folded(word)] = None
-                # Remove only a capitalized name from the question: "the bill" may not be about Bill.
+                # Remove a speaker's name from the question only if it is capitalized, since "the bill" may not mean Bill.
                 if not word.islower():
                     return ""
             return original

@@ -275,7 +275,7 @@ class MemoryStore:
             self._apply(record)
         is_large = self._behind_bytes >= max(SNAPSHOT_BYTES, self._snapshot_bytes)
         if is_large or journal.last_index - journal.snapshot_index >= SNAPSHOT_RECORDS:
-            with suppress(DiskFull):  # The records are already stored, and the next write retries.
+            with suppress(DiskFull):  # The journal has the data, so the snapshot can wait for a later write.
                 # If data was deleted, compact instead: an ordinary snapshot would leave that data in an older snapshot file.
                 if self.contents.has_forgotten:
                     self._compact(journal)

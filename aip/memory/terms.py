@@ -177,7 +177,7 @@ def is_matched_by_parts(question: str) -> bool:
     return is_foreign(question) and not _RUN.search(question)
 
 
-# Words and their language
+# Splitting text into words, and detecting their language
 
 
 def _words(text: str) -> list[str]:
@@ -215,7 +215,7 @@ def _language(words: Sequence[str]) -> str:
     return max(_STOP, key=votes.__getitem__)
 
 
-# Scripts with spaces
+# Search terms for writing systems that put spaces between words
 
 
 def _analyze(word: str, language: str) -> _Word:
@@ -260,7 +260,7 @@ def _ask_word(word: str, language: str, indexed: Callable[[str], object]) -> Ite
     (stem, *parts), stop = _analyze(word, language)
     weight = PARTS_WEIGHT
     if language == _UNKNOWN and word.isascii() and len(word) <= WORD_CHARS_MAX and word.isalpha():
-        parts, weight = _parts(word), KEYWORD_PARTS_WEIGHT  # A keyword may be part of a compound.
+        parts, weight = _parts(word), KEYWORD_PARTS_WEIGHT  # Also match it inside compound words.
     present = [part for part in parts if indexed(part)]
     share = (weight if indexed(stem) else ONLY_PARTS_WEIGHT) / max(1, len(parts))
     yield stem, STOP_WEIGHT if stop else 1 - share * len(present)

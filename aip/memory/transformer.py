@@ -21,7 +21,7 @@ from .bert import Bert, Floats, Tokens
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
-TOKENS_MAX = 256  # MiniLM was trained on this length, and static vectors blur the meaning of longer texts.
+TOKENS_MAX = 256  # Texts are cut to MiniLM's training length. Averaging more tokens blurs the meaning.
 # A larger vocabulary indicates a multilingual model. BERT has 30,522 tokens, RoBERTa 50,265, and multilingual models over
 # 100,000.
 ONE_LANGUAGE_TOKENS_MAX = 55_000

@@ -71,7 +71,7 @@ class Vectors:
         return grown(self._has, count)[:count]
 
     def nearest(self, vector: Embeddings, count: int, allowed: npt.NDArray[np.bool_] | None = None) -> Rows:
-        """Return the rows nearest to `vector`, unordered. With the quantized index, request 40 times as many as needed."""
+        """Return the `count` rows nearest to `vector`, unordered. A large index is approximate, so ask for 40 times too many."""
         if not len(self):
             return np.empty(0, np.int32)
         parameters = None

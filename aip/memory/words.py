@@ -25,7 +25,7 @@ Scores = npt.NDArray[np.float32]
 Number = TypeVar("Number", bound=np.generic)
 
 RAREST_TERMS_MAX = 12  # This many of a query's rarest terms are also searched in the turns around a hit.
-SHARED_BY_MAX = 30  # A term that occurs in more texts than this does not link them.
+SHARED_BY_MAX = 30  # `Words.linked` ignores a term that occurs in more texts than this.
 LENGTH_SATURATION, LENGTH_WEIGHT = 1.2, 0.75  # k1 and b of BM25, with their usual values.
 
 
@@ -67,7 +67,7 @@ class Match(NamedTuple):
     """The BM25 score of each row: the share of the question's IDF weight that its text matches, discounted for long texts."""
 
     exact: Scores
-    similar: Scores  # The additional share matched through synonyms.
+    similar: Scores  # Each row's additional score from synonyms of the question's terms.
     # For each of the question's rarest terms: its fraction of the question's weight, and each row's score for that term.
     terms: list[tuple[float, Scores]]
 

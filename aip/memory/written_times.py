@@ -37,7 +37,7 @@ def iso_time(text: str, order: str = "", zone: tzinfo = UTC) -> str:
         parsed = _read(" ".join(text.split()), order)
     except (ValueError, KeyError, OverflowError):
         raise InvalidPayload(
-            f"at is not a time: {text[:TIME_CHARS_MAX]!r}", hint="write it like 2026-03-01 14:30"
+            f"the field at is not a time: {text[:TIME_CHARS_MAX]!r}", hint="write it like 2026-03-01 14:30"
         ) from None
     return (parsed if parsed.tzinfo else parsed.replace(tzinfo=zone)).isoformat()
 

@@ -36,8 +36,8 @@ from .messages import KEPT_S, RETRY_AFTER_S, Messages, QueueFull, Written
 from .states import Decided, Message, Progress, State, Wait, age_from, unanswered, with_decided
 from .timers import AHEAD_S_MAX, wakes_at
 
-HELD_MAX = 200_000  # The maximum number of held messages in one project.
-# The maximum total size of a project's held messages. Each may keep 128 KiB of arguments in memory.
+HELD_MAX = 200_000  # The limit per project on messages that await an approval or an effect's outcome.
+# The maximum total size of a project's messages that await a person. Each may keep 128 KiB of call arguments in memory.
 HELD_BYTES_MAX = 2**30
 # The maximum number of approvals for one message. All of them are sent with each call that the message's work makes.
 APPROVALS_MAX = 100
@@ -94,7 +94,9 @@ def check_room(messages: Messages) -> None:
             if len(messages.held) >= HELD_MAX
             else f"{HELD_BYTES_MAX >> 20} MiB of pending approvals"
         )
-        raise TooManyApprovals(f"limit of {limit} reached in this project", retry_after_s=RETRY_AFTER_S)
+        raise TooManyApprovals(
+            f"cannot wait for approval: limit of {limit} reached in this project", retry_after_s=RETRY_AFTER_S
+        )
 
 
 def _is_full(messages: Messages) -> bool:
@@ -143,7 +145,7 @@ def hold(messages: Messages, id: str, error: ErrorRecord, began: Progress, now: 
     is_held = any(wait.name for wait in open_waits)
     if is_held and not before and _is_full(messages):
         if doubt_in(error):
-            return None  # The attempt fails with its own error, which is not retried.
+            return None  # Too many messages already wait for people, so this one fails without a retry.
         check_room(messages)
     state, due_at = State.HELD if is_held else State.ASKING, min(wait.due_at for wait in open_waits)
     return messages.move(
@@ -161,7 +163,7 @@ def hold(messages: Messages, id: str, error: ErrorRecord, began: Progress, now: 
 
 def _is_decided(wait: Wait, progress: Progress) -> bool:
     asked = asked_in(wait.error)
-    # Two rules may require different approvers for the same effect.
+    # Only an approval by this request's own approvers counts: two policy rules may require different people for one effect.
     approvers = asked.approvers if asked else ()
     grantors = (grant.by for grant in progress.approved if grant.digest == wait.name)
     is_given = any(by in approvers or by.startswith(CORRECTED) for by in grantors)
@@ -169,9 +171,9 @@ def _is_decided(wait: Wait, progress: Progress) -> bool:
 
 
 def _check_decided(wait: Wait, progress: Progress, began: Progress) -> None:
-    """Raise an error if an attempt asks to wait for a decision that was made before the attempt began.
+    """Raise an error if the decision that `wait` requests had already been made when the attempt began.
 
-    Work that cannot continue after a denial gets `ApprovalDenied`, whenever the denial arrived.
+    If the request was denied, and the work cannot continue after a denial, raise `ApprovalDenied` even for a later denial.
     """
     asked, error = asked_in(wait.error), from_record(wait.error)
     if asked and not asked.goes_on and isinstance(error, ApprovalNeeded):
@@ -184,7 +186,7 @@ def _check_decided(wait: Wait, progress: Progress, began: Progress) -> None:
         raise error
     raise Denied(
         f"the work asks again for an approval that was decided: {asked.question[:200]}",
-        hint="an agent between the message and this call may have dropped the decision",
+        hint="an agent in the chain of calls may not have passed the decision on",
     )
 
 
@@ -196,7 +198,7 @@ def ending_of(
     waits = {wait.name: wait for wait in waits_of(message, progress) if wait.kind == "approval"}
     if digest not in waits or (asked := asked_in(waits[digest].error)) is None:
         why = "has no such open approval, but waits for another one" if waits else f"is {progress.state}"
-        raise transitions.not_open(f"{id}/{digest}", f"its message {why}")
+        raise transitions.not_open(f"{id}/{digest}", f"the message {why}")
     return asked, transitions.decide(f"{id}/{digest}", asked, decision, waits[digest].due_at, now)
 
 
@@ -211,15 +213,15 @@ def decide(messages: Messages, id: str, digest: str, decision: Decision, now: fl
 def resolved(messages: Messages, id: str, doubt: str, now: float) -> Written:
     """Resume a message now that the outcome of the effect with the id `doubt` is known."""
     answers = messages.get(id)[1].answers
-    # Mark the effect as resolved, to stop work that keeps reporting its outcome as unknown. The message can resume without the
-    # mark, so a failure to store it is ignored.
+    # Record that the outcome is known, so that work which still reports it as unknown fails instead of looping. The message can
+    # resume without this record, so a failure to encode it is ignored.
     with suppress(AIPError):
         answers = encode_answers(decode_answers(answers) | {doubt: True})
     return _go_on(messages, id, doubt, now, answers=answers)
 
 
 def expire(messages: Messages, id: str, wait: Wait, now: float) -> Written:
-    """End a wait that has timed out. A sleep is treated as a wait for an event that has only a deadline."""
+    """Return the journal record that ends a wait which has timed out. A finished sleep is handled like an event's timeout."""
     if asked := asked_in(wait.error):
         return _end_approval(messages, id, asked, Ending(Verdict.EXPIRE), now)
     if TRANSITIONS["event" if wait.kind == "sleep" else wait.kind][Verdict.EXPIRE] is Next.REPEATED:
@@ -229,7 +231,7 @@ def expire(messages: Messages, id: str, wait: Wait, now: float) -> Written:
 
 def _end_approval(messages: Messages, id: str, asked: Asked, ending: Ending, now: float) -> Written:
     progress, sequel = messages.get(id)[1], transitions.follows(asked, ending)
-    # Do not interrupt a running attempt. It will end when it requests the expired approval again.
+    # Only a suspended message is ended here. A running attempt ends by itself when it requests the expired approval again.
     is_held = progress.state is State.HELD
     decided = with_decided(progress, Decided(asked))
     if sequel.goes_on or not is_held:
@@ -237,7 +239,7 @@ def _end_approval(messages: Messages, id: str, asked: Asked, ending: Ending, now
             answers = progress.answers
             if sequel.answers:
                 answers = encode_answers({**decode_answers(answers), **sequel.answers})
-        except AIPError:  # The answers are too large to store, so a held message is ended below.
+        except AIPError:  # The answers are too large to store, so end the message instead of resuming it.
             if not is_held:
                 raise
         else:

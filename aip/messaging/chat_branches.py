@@ -26,7 +26,7 @@ from .turn_log import Event, text_of
 SEARCHED_TURNS = 4  # The number of turns at the end of a history that are looked up in the index.
 COMPARED_MAX = 20  # The maximum number of conversations that are read for one request, newest first.
 REGENERATED_WITHIN_S = 3_600.0
-NOTICED_WITHIN_S = TEMPORARY_S  # An effect counts as a repeat of an earlier chat's effect for this long.
+NOTICED_WITHIN_S = TEMPORARY_S  # Repeats of an earlier chat's effects are detected for this long.
 # The maximum number of earlier answers to the same first message whose effects the model is shown.
 CARRIED_MAX = 5
 
@@ -40,7 +40,7 @@ class Place(NamedTuple):
     chat: Chat
     after: int = -1
     known: int = 0
-    reach: int = 0  # See `Turn.reach`.
+    reach: int = 0  # If the client omitted the oldest turns: the number of turns that it did send.
 
     @property
     def is_last(self) -> bool:
@@ -100,8 +100,8 @@ def find(
     answered = {id for turn in last for id in chats.tagged(sender, answer_tag(turn.answer))}
     ids = sorted(ids, key=lambda id: id not in answered)[:COMPARED_MAX]
     places = [place_in(chats.get(sender, id), given) for id in ids]
-    # If no conversation matches fully, the user may have edited an answer. Fall back to those that contain one of the history's
-    # answers.
+    # If no conversation matches the client's whole history, the user may have edited an answer. Fall back to the conversations
+    # that share at least one answer with that history.
     matches = [place for place in places if place.known == len(given)] or [
         place for place in places if place.chat.id in answered
     ]
@@ -115,7 +115,7 @@ def find(
         return None
     newest, *older = matches
     is_alone = all(place.chat.changed_at < newest.chat.created_at and not place.is_last for place in older)
-    # An unanswered turn matches older conversations by its prompt alone, which is weak evidence, so the newest is chosen.
+    # If the history ends in an unanswered turn, older conversations match it only by its prompt. So prefer the newest.
     is_abandoned = newest.chat.turns[newest.after].state != DONE
     if newest.is_last and not newest.chat.turns[newest.after].is_given and (is_alone or is_abandoned):
         return newest
@@ -124,10 +124,10 @@ def find(
 
 
 def first_again(chat: Chat, turn: Turn, is_left: bool, now: float) -> Place | None:
-    """Handle a resent first message: return the position at which to regenerate `turn`, or None to start a new chat.
+    """Decide what to do when a client resends the first message of `chat`, which started `turn`.
 
-    The turn is regenerated only if the conversation has called a tool and the turn is unfinished. `is_left` means that its
-    client has disconnected.
+    If the conversation has called a tool and `turn` is unfinished, return the position at which to regenerate the turn.
+    Otherwise return None, which starts a new chat. `is_left` means that the client that sent `turn` has disconnected.
     """
     has_calls = any(event.kind == "tool_call" for other in chat.turns for event in other.output.events)
     is_cut = (is_left or turn.state not in (DONE, *OPEN)) and now - turn.at < REGENERATED_WITHIN_S
@@ -139,10 +139,10 @@ def first_again(chat: Chat, turn: Turn, is_left: bool, now: float) -> Place | No
 
 
 def effects_before(chat: Chat, prompt: str, now: float) -> list[Turn]:
-    """Return copies of the first turns of `chat` that had this prompt and recently caused effects.
+    """Return a copy of each recent turn that began `chat` with `prompt` and caused effects. Regenerating creates several.
 
-    A new conversation with the same first message receives the copies as turns that were regenerated. It gets nothing else from
-    `chat`, neither the agent nor later turns, since it may belong to another person who shares the API key.
+    A new conversation with the same first message stores the copies as earlier answers to that message. It gets nothing else
+    from `chat`, neither the agent nor later turns, since `chat` may belong to another person who shares the API key.
     """
     acted = [
         turn
@@ -155,7 +155,7 @@ def effects_before(chat: Chat, prompt: str, now: float) -> list[Turn]:
             prompt,
             turn.at,
             DONE,
-            # Older effects are hidden from the model, which might otherwise skip a request that is repeated daily.
+            # Show the model only recent effects. It might otherwise treat a daily request as already done.
             Output(_effects(turn) if now - turn.at < REGENERATED_WITHIN_S else ()),
             back=number,
             effects={name: name for name in _names(turn)},
@@ -167,8 +167,8 @@ def effects_before(chat: Chat, prompt: str, now: float) -> list[Turn]:
 def repeated(chat: Chat, turn: Turn) -> list[str]:
     """Return the names of the effects that `turn` repeats from an earlier answer to the same message.
 
-    Only answers at the same position in the conversation count. If either turn started background work, that work could do
-    anything, so it is assumed to repeat every effect of the other turn.
+    Only answers at the same position in the conversation count. The effects of background work are unknown, so if one of the
+    two turns started such work, that work is assumed to perform every effect of the other turn.
     """
     if not (called := _names(turn)):
         return []
@@ -194,7 +194,7 @@ def _effects(turn: Turn) -> tuple[Event, ...]:
     events = turn.output.events
     ids = {event.id for event in events if event.is_effect}
     if not {event.name for event in events if event.is_effect}.issuperset(turn.effects.values()):
-        # Some effects belong to no call that is marked as an effect, so keep all calls.
+        # The turn has an effect that cannot be traced to a particular tool call, so any call may have caused it.
         ids = {event.id for event in events}
     ids -= {verdict.tool_call for verdict in turn.decisions if verdict.decision != "approved"}
     ids -= {event.id for event in events if event.kind == "tool_result" and event.text.startswith("error: ")}
@@ -204,9 +204,9 @@ def _effects(turn: Turn) -> tuple[Event, ...]:
 
 
 def origins(chats: Chats, sender: str, given: Sequence[Exchange]) -> list[set[str]]:
-    """Return a set of agent addresses for each stored answer that occurs in the client's history `given`.
+    """Find the conversations of `sender` from which the answers in the client's history `given` may have come.
 
-    The addresses are those of the sender's conversations that contain the answer.
+    Return one set for each answer that is found, with the agent addresses of the conversations that contain that answer.
     """
     tags = {answer_tag(turn.answer) for turn in given if turn.answer.strip()}
     tags |= {answer_tag(turn.prompt, has_waited=True) for turn in given}

@@ -45,12 +45,12 @@ ANSWERED_LATER = (
 )
 RESUMED = "[This is no new request. The next answer belongs to this earlier message, which had to wait for an approval:]"
 QUOTED_CHARS = 300  # The length of the prompt that is quoted before a late answer.
-# An agent orders turns by their times, so a late answer gets a time just after the turn before it.
+# Agents sort turns by time. An answer that arrived after later turns is dated this long after the last of those turns.
 RANK_S = 1e-6
 
 
 class _Entry(NamedTuple):
-    """One prompt and answer of a history. `number` is 0 for a replaced turn."""
+    """A prompt and its answer in a history. `number` is the turn's index plus 1, or 0 if it was regenerated or edited."""
 
     position: Position
     turn: Turn
@@ -71,7 +71,7 @@ def history(chat: Chat, place: int) -> History:
 
 def is_shortened(chat: Chat, place: int) -> bool:
     """Return whether the oldest turns are dropped from this turn's history."""
-    # A history is larger than its log because of added markers, but less than four times as large.
+    # Skip the exact count for small conversations: a history is always less than four times the size of the stored turns.
     may_be = chat.size_bytes > HISTORY_BYTES_MAX // 4
     return may_be and sum(size_bytes for size_bytes, _ in _sized(chat, place)) > HISTORY_BYTES_MAX
 
@@ -106,8 +106,8 @@ def _entries(chat: Chat, reader: int) -> Iterator[_Entry]:
             prompt = f"{RESUMED}\n{cut(turn.prompt, QUOTED_CHARS)}"
             at = chat.turns[position.place].at + position.rank * RANK_S
             turn = msgspec.structs.replace(turn, prompt=prompt, at=at)
-        # A late answer is numbered like the turn before it. A summary that covers the late answer is then reused only if that
-        # earlier turn is also in the history.
+        # An answer that arrived after later turns takes the number of the turn that it follows. A cached summary that covers
+        # this answer is then reused only for histories that also contain that turn.
         yield _Entry(
             position, turn, branch[bisect_right(branch, position.place) - 1] + 1 if place in own else 0
         )
@@ -189,8 +189,8 @@ def _rounds(turn: Turn) -> tuple[list[History], str]:
 
 def _unique(turn: Turn, id: str) -> str:
     """Return a unique tool call id. Some endpoints restart ids in each answer, and Mistral accepts only nine alphanumerics."""
-    # Do not reuse the original id for a held turn: an agent that stores its own messages will later receive the call under that
-    # id, together with its result.
+    # A turn that awaits approval needs a temporary id. An agent that stores its own messages will later receive the same call
+    # again, with its result, under the final id.
     if turn.state == HELD:
         return hashlib.sha256(f"{turn.id} {id} {turn.at}".encode()).hexdigest()[:9]
     return id if len(id) >= 16 else hashlib.sha256(f"{turn.id} {id}".encode()).hexdigest()[:9]

@@ -30,7 +30,7 @@ OPEN = WAITS | {"accepted", "working"}
 
 
 class Output(msgspec.Struct, frozen=True, array_like=True):
-    """Everything that an agent has output in a turn. `answer`, `extra` and `state` (`chat_history.py`) are encoded."""
+    """An agent's output in one turn. `answer`, `state` and `extra` (fields to send back to the model's vendor) are encoded."""
 
     events: tuple[Event, ...] = ()
     usage: dict[str, int] = {}
@@ -79,9 +79,9 @@ class Turn(msgspec.Struct, array_like=True):
     # True if the turn waited for a person or a timer, or was queued behind such a turn.
     has_waited: bool = False
     back: int = 1  # The number of positions from this turn back to its parent turn.
-    reach: int = 0  # The number of earlier turns that the client sent, if it omitted the oldest.
-    # Whether this turn's history includes tool calls. It is fixed per turn, since a retry with a different history would count
-    # as new work.
+    reach: int = 0  # If the client omitted the oldest turns: the number of turns that it did send.
+    # Whether the history for this turn includes tool calls. It is stored with the turn, because a retry must get the same
+    # history to be recognized as the same durable work.
     is_detailed: bool = False
     key: str = ""  # The turn's idempotency key.
     run: str = ""  # The id of the front end's request that sent the turn.
@@ -89,8 +89,8 @@ class Turn(msgspec.Struct, array_like=True):
     rating: str = ""
     comment: str = ""  # The comment that came with the rating.
     effects: dict[str, str] = {}  # The names of the effects that any agent began for this turn, by effect id.
-    # `chat_order.py` explains these fields.
-    # True if the plan lets later turns run while this turn waits, and lets it run while earlier turns wait.
+    # True if the plan lets later turns run while this turn waits, and lets it run while earlier turns wait. The module
+    # `chat_order.py` explains this field and the following ones.
     allows_background: bool = False
     has_begun: bool = False
     is_in_background: bool = False
@@ -99,7 +99,7 @@ class Turn(msgspec.Struct, array_like=True):
 
     @property
     def said(self) -> str:
-        """The answer as it appears in later histories. For a stopped turn, this is the text so far."""
+        """The text of the answer, as later turns see it. If the turn has no final answer, the text streamed so far."""
         answer = codec.decode(self.output.answer) if self.output.answer else None
         if answer is None:
             return text_of(self.output.events)
@@ -134,7 +134,7 @@ class Chat(msgspec.Struct, array_like=True, tag="begun"):
         return self.address.partition("/")[2]
 
     def open_turns(self) -> list[Turn]:
-        """Return the turns that have not ended. They need not be adjacent, since a waiting turn can be stopped."""
+        """Return the turns that have not ended. Ended turns may lie between them, since a queued turn can be cancelled."""
         return [turn for turn in self.turns if turn.state in OPEN]
 
     def first_open(self) -> Turn | None:

@@ -163,9 +163,9 @@ class Answering:
         return end is not None and end != self.log.end
 
     def catch_up(self, passage: OpenPassage, text: str) -> None:
-        """Append `text`, which was fetched directly from the agent's cell, to the streamed `passage`.
+        """Append `text`, the continuation of the partly streamed `passage`, which was fetched directly from the agent's cell.
 
-        Does nothing if the regular stream has meanwhile delivered the rest of that passage.
+        Do nothing if the agent's own stream has meanwhile delivered the rest of `passage`.
         """
         if passage is self.passage:
             self.add(text)

@@ -74,7 +74,7 @@ def notice(kinds: Container[str]) -> str:
 
 
 def latest(chat: Chat, last: int) -> list[int]:
-    """Return the indexes of the `last` most recent turns, and of older turns that still wait or were answered late among them."""
+    """Return the indexes of the `last` newest turns, plus older turns that still wait or were answered after those began."""
     branch, places, size_bytes = chat.branch() if last > 0 else [], list[int](), 0
     for place in reversed(branch):
         turn = chat.turns[place]
@@ -164,7 +164,7 @@ def interrupts(waiting: WaitingMessage, events: Sequence[Event]) -> list[Interru
             interrupt(item.get("id", ""), item.get("text", ""), item.get("schema") or {}) for item in asked
         ]
     question = waiting["question"]
-    # Cut the description of the tool call off the question, since clients show the arguments separately.
+    # An approval's question ends with the call and its arguments. Remove that part, since clients show it separately.
     if waiting["agent"]:
         call = f" {waiting['agent'].partition('/')[0]}.{waiting['capability']} with "
         question = question.partition(call)[0]

@@ -102,7 +102,7 @@ class _Said(msgspec.Struct, array_like=True, tag="said"):
 class _Acted(msgspec.Struct, array_like=True, tag="acted"):
     turn: str
     id: str
-    name: str  # An empty name means that the effect was not performed.
+    name: str  # The effect's name; "" removes the effect from the turn, because it was not performed.
 
 
 class _Renamed(msgspec.Struct, array_like=True, tag="renamed"):
@@ -182,7 +182,7 @@ class Chats:
                 yield head
 
     def agent_keys(self) -> Iterator[str]:
-        """Yield the agent key of every conversation."""
+        """Yield, for every conversation, the KEY in its agent's address `TYPE/KEY`."""
         return (value.decode() for _, value in self.map.scan(b"e"))
 
     def senders(self, before_s: float) -> set[str]:
@@ -454,9 +454,9 @@ class Chats:
             self.map.put(key, b"")
 
     def _untag(self, chat: Chat, turn: Turn) -> None:
-        """Remove an ended turn's lookup keys from the index before its output changes.
+        """Remove the index entries by which an ended turn is found. Call this before changing the turn's output.
 
-        Output can still arrive after a turn was stopped, and the keys are derived from the answer.
+        The entries are derived from the turn's answer, which can still change after the turn was stopped.
         """
         if turn.state not in OPEN:
             for key in _tags(chat, turn).difference(
@@ -603,7 +603,7 @@ def parameters(manifest: Any) -> Any:
 
 
 def has_model_loop(manifest: Any) -> bool:
-    """Return whether a type is an `LLMAgent` or an adapted agent. This checks its settings, so it works for old manifests."""
+    """Return whether `manifest` describes an `LLMAgent` or a framework adapter, judging by its configuration fields."""
     return {"model", "tools", "steps_max", "budget"} <= set(
         (manifest.get("config") or {}).get("properties", ())
     )

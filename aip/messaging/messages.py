@@ -90,7 +90,7 @@ OVERHEAD_BYTES = 1_000  # The memory that a message takes in addition to its con
 # The maximum total size of the messages kept for answered chat turns. Their conversations store the same content, so the oldest
 # messages can be deleted.
 ANSWERED_BYTES_MAX = 16 * 2**20
-KEPT_S = 7 * 86_400.0  # The time from acceptance to expiry, and from a message's end to its deletion.
+KEPT_S = 7 * 86_400.0  # How long a message may stay unfinished, and how long it is kept after it has ended.
 RETRY_AFTER_S = 5.0  # The retry delay that `QueueFull` suggests to the sender.
 # After a restart, the last this many seconds of state changes are sent to the audit log again, since the crashed broker may not
 # have logged them.
@@ -136,7 +136,7 @@ class Ahead:
         self.waiting: dict[str, int] = {}  # The number of accepted messages, by recipient.
         self.by_key: dict[str, Message] = {}
         self.forgotten: dict[str, None] = {}  # Ended messages that are evicted to make room for the batch.
-        self.size_bytes = 0  # The size of the batch, minus that of the evicted messages.
+        self.size_bytes = 0  # The bytes that the batch adds, minus those freed by evicting old messages.
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -189,9 +189,9 @@ class Messages:
         self.taken: dict[str, None] = {}  # Messages that are leased to queue consumers.
         self.held: dict[str, None] = {}
         self.asking: dict[str, None] = {}
-        # The sizes of messages that have open waits for people, including those that are running again.
+        # The size of each message that awaits a person, by id. It stays listed during a new attempt while any wait is open.
         self.pending: dict[str, int] = {}
-        # The total size of the messages in `pending`, which has its own limit (`approvals.py`).
+        # The total size of the messages that await a person. `approvals.py` limits it separately from other messages.
         self.pending_bytes = 0
         # The ids of the `pending` messages that wait for an effect's unknown outcome ("doubt"), or that also sleep ("sleep").
         self.by_wait: dict[str, dict[str, None]] = {"doubt": {}, "sleep": {}}
@@ -208,17 +208,17 @@ class Messages:
         self.size_bytes = 0
         self.on_change: Callable[[str, Progress], None] = lambda id, progress: None
         self._clean_ups: dict[str, str] = {}  # The id of each message's latest clean-up.
-        # Called when a clean-up starts or ends.
+        # Called when a clean-up message, which runs the `finally` blocks of cancelled work, is created or ends.
         self.on_clean_up: Callable[[Message, Progress], None] = lambda *_: None
         self.may_be_durable: Callable[[Message], bool] | None = None  # If None, no clean-ups are created.
         self._trail: dict[str, list[Any]] | None = None  # None until `begin_trail` is called.
-        # Called when `take_trail` has audit rows to return again after being emptied.
+        # Called when the first audit row is collected after `take_trail` has emptied the buffer.
         self.on_trail: Callable[[], None] = lambda: None
 
     def begin_trail(self) -> None:
-        """Start collecting audit rows for `take_trail`, one per message that ends or that has `causes`.
+        """Start collecting audit rows for `take_trail`: one for each message that ends, or whose cause is known (`causes`).
 
-        Messages that changed in the last `TRAIL_AGAIN_S` of the journal are collected again.
+        The journal's last `TRAIL_AGAIN_S` seconds of changes are collected again, in case a crash kept them from being logged.
         """
         self._trail = {}
         since = max((progress.at for progress in self._progress.values()), default=0.0) - TRAIL_AGAIN_S
@@ -284,7 +284,7 @@ class Messages:
         return self._waiting
 
     def lines(self) -> list[Line]:
-        """Return the delivery queues, excluding `queue/NAME` queues, whose consumers pull messages."""
+        """Return the key of each delivery queue. Work queues (`queue/NAME`) are omitted, since consumers pull from them."""
         return [line for line in self._lines if line[0]]
 
     def in_queue(self, queue: str) -> Iterable[str]:
@@ -408,7 +408,7 @@ class Messages:
                     break
                 excess -= _size(self._messages[id], self._progress[id])
                 forgotten.append(id)
-            # A retry may exceed the limit, because the failed message that it replaces can then be evicted.
+            # Retries of dead letters are accepted even above the size limit, since the dead letters can then be evicted.
             if excess > 0 and not all(message.retry_of in self.dead_letters for message in alike):
                 raise QueueFull(
                     f"the open and failed messages of this project take {SIZE_BYTES_MAX >> 20} MiB, the limit",
@@ -473,7 +473,9 @@ class Messages:
         """
         progress = self._progress[id]
         if progress.state is not State.ASKING and all(wait.kind != "question" for wait in progress.waits):
-            raise UsageError(f"message {id} has no open question", hint=f"see aip messages show {id}")
+            raise UsageError(
+                f"message {id} has no open question", hint=f"check its state with `aip messages show {id}`"
+            )
         for wait in progress.waits:
             if wait.kind == "question":
                 check_in_time(id, wait.due_at, now)
@@ -492,7 +494,7 @@ class Messages:
         """Return a waiting message to its delivery queue. If it is not waiting, only apply the changes."""
         if (progress := self._progress[id]).state not in WAITING:
             return self.continued(id, msgspec.structs.replace(progress, **changes))
-        if progress.is_stalled:  # A stalled message keeps its age, so `since` is not reset.
+        if progress.is_stalled:  # Keep `since`: an outage counts towards the message's age.
             return self.move(id, State.ACCEPTED, now, due_at=0.0, is_stalled=True, **changes)
         return self.move(id, State.ACCEPTED, now, error=None, due_at=0.0, since=now, **changes)
 
@@ -582,7 +584,7 @@ class Messages:
         return written
 
     def surplus(self) -> list[Written]:
-        """Delete the oldest messages of answered chat turns until they fit `ANSWERED_BYTES_MAX`."""
+        """Return the journal records that delete the oldest messages of answered chat turns, down to `ANSWERED_BYTES_MAX`."""
         written, excess = [], self._answered_bytes - ANSWERED_BYTES_MAX
         for id, size_bytes in self._answered.items():
             if excess <= 0:
@@ -596,7 +598,7 @@ class Messages:
         return _FORGOTTEN, id.encode()
 
     def move(self, id: str, state: State, now: float, **changes: Any) -> Written:
-        """Return the record that moves a message to another state."""
+        """Return the journal record that puts the message `id` into `state`, and applies `changes` to its `Progress`."""
         progress = self._progress[id]
         assert state in NEXT[progress.state], f"{id}: {progress.state} -> {state}"
         if progress.waits and (state in ENDED or state is State.SCHEDULED):
@@ -666,7 +668,8 @@ class Messages:
         for id in parts.order:
             self._place(self._messages[id], self._progress[id])
         for message, progress in parts.kept:
-            if progress.state is State.ASKING:  # Up to version 2, `order` omits asking messages.
+            # Snapshots up to version 2 omit these messages from `parts.order`.
+            if progress.state is State.ASKING:
                 self.asking[message.id] = None
                 self._place_pending(message, progress)
         self.webhooks.restore(parts.webhooks)
@@ -761,8 +764,8 @@ class Messages:
         self._place(message, progress)
         if progress.state in ENDED or before.state in ENDED:
             self._add_to_trail(message, progress, is_changed=True)
-        # An ended message changes in only two cases: a person dismisses it, or it is a consumed event that returns to its
-        # queue.
+        # An ended message changes in only two cases: a person dismisses a dead letter, or the work that consumed an outside
+        # event returns that event to its queue.
         if before.state in ENDED:
             if progress.state is State.ACCEPTED:
                 self._requeue_event(message, before.lease)
@@ -778,7 +781,7 @@ class Messages:
         self.on_change(id, progress)
 
     def _requeue_event(self, message: Message, wait: str) -> None:
-        """Drop the claim of an event that was returned to its queue, and restore the queue's order of acceptance."""
+        """Make the event `message` available again, in its original queue position, after the wait `wait` gave it back."""
         del self._ended[message.id]
         self.claims.pop((message.recipient, wait), None)
         if len(queue := self._lines[message.line]) > 1:

@@ -18,7 +18,10 @@ from .states import ENDED, Message
 
 
 class MovableMessages(Messages):
-    """A partition's messages during a move. After `freeze`, only `chats`, `frozen` and `snapshot()` are up to date."""
+    """The messages of one broker partition, while conversations are moved between partitions.
+
+    After `freeze`, only `chats`, `frozen` and `snapshot()` are up to date.
+    """
 
     def freeze(self) -> None:
         self.frozen = self.parts()
@@ -63,7 +66,7 @@ class MovableMessages(Messages):
 
 
 def of_people(partitions: Sequence[MovableMessages]) -> set[str]:
-    """Return the ids of the messages that are partitioned by sender: chat turns, and their clean-ups and retries."""
+    """Return the ids of the messages stored in their sender's partition: chat turns, and messages that cancel or retry them."""
     ids = {message.id for part in partitions[1:] for message in part.kept()}
     for message in partitions[0].kept():
         cancels = message.cancels

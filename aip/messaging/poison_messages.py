@@ -58,7 +58,7 @@ class _Pool:
 
 def _suspicion(progress: Progress) -> Suspicion:
     error = progress.error
-    # An attempt that was handed back had not started, so it cannot have caused the crash.
+    # "returned" means that the process sent the call back without starting it, so the call cannot have caused the crash.
     if error is None or error.code != AgentLost.code or "returned" in error.details:
         return Suspicion.NONE
     return Suspicion(min(progress.failures, Suspicion.LATER))

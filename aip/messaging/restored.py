@@ -58,7 +58,7 @@ def release(messages: Messages, id: str, now: float, skipped_until_s: float = 0.
         for wait in progress.waits
     )
     due_at = min(wait.due_at for wait in waits) if waits and progress.due_at else progress.due_at
-    if progress.state is State.HELD and not waits:  # Up to version 4, the error is the only wait.
+    if progress.state is State.HELD and not waits:  # Journals up to version 4 have no `waits`, only `due_at`.
         due_at += held_s
     if message.timer and message.timer.repeats and due_at <= skipped_until_s:
         due_at = message.timer.next_due_at(due_at, skipped_until_s)

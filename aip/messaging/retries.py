@@ -129,7 +129,7 @@ def counted(
 
 
 def _is_start(message: Message, error: ErrorRecord) -> bool:
-    """Return whether an attempt that an outage interrupted ran code which the retry must run again from the start.
+    """Return whether `error`, an outage, interrupted code that records no steps, so that a retry repeats that code.
 
     Always False if the message has an explicit `attempts` limit.
     """

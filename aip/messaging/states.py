@@ -59,7 +59,7 @@ Line = tuple[str, str]
 # The maximum total size of the recent decisions that a message keeps.
 DECIDED_CHARS_MAX = ARGUMENTS_CHARS_MAX + 2**13
 _QUEUE = f"{QUEUE}/"
-# A retry's key is the original message's id, a slash, and one of these suffixes.
+# A manual retry has the idempotency key `ORIGINAL_ID/again`, or `ORIGINAL_ID/fresh` if it starts the work from scratch.
 AGAIN, FRESH = "again", "fresh"
 
 
@@ -93,7 +93,7 @@ ENDED = frozenset(state for state, following in NEXT.items() if not following)
 
 
 class Cancels(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Identifies the message whose work a clean-up cancels."""
+    """Identifies a stopped message. Another message, its *clean-up*, carries this to run the stopped work's `finally` blocks."""
 
     id: str
     first_due_at: float
@@ -111,7 +111,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     accepted_at: float
     # The idempotency key, which has the sender's name built in. Messages with the same key are duplicates.
     key: str = ""
-    work: str = ""  # The idempotency key of all attempts, which a manual retry keeps.
+    work: str = ""  # The idempotency key that the agent gets, if not `id`. A retry uses the original's.
     tenant: str = ""
     credential: str = ""
     budget: str = ""
@@ -125,10 +125,10 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     # The sender's session. Its data labels, such as `secret`, also apply to the recipient's work (`runtime/guard/sessions.py`).
     session: str = ""
     untrusted: str = ""  # The value of the plan setting `untrusted:` that applies to the sender.
-    cancels: Cancels | None = None  # Set only if this message is a clean-up.
-    attempts: int = 0  # An explicit limit on attempts, which counts errors of any cause.
+    cancels: Cancels | None = None  # Set if this message only runs the `finally` blocks of a stopped message.
+    attempts: int = 0  # The sender's limit on attempts, or 0. Every failed attempt counts, even in an outage.
     within_s: float = 0.0  # An explicit deadline, in seconds after acceptance, for the start of any attempt.
-    event: str = ""  # If this message retries an incoming event: the original message's idempotency key.
+    event: str = ""  # If this retries a trigger's message: that message's key, to detect redeliveries.
     # The messages, runs and trigger firings that caused this message, nearest first.
     causes: tuple[str, ...] = ()
     # How long the message was held, from a backup to its release. This time does not count towards its time limits.
@@ -171,7 +171,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def line(self) -> Line:
-        """The key of this message's delivery queue. All senders to a `queue/NAME` share one key."""
+        """The (sender, recipient) pair that identifies this message's delivery queue. For `queue/NAME`, the sender is empty."""
         return _line(self.sender, self.recipient)
 
     @property
@@ -188,7 +188,7 @@ class Wait(msgspec.Struct, frozen=True, array_like=True):
     """One thing that a message's work waits for, as described by the attempt's error."""
 
     kind: Literal["approval", "question", "doubt", "sleep", "restored"]
-    # An approval's digest, or the id of an effect with an unknown outcome. Questions share one wait named "".
+    # Identifies the wait: an approval's digest, or an effect's id. All open questions form a single wait, whose name is "".
     name: str
     error: ErrorRecord
     asked_at: float
@@ -213,7 +213,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     due_at: float = 0.0  # The time of the next attempt, or at which the wait for an approval expires.
     answers: bytes = b""  # The encoded answers to the agent's questions.
     answer: bytes = b""  # The agent's encoded result.
-    error: ErrorRecord | None = None  # The last error, or the open question.
+    error: ErrorRecord | None = None  # The last attempt's error, which may carry a question from the agent.
     lease: str = ""  # The lease of the queue consumer that took the message, valid until `due_at`.
     approved: tuple[Grant, ...] = ()
     # The time at which the last wait for a timer or an approval ended. The message's age counts from then.
@@ -231,7 +231,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     probes_until: float = 0.0
     decided: tuple[Decided, ...] = ()
     left_out: tuple[str, ...] = ()  # The parts of the message's files that the model did not receive.
-    before: bytes = b""  # The encoded progress from the backup, while the message is held after a restore.
+    before: bytes = b""  # While a restored message is on hold: its encoded `Progress` from the backup.
 
 
 def unheld(progress: Progress) -> Progress:

@@ -75,7 +75,7 @@ def accept(messages: Messages, message: Message) -> tuple[str, list[Written]]:
         _check_room(messages, message)
         return message.id, messages.accept(message)
     if is_alike and progress.before and (timer.repeats or timer.at):
-        return old.id, []  # A timer that is held after a restore stays held.
+        return old.id, []  # A restore from backup put this timer on hold; do not restart it.
     written = [*messages.cancel(old.id, now), *messages.accept(message)]
     # Keep the old timer's due time. Otherwise an agent that sets it at every start, and restarts often, would never see it
     # fire.
@@ -101,7 +101,7 @@ def go_off(messages: Messages, id: str, now: float, rng: random.Random) -> list[
             held_s=0.0,
         )
         try:
-            # The message already exists if a crash came between the two records.
+            # This firing's message already exists if the broker crashed after storing it but before rescheduling the timer.
             if not (last := messages.known(firing)):
                 written, last = messages.accept(firing), firing.id
         except QueueFull:

@@ -50,7 +50,7 @@ class _Feed:
 
     def __init__(self, number: int) -> None:
         self.updates: list[Update] = []
-        self.dropped = number  # The number of the latest update that is no longer buffered.
+        self.dropped = number  # Updates numbered up to this value are no longer in the buffer.
         self.waiting: set[Future] = set()
         self.watched_at = 0.0
 

@@ -198,7 +198,7 @@ def _next_act(message: Message, held: Progress, *, is_readable: bool) -> dict[st
         call, state = shown_of(asked), "awaited the approval of this call"
     else:
         arguments = codec.as_json(codec.decode(message.payload))
-        # A queued effect wraps its arguments in "request", beside metadata about the sender.
+        # Only a queued effect has `keep_s`. Its payload holds the call's arguments under "request".
         if message.keep_s:
             arguments = arguments["request"]
         agent = plain_type(message.recipient) + (

@@ -83,14 +83,14 @@ def asks(message: Message, wait: Wait) -> Iterator[tuple[str, Asked]]:
 
 class WaitIndex:
     def __init__(self, messages: Messages) -> None:
-        """`messages` must still be empty."""
+        """Follow the changes of `messages`, which must still be empty, since existing waits are not indexed."""
         self._messages = messages
         self._of_message: dict[str, tuple[tuple[Wait, ...], list[Entry]]] = {}
         self._rows: dict[str, _Listed] = {}
         self._lists: dict[Hashable, dict[tuple[str, str], Lane]] = {}
-        # Maps each approver's name to the audiences that contain it. All roles share the key "role:".
+        # Maps each approver's name to the approver groups that include it. Groups that include any role are under "role:".
         self._audiences: dict[str, set[Audience]] = {}
-        # For each running total, by its key: the number of waiting calls that count towards it, and their combined amount.
+        # Policies can limit totals across calls. Maps each total's key to (number of waiting calls, their combined amount).
         self.sums: dict[str, tuple[int, int]] = {}
         self.on_event_wait: Callable[[str], None] = lambda queue: None
         messages.on_wait = self._changed

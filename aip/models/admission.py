@@ -32,20 +32,20 @@ from .rate_headers import RateHeaders
 from .routing.vendor_call import BATCH, CHAT, VendorCall
 from .routing.vendor_gate import Lane
 
-OWN_SERVERS = ("", "ollama")  # Providers whose servers may queue requests until they time out.
+OWN_SERVERS = ("", "ollama")  # Self-hosted model servers, which may queue requests until they time out.
 WINDOW_OWN, WINDOW_HOSTED = 8, 64
 ACCOUNT_HEADERS = ("openai-organization", "openai-project")
 WAIT_S_MAX = 900.0
 UNUSED_S_MAX = 2.0
 ASKED_S_MIN = 0.1
 FALLBACK_AFTER_S = 1.0
-CHAT_LOOK_S = 5.0  # How often a waiting chat checks whether the vendor's gate is paused for too long.
+CHAT_LOOK_S = 5.0  # How often a queued chat call checks whether a rate limit would delay it for too long.
 # The maximum number of times that one call's 429 responses may pause all calls to the vendor. Without it, an oversized request
 # that is always refused would block the others.
 PAUSES_MAX = 3
 REFUSALS_MAX = 30  # The maximum number of 429 responses for one call. Reaching it takes about twenty minutes.
-# Occasional 429 responses do not pause the vendor's gate. Each request earns an allowance of TOLERATED such responses, up to
-# about TOLERANCE_MAX. A 429 that asks for a pause above TOLERATED_S_MAX is never tolerated.
+# Occasional 429 responses do not pause the other calls to a vendor. Each request adds TOLERATED to the number of 429s that are
+# tolerated, up to about TOLERANCE_MAX. A 429 that requests a pause above TOLERATED_S_MAX seconds is never tolerated.
 TOLERATED, TOLERANCE_MAX, TOLERATED_S_MAX = 0.1, 3.0, 2.0
 # Fractions of the timeout below which an answer is early, and above which it is late.
 EARLY, LATE = 1 / 16, 1 / 4
@@ -83,10 +83,10 @@ class Admission:
         self._sent_at = self._alone_s = 0.0
         self._strain: float | None = None
         self._refusals = 0
-        # The shared queue identifies this call by this token. A reference to the call itself would keep its turn in memory.
+        # Identifies this call in the vendor's shared queue. Storing `self` there would keep the call's data in memory.
         self._mark = object()
         self._has_paused_long = False
-        self._patient_until = math.inf  # A chat's deadline for waiting, set at its first pause.
+        self._patient_until = math.inf  # The time after which a chat no longer waits out rate limits.
 
     async def __aenter__(self) -> None:
         await self._enter()
@@ -150,7 +150,7 @@ class Admission:
     def streaming(self) -> None:
         if self._strain is None:
             self._strain = (self._now() - self._sent_at) / self._config.idle_timeout_s
-            # A quick first chunk already shows that the server has spare capacity, so vote for more concurrent calls.
+            # A quick first chunk shows that the server has spare capacity. Count it towards raising the concurrency limit.
             self._queue.news.widen += self._strain < EARLY
 
     def answered(self, usage: Usage) -> None:

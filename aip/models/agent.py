@@ -80,7 +80,7 @@ class ModelAgent(Agent):
     config: ModelConfig
 
     async def on_start(self, ctx: Context) -> None:
-        # Use threads, because a keyring may wait for another process, and the import takes about a second.
+        # Use threads, since reading a key from the keyring may block, and importing the HTTP client takes about a second.
         key = await asyncio.to_thread(cloud.key_of, self.config)
         self._endpoint = Endpoint(self.config, key)
         await asyncio.to_thread(self._endpoint.load)

@@ -25,7 +25,7 @@ from .errors import ModelFailed, Rejected, Unreachable
 
 AHEAD_S = 300.0  # Renew a key this long before it expires, as Azure's and Google's own clients do.
 EXPIRED_S = 30.0  # A key with less time left might expire in transit, or by the endpoint's clock.
-# The pause between optional fetches, so that an endpoint that refuses every key cannot flood the login service.
+# The minimum interval between renewals of an unexpired key, so that an endpoint that refuses every key cannot cause a flood.
 PAUSE_S = 10.0
 WAIT_S_MAX = 30.0  # The longest that a call waits for a key. A slower login service is considered down.
 # The number of recent keys that are redacted from errors. A request outlives only a few keys.
@@ -136,6 +136,6 @@ class ApiKey:
                 hint="can this machine reach the login service, or the keyring?",
             )
         if (error := reading.result()) is not None:
-            # Give each waiting call its own error object. Both classes mean that the failed call costs no budget.
+            # Raise a new error for each waiting call. With `Unreachable` or `Rejected`, the call is not charged to its budget.
             kind: type[ModelFailed] = Unreachable if isinstance(error, Unreachable) else Rejected
             raise kind(error.message, hint=error.hint, is_of_key=True)

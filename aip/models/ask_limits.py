@@ -33,7 +33,7 @@ from .input.tool_list import ends_the_ask
 STEPS_MAX = 2_000  # The hard limit, regardless of configuration.
 REPEATS = 6  # The default of `repeats_max`.
 REPEATS_NOTED = 3  # The model is warned once it has repeated the same tool call this many times.
-# The maximum number of identical effects without progress. A third is more likely a duplicate refund than a poll.
+# How often a model may perform the same effect in a row. A third time is more likely a mistake, such as a duplicate refund.
 SAME_EFFECT_MAX = 2
 SLIPS_MAX = 2  # The maximum number of consecutive steps in which one tool gets only invalid arguments.
 CALLS_AT_ONCE_MAX = 16  # The maximum number of tool calls per answer. They run concurrently.
@@ -63,12 +63,13 @@ class AskLimits:
     refused: int = 0
     # A (digest of tool name and arguments, hash of the result) pair for each tool call so far.
     _seen: set[tuple[str, int]] = field(default_factory=set)
-    # How many steps have repeated each call since the last progress.
+    # The number of model steps that made each tool call, by `CheckedCall.key`. Any new call or new result resets all counts.
     _repeats: Counter[str] = field(default_factory=Counter)
-    _done: Counter[str] = field(default_factory=Counter)  # Successful calls since the last progress.
+    _done: Counter[str] = field(default_factory=Counter)  # Like `_repeats`, but counts only successful calls.
     # The errors of failed calls that may have had an effect.
     _raised: dict[str, str] = field(default_factory=dict)
-    _slips: dict[str, int] = field(default_factory=dict)  # Consecutive steps with invalid arguments, by tool.
+    # Per tool: how many steps in a row had invalid arguments.
+    _slips: dict[str, int] = field(default_factory=dict)
     # Maps each tool call of this step that had invalid arguments, by `CheckedCall.key`, to its error message.
     _unfit: dict[str, str] = field(default_factory=dict)
 
@@ -76,7 +77,7 @@ class AskLimits:
         """Count one more call of the model. Raises `StepsExhausted`."""
         if self.steps >= self.steps_max:
             raise StepsExhausted(
-                f"the model still calls tools after {self.steps} steps",
+                f"step limit reached: the model still calls tools after {self.steps} steps",
                 steps=self.steps,
                 refused=self.refused,
             )

@@ -48,7 +48,7 @@ RAW_BYTES_MAX = 15 * 2**20  # Encoded in base64, this many bytes fit a request o
 # Larger PDFs are sent as text, since vendors bill each page as a picture. The character limit is about fifteen pages.
 PDF_CHARS_MAX, PDF_PAGES_MAX = 40_000, 100
 TEXT_CHARS = 400_000  # The space for file texts if the context window is unknown.
-CHARS_PER_TOKEN = 2  # With this ratio, file texts fill about half of the context window.
+CHARS_PER_TOKEN = 2  # Characters of file text allowed per token of the context window, to fill about half.
 SHARE_CHARS_MIN = 100
 NOTE_CHARS_MAX = 1_000
 TABLE_CHARS_MAX, HEAD_CHARS_MAX = 16_000, 2_000
@@ -69,7 +69,7 @@ class _File:
     view: View
     text: str = ""  # The extracted text, without notes on omitted content.
     pdf: bytes = b""
-    note: str = ""  # Shown instead of the content, which the model can find elsewhere.
+    note: str = ""  # A description sent instead of the content, if the model has the file in its workspace.
     pictures: list[_Picture] = field(default_factory=list)
 
 
@@ -365,9 +365,9 @@ def _with_parts(request: Request, added: dict[int, list[Any]]) -> tuple[Any, ...
 
 
 def _with_tools(request: Request, is_needed: bool) -> Request:
-    """Remove the file-reading tools from a request, unless there is more to read or the model has already used them.
+    """Remove the file-reading tools from `request`, unless `is_needed` or the model has already called one of them.
 
-    Callers offer these tools whenever a message has a file.
+    Callers add these tools whenever a message has a file. `is_needed` means that the request omits some file content.
     """
     readers = {tool["function"]["name"] for tool in request.tools if is_reading_tool(tool)}
     if not readers:

@@ -53,7 +53,8 @@ class _Fields(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
 
 class _Settings(_Fields):
     parallel_tool_calls: bool | None = None
-    reasoning_effort: Word | Annotated[int, Meta(gt=0)] | None = None  # An effort, or a number of tokens.
+    # A level, such as "low", or a token count.
+    reasoning_effort: Word | Annotated[int, Meta(gt=0)] | None = None
     verbosity: Word | None = None
     top_p: Annotated[float, Meta(ge=0, le=1)] | None = None
     seed: int | None = None
@@ -141,7 +142,7 @@ def check_search_allowed(is_allowed: bool, model: str) -> None:
     if not is_allowed:
         raise Rejected(
             f"this request needs the vendor's web search, and the plan's model {model} has no `web_search: true`",
-            hint="add `web_search: true` to it; searches cost money that budgets do not bound",
+            hint="add `web_search: true` to that model; note that searches cost money that budgets do not bound",
         )
 
 

@@ -67,7 +67,7 @@ CHECKS_MAX = 4 * TOOL_CALLS_MAX
 NAME_CHARS_MAX = 200  # The maximum length of a tool name. Endpoints accept 64 characters.
 MESSAGES_MAX = 10_000
 TOOLS_MAX = 512  # Endpoints accept at most 128 tools; this only bounds the work of measuring a request.
-# The size limit for one answer's extra fields: about 500,000 tokens of thinking, which every later step resends.
+# The size limit for an answer's vendor-specific fields, which each later request resends: about 500,000 tokens of thinking.
 EXTRA_BYTES_MAX = 2 * 2**20
 # The message field that keeps the original content parts of an answer from OpenAI's Responses API or Anthropic's Messages API
 # (`history.py`).
@@ -99,7 +99,7 @@ class ToolCall:
     id: str
     name: str
     arguments: str
-    extra: Mapping[str, Any] = field(default_factory=dict)  # See "Extra fields" above.
+    extra: Mapping[str, Any] = field(default_factory=dict)  # The call's vendor-specific fields.
 
     @property
     def is_whole(self) -> bool:
@@ -124,7 +124,7 @@ class Answer:
     finish: str  # stop, length, tool_calls, content_filter, or the endpoint's own value.
     usage: Mapping[str, Any] | None  # The token usage as the endpoint reported it.
     refusal: str = ""
-    # The extra fields (see the module docstring), plus `content` if that was a list.
+    # The vendor-specific fields to send back in the next request, plus the message's `content` if it was a list of parts.
     extra: Mapping[str, Any] = field(default_factory=dict)
     citations: tuple[Citation, ...] = ()
     sources: tuple[str, ...] = ()  # The URLs that the model's searches found, if the endpoint reports them.
@@ -164,7 +164,7 @@ def checked_request(
                 f"messages[{index}].role is {message.get('role')!r}; use one of {', '.join(ROLES)}"
             )
     if len(tools or ()) > TOOLS_MAX:
-        raise InvalidPayload(f"tools: {len(tools or ())} of them; give at most {TOOLS_MAX}")
+        raise InvalidPayload(f"too many tools: {len(tools or ())}; give at most {TOOLS_MAX}")
     if max_output_tokens is not None and max_output_tokens < 1:
         raise InvalidPayload(f"max_output_tokens is {max_output_tokens}; give 1 or more")
     if temperature is not None and not 0 <= temperature <= 2:
@@ -197,7 +197,7 @@ def _check_tool_choice(choice: ToolChoice, tools: list[dict[str, Any]]) -> None:
     function = choice.get("function")
     name = function.get("name") if isinstance(function, Mapping) else None
     if choice.get("type") != "function" or not isinstance(name, str):
-        raise InvalidPayload('tool_choice: write {"type": "function", "function": {"name": NAME}}')
+        raise InvalidPayload('invalid tool_choice: write {"type": "function", "function": {"name": NAME}}')
     offered = [tool["function"].get("name") for tool in tools if isinstance(tool.get("function"), Mapping)]
     if name not in offered:
         raise InvalidPayload(f"tool_choice: there is no tool {name[:80]!r} among tools")
@@ -350,7 +350,7 @@ def as_text(value: Any) -> str:
 
 
 def typed_parts(parts: Any) -> list[Mapping[str, Any]]:
-    """Return an answer's blocks or items. Raises `Garbage` unless each is an object with a type."""
+    """Validate and return the content parts of a model's answer. Raises `Garbage` unless each is an object with a `type`."""
     if not isinstance(parts, list) or not all(
         isinstance(part, Mapping) and isinstance(part.get("type"), str) for part in parts
     ):

@@ -243,7 +243,7 @@ def test_times_are_read_as_people_write_them(text: str) -> None:
 @pytest.mark.parametrize(
     ("file", "fault"),
     [
-        ('text,at\n"two\nlines",\nb,soon', "line 4: at is not a time"),
+        ('text,at\n"two\nlines",\nb,soon', "line 4: the field at is not a time"),
         ("text,at\na,\nb,01/02/2025", "line 3: the order of day and month"),
         ("person,text\nKim,a\nKim,b, and c", "line 3: too many cells"),
         ("person,text\nKim,a\nKim,", "line 3: the row has no text"),

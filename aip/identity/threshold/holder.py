@@ -2,13 +2,13 @@
 
     request                          condition
     cosign an audit log checkpoint   it extends the last checkpoint that this holder saw, and the stated time is now
-    sign a document                  a checkpoint that extends the last one includes an audit entry for that document
-    distribute (deal) new shares     a checkpoint that extends the last one includes an audit entry for that dealing
-    advance to a later epoch         all holders of that epoch have confirmed it; and either this holder took part in
-                                     the dealing, or more of the current holders did than may be faulty
+    sign a document                  the audit log has an entry for that document, proven by such a checkpoint
+    distribute (deal) new shares     the audit log has an entry for that dealing, proven by such a checkpoint
+    switch to newer shares (epoch)   all new holders have confirmed their shares; and either this holder took part in
+                                     the dealing, or so many current holders took part that one of them must be honest
 
 Guarantees
-  - A new share is on disk before it is confirmed. The old share is erased only once all holders confirm. One file has both.
+  - A new share is on disk before it is confirmed. The same file keeps the old share until all holders have confirmed.
   - Nonces are in memory only, bound to one message, and removed before they are used. So neither a crash nor a folder from a
     backup can bring one back.
 
@@ -70,7 +70,7 @@ class Holding(msgspec.Struct, frozen=True):
 
     record: KeyRecord | None = None
     share: bytes | None = None
-    # A key and share confirmed here, but not yet known to be in force.
+    # A new key and this holder's share of it, kept here until all holders are known to have confirmed their shares.
     pending: tuple[SharedKey, bytes] | None = None
     format: Literal[1] = 1
 
@@ -147,8 +147,6 @@ class Holder:
             case requests.Unseal():
                 return self._unseal(request)
 
-    # Epochs
-
     def _presence(self, records: tuple[KeyRecord, ...]) -> Presence:
         held, later = [], []
         for record in records:
@@ -184,7 +182,7 @@ class Holder:
         return holding
 
     def _remove_other_sharings(self, key: SharedKey) -> None:
-        """Erase this holder's other shares of the same key, left by an interrupted dealing or from before a recovery.
+        """Erase this holder's obsolete shares of `key`, left from before a recovery or by an interrupted distribution.
 
         They are stored under other ids, so refreshing the key's shares would never replace them.
         """
@@ -194,12 +192,10 @@ class Holder:
             if shared is not None and shared.public == key.public:
                 self._store.remove(id)
 
-    # Dealing
-
     def _dealing(self, session: bytes) -> Participant:
         if self._participant is None or self._participant.session != session:
             raise HolderRefused(
-                "unknown dealing session: this holder was restarted, or has joined another dealing"
+                "unknown session for dealing key shares: this holder was restarted, or has joined another session"
             )
         return self._participant
 
@@ -209,7 +205,7 @@ class Holder:
             old = holding.record.committee
             if new.epoch <= old.epoch or (new.group, new.log) != (old.group, old.log):
                 raise HolderRefused(
-                    f"the dealing is not a valid successor to this holder's current epoch, {old.epoch}"
+                    f"cannot deal new key shares: their epoch is not a valid successor to this holder's, {old.epoch}"
                 )
         elif len({new.id, *self._store.ids()}) > KEYS_MAX:
             raise HolderRefused(f"key limit reached: this holder has shares of {KEYS_MAX} keys already")
@@ -222,8 +218,6 @@ class Holder:
         self._participant, id = None, key.committee.id
         self._store.write(id, msgspec.structs.replace(self._store.read(id), pending=(key, share)))
         return confirmation
-
-    # Signing
 
     def _commit(self, request: requests.Commit) -> frost.Pair:
         key, share = self._share(request.id, request.epoch, "ed25519")

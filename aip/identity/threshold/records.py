@@ -108,7 +108,7 @@ class Recovery(msgspec.Struct, frozen=True):
 
     people: tuple[str, ...]
     commitments: Points
-    public: bytes  # The public key for `sealed_box` encryption.
+    public: bytes  # The public key with which nodes encrypt their key shares for a recovery.
     made_at_s: int
 
     @property
@@ -181,6 +181,6 @@ class KeyRecord(msgspec.Struct, frozen=True):
 def group_named(name: GroupName) -> Group:
     if name == "ed25519":
         return ED25519
-    from .bls import G1  # py-ecc takes most of a second to import.
+    from .bls import G1  # The import is deferred, since loading py-ecc takes most of a second.
 
     return G1

@@ -56,7 +56,7 @@ def deal(people: Sequence[str], need: int, now_s: int, entropy: Entropy) -> tupl
                 hint="use up to 60 letters, digits and . @ + -",
             )
     if len({person.casefold() for person in people}) < len(people):
-        raise UsageError("a person is named twice", hint="each gets one share")
+        raise UsageError("a person is named twice", hint="list each person once, since each gets one share")
     if not 2 <= need <= len(people) <= PEOPLE_MAX:
         raise UsageError(
             f"invalid recovery threshold: a recovery cannot need {need} of {len(people)} people",
@@ -127,7 +127,8 @@ def private_key(recovery: Recovery, shares: Sequence[PersonShare]) -> bytes:
         valid[share.index] = share
     if len(valid) < recovery.need:
         raise BadShare(
-            f"too few shares: a recovery takes {recovery}", hint=f"bring {recovery.need - len(valid)} more"
+            f"too few shares: a recovery needs the shares of {recovery}",
+            hint=f"bring {recovery.need - len(valid)} more",
         )
     return _private(secret_of(ED25519, {index: share.value for index, share in valid.items()}))
 

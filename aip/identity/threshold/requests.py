@@ -12,7 +12,7 @@ from .dealing import Terms
 from .frost import Pair
 from .records import HolderRefused, KeyId, KeyRecord, Signed, digest_of, name_of
 
-DOCUMENT_BYTES_MAX = 16 * 2**20  # A card can be large, since it includes its agent's schemas and credentials.
+DOCUMENT_BYTES_MAX = 16 * 2**20  # The size limit for signing. An agent card may have large schemas.
 PROOF_MESSAGE_BYTES = 64
 NAME_CHARS_MAX = 200  # The maximum length of a value that an audit entry quotes from a document.
 UNSEALING = b"aip/at-rest/1/nodes"  # The BLS signature over this message is the data directory's key.
@@ -33,7 +33,7 @@ def signing_entry(document: Signable) -> Entry:
     """
     if document.form == "jws" and len(document.message) <= PROOF_MESSAGE_BYTES:
         raise HolderRefused(
-            "cannot sign a JWS this short: it could be mistaken for another document's hashes"
+            "cannot sign a JWS this short: it could pass for the hashes that are signed for another document"
         )
     body = read_document(document.body, DOCUMENT_BYTES_MAX)
     kind, about = body.get("type", "card"), body.get("credentialSubject")
@@ -122,7 +122,7 @@ class Sign(_Request, frozen=True):
 
 
 class Unseal(_Request, frozen=True):
-    """Requests a holder's part of the data directory's key, encrypted for the public key `public`."""
+    """Requests a holder's share of the data directory's encryption key. The reply is encrypted with the public key `public`."""
 
     id: KeyId
     epoch: int
