@@ -43,7 +43,7 @@ SECRET_BYTES_MAX = 64 * 2**10  # Enough for a key, a token, or a certificate wit
 def resolve(reference: str, home: Home | None = None) -> str:
     """Return the value of `secret:NAME`. Raises `NotFound` if no source has it, or `Denied` if others can read its file."""
     if not reference.startswith(PREFIX):
-        raise UsageError("not a reference to a secret", hint="write secret:NAME")
+        raise UsageError("the value is not a reference to a secret", hint="write secret:NAME")
     name = check_name(reference.removeprefix(PREFIX))
     path = file_of(name, home)
     if value := stored(name, home):
@@ -102,7 +102,7 @@ def _from_file(path: Path, home: Home | None) -> str:
     text = data.decode(errors="ignore")
     # Detect invalid UTF-8 by comparing, since a `UnicodeDecodeError` would contain the secret.
     if text.encode() != data:
-        raise Denied(f"{path} does not hold text")
+        raise Denied(f"the secret file {path} does not hold text in UTF-8")
     return text.removesuffix("\n")
 
 

@@ -70,7 +70,7 @@ _SAYS_LOST = re.compile(
     re.IGNORECASE,
 )
 _SYSTEM = ("builtins", "asyncio", "ssl", "anyio")
-# These can also break an established connection.
+# OS errors that can occur after a connection was established, so the request may have arrived.
 _ERRNOS = (errno.ENETRESET, errno.ENETDOWN, errno.EHOSTUNREACH)
 
 _HTTP_UNKNOWN = {408, 499, *range(500, 600)} - {501, 505, 511}
@@ -217,7 +217,7 @@ def _is_unknown(error: BaseException) -> bool:
         return True
     classes = [kind.__name__ for kind in type(error).__mro__]
     if "SMTPException" in classes:
-        # Every rejection of a mail raises a subclass. The base class is raised for a bad reply to QUIT, or an unreadable reply.
+        # smtplib raises subclasses for a rejected mail, and `SMTPResponseException` itself for an unreadable or bad QUIT reply.
         return classes[0] == "SMTPResponseException"
     if (code := _grpc_code(error)) is not None:
         return code in _GRPC_UNKNOWN
@@ -245,7 +245,7 @@ def _is_unknown_answer(error: BaseException, status: int) -> bool:
         if _AWS_THROTTLED.fullmatch(code):
             return False
         if _item(metadata, "RetryAttempts") or code == "TransactionInProgressException":
-            return True  # The error may reject a retry of a request that had already succeeded.
+            return True  # The error may answer only a retry, while the first request succeeded.
     if _library(error) == "stripe":
         reason = _item(_item(_attribute(error, "json_body"), "error"), "code")
         return status in _HTTP_UNKNOWN or status < 300 or reason == "idempotency_key_in_use"

@@ -46,7 +46,7 @@ class RuleTotal(NamedTuple):
     period: Literal["", "per_day", "per_month"]
     amount: int
     total: int
-    # If true, an approval covers at most this `total`, even if the approver named no limit.
+    # If true, an approval is valid only while the running total is at most `total`, unless the approver accepts a higher one.
     is_binding: bool = False
 
 
@@ -64,8 +64,7 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
     expires_s: float | None = None
     scope: Literal["once", "run"] = "once"
     schema: dict[str, Any] | None = None
-    # `agent`, `capability` and `pieces` describe the call to approve. They are set if the called agent's turn requests the
-    # approval.
+    # The next three fields describe the call to approve. They are set only if the called agent requests the approval.
     agent: str = ""
     capability: str = ""
     pieces: tuple[str, ...] = ()  # The arguments as JSON, split so that an error does not truncate them.
@@ -73,7 +72,7 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
     rule: str = ""  # The rule that requires the approval.
     is_unlabelled: bool = False  # Whether the work is known to have seen no labelled data.
     excluded: str = ""  # The requester, if they may not decide.
-    # Set if the arguments can be corrected: the call's digest, idempotency key, recipient and JSON Schema.
+    # Four fields that are set only if an approver may edit the call: its digest, idempotency key, recipient and JSON Schema.
     call: str = ""
     key: str = ""
     address: str = ""
@@ -84,7 +83,7 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
     event: str = ""  # The name of the external event that ends this wait instead of a person.
     totals: tuple[RuleTotal, ...] = ()  # The totals of the rules that can require approval for this call.
     ruled_call: str = (
-        # The call's digest, if a rule requires the approval. It keeps a denied call denied after the rule changes.
+        # The call's digest, if a rule requires the approval. A denial is tied to this digest, so it outlasts a rule change.
         ""
     )
 
@@ -199,7 +198,7 @@ def event_in(error: AIPError | ErrorRecord) -> Event | None:
         return None
     try:
         event_queue(name)
-    except UsageError:  # Agent code raised this error itself.
+    except UsageError:  # AIP never waits for an invalid event name, so agent code must have built `error`.
         return None
     return Event(name, id)
 

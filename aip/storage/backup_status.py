@@ -40,8 +40,8 @@ class Progress(msgspec.Struct, frozen=True):
 
     # The random part of the backups' file names, which lets platforms share a folder.
     series: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{8}\Z")]
-    # The start time of the last backup that was written and passed to the backup command. Before the first backup, the time at
-    # which the schedule began.
+    # The start time of the last backup that was written and also passed to the operator's `backups.command`. If there is none
+    # yet, the time at which the schedule began.
     since_s: _UnixTime
     written_s: _UnixTime = 0.0  # The start time of the last backup that was written.
     file: str = ""  # The path of the last backup that was written.

@@ -227,7 +227,7 @@ def spending(spent: Mapping[str, int]) -> dict[str, Value]:
 
 
 def _named(facts: Mapping[str, Any]) -> dict[str, Value]:
-    """Convert facts to `aip.` attributes. Values other than strings and numbers are encoded as JSON."""
+    """Convert `facts` to span attributes named `aip.KEY`. Values other than strings and numbers are encoded as JSON."""
     return {f"aip.{key}": _value(value) for key, value in facts.items() if value not in (None, "")}
 
 

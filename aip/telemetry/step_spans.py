@@ -55,9 +55,9 @@ class _StepSpans:
         self.spans: list[Span] = []
         self.more: dict[int, dict[str, Value]] = {}  # Extra attributes for the trace's own spans, by span id.
         self._trace = trace
-        # The trace id and attributes that apply to each turn's span and all its descendants.
+        # Maps the span id of each turn to the trace id and attributes that this span and its descendants get.
         self._turns: dict[int, tuple[int, dict[str, str]]] = {}
-        # `CAPABILITY:KEY` of each step outside tasks, as the audit log names effects.
+        # The steps of work that is not a task, each as `CAPABILITY:KEY`, to match them with the audit log's effects.
         self._effect_keys: set[str] = set()
         self._parents: dict[int, int | None] = {}
         self._call_ids: dict[int, str] = {}  # Tool call ids by step number, for the current transcript.
@@ -121,7 +121,7 @@ class _StepSpans:
                 above = parents.get(above) or 0
             trace, of_turn = self._turns.get(above, (span.trace_id, {}))
             if above or is_service:
-                # Remove the run id, which is the conversation id only for tasks.
+                # This attribute defaults to the run's id, which is right only for the spans of tasks.
                 del attributes["gen_ai.conversation.id"]
             yield replace(span, trace_id=trace, attributes=attributes | of_turn)
 

@@ -155,11 +155,13 @@ class Tracer:
         self._attempts: dict[int, Node] = {}
         # Attempts by agent name and replica.
         self._of_agent: dict[tuple[str | None, int], list[Node]] = {}
-        self._of_unit: dict[tuple[str, int], list[Node]] = {}  # Attempts by task and unit.
+        # Attempts by task name and item or voter number.
+        self._of_unit: dict[tuple[str, int], list[Node]] = {}
         self._gates: dict[str, Node] = {}
         self._effects: dict[tuple[str, str], Node] = {}  # Unfinished effects, by agent and key.
         self._rows: list[MessageRow] = []
-        self._costs: list[Json] = []  # The audit entries in which a team's children report their spending.
+        # The audit entries in which the members of an agent team report their spending.
+        self._costs: list[Json] = []
 
     # The journal
 
@@ -363,7 +365,8 @@ class Tracer:
         for row in self._rows:
             attempt = self._attempt_of(row)
             if row.sender == f"run/{self._run}" and attempt is not None:
-                nodes[row.id] = attempt  # This row is the message that started the attempt.
+                # The run's message that started an attempt shares the attempt's node.
+                nodes[row.id] = attempt
                 continue
             node = nodes[row.id] = Node("message", f"message/{row.id}", row.capability, row.started_at_s)
             node.end(row.ended_at_s, "failed" if row.code else "answered")

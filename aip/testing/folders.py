@@ -15,9 +15,9 @@ from ..runtime.turns.agent_type import AgentType
 
 
 def with_folder_agents(kinds: Sequence[AgentType]) -> list[AgentType]:
-    """Add the agents that serve folders and workspaces.
+    """Return `kinds` plus the built-in agents that serve their `knowledge`, `skills` and `workspace` settings.
 
-    A folder is searched for beside the module of its agent's class, then in parent folders, then in the current folder.
+    A configured folder is looked up relative to the agent's source file, then to its parent folders, then to the current one.
     """
     result = list(kinds)
     for kind in kinds:
@@ -31,7 +31,10 @@ def with_folder_agents(kinds: Sequence[AgentType]) -> list[AgentType]:
                 config = {"folder": str(path.resolve()), "version": version_of(path)}
                 result.append(AgentType(name, SERVED_BY[setting], config=config))
             elif setting in kind.config:
-                raise UsageError(f"{setting}: there is no folder {folder}", hint="give its full path")
+                raise UsageError(
+                    f"the setting `{setting}` is invalid: there is no folder {folder}",
+                    hint="give its full path",
+                )
     if users := [kind for kind in kinds if workspace_of(kind.cls or object, kind.config)]:
         folders = (folders_of(kind.cls or object, kind.config).get("skills") for kind in users)
         names = {agent_name("skills", folder) for folder in folders if folder}

@@ -138,12 +138,14 @@ async def platform(
             platform, or `AIP_HOME` if that is set to a folder in which no real platform has run.
     """
     if isinstance(repeat_framework_tools, str):
-        raise UsageError(f"repeat_framework_tools={repeat_framework_tools!r}: write a list of names")
+        raise UsageError(
+            f"repeat_framework_tools={repeat_framework_tools!r} is a string: write a list of names"
+        )
     if ungoverned not in ("allow", "refuse"):
-        raise UsageError(f"ungoverned={ungoverned!r}: write allow or refuse")
+        raise UsageError(f"ungoverned={ungoverned!r} is invalid: write 'allow' or 'refuse'")
     if api_version is not None and (plan is not None or api_version not in API_VERSIONS):
         raise UsageError(
-            f"api_version={api_version!r}: write {' or '.join(API_VERSIONS)}, and only without a plan, which sets its own version"
+            f"api_version={api_version!r} is not allowed: write {' or '.join(API_VERSIONS)}, or omit it if you pass a plan"
         )
 
     @cache

@@ -109,7 +109,8 @@ class LocalPlatform:
         self.approver = approver
         self.is_service = False
         self.addresses: dict[str, str] = {}  # The addresses of agents that are not `NAME/any`, by name.
-        self.labels: dict[str, str] = {}  # The plan's labels, which are added to each call of the test.
+        # The message labels that carry the plan's rules and settings on each call.
+        self.labels: dict[str, str] = {}
         self.approvals: list[Asked] = []  # The requests that the approver received.
         self.answers = dict(answers or {})
         self.audit = MemoryAudit()
@@ -366,7 +367,7 @@ class UserCalls:
 
 @dataclass(eq=False)
 class Work:
-    """One call of a test, across all its attempts. Like a run or the broker, it resends after approvals and sleeps."""
+    """One call that a test makes, across all its attempts. As on a real platform, it is resent after approvals and sleeps."""
 
     platform: LocalPlatform
     credentials: Credentials

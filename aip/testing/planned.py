@@ -103,7 +103,7 @@ def _variables_of(plan: Plan, folder: Path) -> dict[str, str]:
 
 
 def _kinds_of(plan: Plan, folder: Path, given: Sequence[AgentType]) -> list[AgentType]:
-    """Return the plan's agent types, with `given` ones replacing those of the same name, and without outside services."""
+    """Return the plan's agent types, except tool servers and remote agents. A type in `given` replaces one of the same name."""
     kinds = {kind.name: copy.copy(kind) for kind in given}
     for name, agent in plan.agents.items():
         if agent.use in MODEL_AGENTS:

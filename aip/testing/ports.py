@@ -148,7 +148,7 @@ class LocalEvents:
 
     def __init__(self) -> None:
         self._numbers = itertools.count()
-        # A heap of unclaimed events for each queue.
+        # For each event queue, a heap of the (number, data) pairs that no waiting agent has taken yet.
         self._unclaimed: defaultdict[str, list[tuple[int, bytes]]] = defaultdict(list)
         # The claimed events as (number, data), by the id of the wait.
         self._claimed: dict[str, tuple[int, bytes]] = {}

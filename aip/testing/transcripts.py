@@ -59,7 +59,7 @@ async def play(
         kind.is_explicit = True
     cls, address = kind.load(), f"{kind.name}/any"
     if unknown := sorted(set(live) - cls.capabilities.keys()):
-        raise UsageError(f"live: {cls.__name__} has no capability {unknown[0]!r}")
+        raise UsageError(f"invalid `live` argument: {cls.__name__} has no capability {unknown[0]!r}")
     steps = [step for step in saved["steps"] if not step.get("dropped")]
     player = Player(steps, lambda asked: _is_live(asked, address, live), is_of_older_release(saved))
     player.exempts_live, blocked = True, list[str]()
@@ -73,7 +73,9 @@ async def play(
             except AIPError as error:
                 outcome = {"error": error.code, "message": error.message}
     if blocked and block_io:
-        raise AssertionError(f"{blocked[0]}: move that into a tool or a `ctx.step`, whose result is recorded")
+        raise AssertionError(
+            f"I/O was blocked ({blocked[0]}): move that into a tool or a `ctx.step`, whose result is recorded"
+        )
     if blocked:
         warnings.warn(f"{blocked[0]}, and was let do so: `block_io=True` refuses that", stacklevel=2)
     differences = [text for text in player.differences if exact or not text.startswith("step ")]

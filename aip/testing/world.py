@@ -28,7 +28,7 @@ class World:
         self._first = list(self.read().values())
 
     def read(self) -> dict[str, Any]:
-        """Return a copy of each part of the world, keyed by its description for error messages. A missing file gives None."""
+        """Return a copy of each watched collection or file, keyed by a description for error messages. A missing file is None."""
         return {
             f"the file {part}" if isinstance(part, Path) else f"part {place} of `world`": _copy(part)
             for place, part in enumerate(self.parts, 1)

@@ -161,7 +161,7 @@ async def test_a_backup_with_a_damaged_audit_log_removes_no_older_one(schedule: 
         ("{folder: /b, cron: '0 3 31 2 *'}", "day-of-month"),
         ("{folder: /b, timezone: Mars}", "not known"),
         ("{folder: /b, command: 'rclone copy {file} far:'}", "must be a list"),
-        ("{folder: /b, command: [rclone, copy]}", "no argument names the backup"),
+        ("{folder: /b, command: [rclone, copy]}", "lacks a placeholder for the backup"),
     ],
 )
 def test_a_wrong_setting_is_refused_with_its_place(tmp_path: Path, section: str, problem: str) -> None:

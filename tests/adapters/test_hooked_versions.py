@@ -42,7 +42,7 @@ def test_a_version_without_a_private_name_is_refused(group, name, monkeypatch):
 
 def test_a_version_whose_hooked_module_has_moved_is_refused(monkeypatch):
     monkeypatch.setitem(frameworks.HOOKS, "pydantic_ai.moved", "pydantic_ai_hooks:install")
-    with pytest.raises(UsageError, match=r"it has no module pydantic_ai\.moved"):
+    with pytest.raises(UsageError, match=r"has no module pydantic_ai\.moved"):
         frameworks._hook("pydantic_ai", pydantic_ai)
 
 

@@ -155,7 +155,7 @@ class TranscriptFiles:
     def remove(self, ids: Sequence[str]) -> None:
         """Remove these logs durably.
 
-        The caller must remove their large entries first, so that a retry after a crash can still find the remaining entries.
+        The caller must first remove their large entries' files: a log lists those, and a retry after a crash needs the list.
         """
         for id in ids:
             _remove(self.path(id))

@@ -159,7 +159,7 @@ class TranscriptIndex:
                 end = start
 
     def between(self, key: Key, edges_us: Sequence[int]) -> list[Span]:
-        """Return a span of a key's rows for each interval between the times `edges_us`. Rows are located by bisection."""
+        """Return one `Span` for each interval between consecutive times in `edges_us`, with the rows of the index `key` in it."""
         spans = [Span() for _ in edges_us[1:]]
         for path in (self._path(at, key) for at in self.times()):
             with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
@@ -170,7 +170,7 @@ class TranscriptIndex:
         return spans
 
     def ids(self, key: Key, due_s: int | None = None) -> list[str]:
-        """Return the ids of the work with this key, either for one removal time `due_s` or for all."""
+        """Return the transcript ids in the index `key`, such as a person's. `due_s` selects those with that removal time."""
         ids: dict[str, None] = {}
         for at in self.times() if due_s is None else [due_s]:
             with suppress(FileNotFoundError):
@@ -178,7 +178,7 @@ class TranscriptIndex:
         return list(ids)
 
     def keep_only(self, key: Key, ids: Collection[str]) -> None:
-        """Remove the rows under `key`, except those of `ids`.
+        """Remove all rows from the index `key`, such as a person's, except the rows of the transcripts `ids`.
 
         An emptied index file is deleted, so that the key's hash does not survive in the file name.
         """

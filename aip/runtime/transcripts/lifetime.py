@@ -27,9 +27,9 @@ from .step_log import Log
 from .transcript import REHEARSAL, Work, work_id
 
 LABEL = "aip.transcripts"
-# This label holds the earliest time at which a message may have been tried before.
+# The label of a resent durable message. It holds the time at which the message was first due for delivery.
 FIRST_DUE = "aip.first_due"
-# The labels of a rehearsal's outcome: the id of the rehearsed transcript, and its run.
+# The label names under which a rehearsal's result stores the id of the original transcript, and the id of the original run.
 ORIGINAL, ORIGINAL_RUN = "aip.original", "aip.original_run"
 OFF = "off"
 MINUTE_S, HOUR_S, DAY_S = 60, 3_600, 86_400
@@ -70,7 +70,7 @@ def has_ended(log: Log) -> bool:
 
 
 def is_shown(log: Log, now: float) -> bool:
-    is_off = has_ended(log) and not keep_s(log.work)  # Retention is off, whatever the reader's clock says.
+    is_off = has_ended(log) and not keep_s(log.work)  # With `transcripts: off`, hide ended work on any clock.
     return not log.is_erased and not is_off and now < shown_until_s(log)
 
 
@@ -90,7 +90,7 @@ def due_s(log: Log, now: float) -> int:
 
 
 def outlasts_its_run(work: Work) -> bool:
-    """Return whether the plan keeps the transcript after its run is removed. A rehearsal's retention is only an upper limit."""
+    """Return whether the plan's `transcripts` setting keeps this transcript after its run is removed. Never for a rehearsal."""
     return LABEL in work.labels and work.capability != REHEARSAL
 
 
@@ -99,12 +99,12 @@ def is_of_task(work: Work) -> bool:
 
 
 def is_in_run(work: Work) -> bool:
-    """Return whether the work's agent belongs to the work's run, and so stops when that run ends."""
+    """Return whether the agent `work.agent` belongs to the run `work.run`, and so stops when that run ends."""
     return bool(work.run) and work.agent.partition("/")[2].startswith(f"{work.run}.")
 
 
 def awaits_its_run(log: Log, now: float) -> bool:
-    """Return whether the end of the transcript's run would shorten its lifetime."""
+    """Return whether this transcript can be removed sooner once its run has ended."""
     if has_ended(log) and is_shown(log, now):
         return False
     return is_in_run(log.work) or (is_of_task(log.work) and log.state != "running")
@@ -119,7 +119,7 @@ def after_its_run(log: Log, now: float) -> Log | None:
 
 
 def tombstone_id(work: Work) -> str:
-    """Return the id that marks a service's call as ended. It is equal in all runs of the service, and "" outside a service."""
+    """Return the id of the record that keeps a later run of a service from restarting `work`; "" if it is not a service's."""
     if is_of_task(work) or not is_in_run(work):
         return ""
     agent = work.agent.partition("/")[2].removeprefix(work.run)

@@ -52,7 +52,7 @@ class Log(msgspec.Struct, array_like=True):
     state: State = "running"
     started_s: float = 0.0
     touched_s: float = 0.0
-    # Digests of the large entries, including any that a crash kept from being appended.
+    # Digests of the entries that are large enough for their own file, even if a crash kept the entry from being appended.
     parts: list[str] = []
     filed_us: int = 0  # Together with `due_s`, this locates the log in the index (`index.py`).
     due_s: int = 0
@@ -190,7 +190,7 @@ class StepTable:
                 self.logs.pop(record.id, None)
 
     def whole(self, id: str, filed: Log | None) -> Log | None:
-        """Return the log of a piece of work with all its entries, from memory and from its file."""
+        """Return the complete log of the work `id`: the entries of `filed`, which comes from disk, plus those in memory."""
         log = self.logs.get(id)
         return filed if log is None else joined(filed, log)
 

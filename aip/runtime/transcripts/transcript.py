@@ -56,12 +56,13 @@ State = Literal["running", "waiting", "interrupted", "succeeded", "failed"]
 # Steps of these kinds (*acts*) may have side effects, so they must never run under two different keys.
 ACTS = ("call", "tell", "effect", "update")
 AGAIN = (
-    # Marks the derived key of a repeated call without an idempotency key (`durable/keyless.py`).
+    # Part of the idempotency key that AIP derives for a keyless call which equals an earlier call (`durable/keyless.py`).
     ".aip-again-"
 )
 EMBED = "embed"  # The capability of an embedding request, which is not part of a model conversation.
 CANCELLED = "cancelled"  # The name of the `TimerFired` at which the work was cancelled.
-REHEARSAL = "aip.rehearsal"  # The label of a rehearsed turn, and the capability of its outcome.
+# The label name that marks a rehearsal's turn, and the `Work.capability` of its result.
+REHEARSAL = "aip.rehearsal"
 ID_CHARS = 32  # The length of a work's id: 128 bits in hex.
 BRANCH_DEPTH_MAX = 32  # Tasks that are nested deeper share the path of their parent.
 VALUE_BYTES = 6  # The size of one variable's digest.
@@ -119,7 +120,7 @@ _Path = Annotated[tuple[int, ...], msgspec.Meta(max_length=BRANCH_DEPTH_MAX)]
 _Digest = Annotated[bytes, msgspec.Meta(max_length=16)]
 
 
-# A value of `Values.live` for a call that was forbidden to have effects (label `aip.diverged`).
+# Stored in `Values.live` instead of a digest, if the call was forbidden to have effects because its replay had diverged.
 PARTED = b"\0"
 
 
@@ -132,12 +133,13 @@ class Values(msgspec.Struct, frozen=True, array_like=True):
     given: _Digest = b""  # Digest of the arguments passed through `ctx.step` or `ctx.effect`.
     # One digest for each variable of the step's function.
     held: Annotated[bytes, msgspec.Meta(max_length=HELD_MAX * VALUE_BYTES)] = b""
-    # Digest of the function's variables without timestamps and fresh ids, if they contain any.
+    # Digest of the step function's variables, minus timestamps and random ids. Empty if the variables contain neither.
     stable: _Digest = b""
-    live: _Digest = b""  # Digest of the variables that the code reads after the step, or `PARTED`.
-    items: _Digest = b""  # Digest of the variables of the enclosing loops.
+    # Digest of the variables that the code reads after the step, or the constant `PARTED`.
+    live: _Digest = b""
+    items: _Digest = b""  # Digest of the loop variables of the loops around the step.
     is_in_loop: bool = False
-    # True if other source lines also use a timestamp or random id that the step uses.
+    # True if the step uses a timestamp or random id that the agent's code also uses outside the step.
     is_fresh_used: bool = False
 
 
@@ -149,7 +151,7 @@ class StateRecords(msgspec.Struct, frozen=True, array_like=True):
     # The transcript positions of the replayed step outcomes, without those of nested steps.
     places: list[float]
     first_new_place: int
-    # Before this transcript position, the release in use did not record the agent's attributes.
+    # Entries before this transcript position come from an older AIP, which did not record the agent's attributes.
     older_place: float = 0
     is_retry: bool = False
     is_edited: bool = False
@@ -162,7 +164,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
     serial: int = 0  # The sequence number of this step or timer within the attempt.
     parent: int = 0  # The serial of the enclosing step, or 0.
     branch: _Path = ()
-    # For each asyncio task in `branch`, the `serial` of the latest step when that task started.
+    # For each asyncio task on the path `branch`, the sequence number of the last step requested before that task started.
     born: _Path = ()
     # The codes of the errors that the code around the step handles.
     handles: Annotated[
@@ -170,10 +172,10 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
     ] = ()
     fingerprint: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     is_numbered: bool = False  # True if the step's idempotency key is derived from its start order.
-    is_alone: bool = True  # True if the author's code has no other task and no timer.
+    is_alone: bool = True  # True if the agent's code has no other asyncio task and no timer in progress.
     # A hash of the user's source lines that requested the step. It is equal in all iterations of a loop.
     site: int = 0
-    # Failed tasks that were not awaited yet.
+    # The paths of the asyncio tasks that have failed, and that the agent's code has not awaited yet.
     unread: Annotated[tuple[_Path, ...], msgspec.Meta(max_length=16)] = ()
     values: Values | None = None  # None for the steps that AIP itself makes.
     arguments: Annotated[bytes, msgspec.Meta(max_length=SHOWN_BYTES_MAX)] = (
@@ -197,8 +199,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     tenant: str = ""
     person: str = ""
     labels: dict[str, str] = {}
-    is_private: bool = False  # True if the work belongs to a person's conversation, or was requested by one.
-    # The person's roles when the work ran. A rehearsal reuses these and `attributes`.
+    is_private: bool = False  # True if the agent of a person's conversation runs or requested the work.
+    # The roles of `person` when the work ran. A rehearsal runs with the same roles and the same `attributes`.
     roles: tuple[str, ...] = ()
     attributes: dict[str, Any] = {}
     is_nested: bool = False  # True if another agent of the same run requested the work.
@@ -226,13 +228,15 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     arguments: bytes | None = None  # The capability's encoded arguments. Only the first attempt stores them.
     # True if the previous attempt failed, other than by an outage, or if the run rejected its answer.
     is_retry: bool = False
-    is_ordered: bool = False  # False in attempts from releases without lanes and `Outcome.again`.
+    # False if an older AIP recorded the attempt, without `StepBegun.lane` and `Outcome.again`.
+    is_ordered: bool = False
     has_notes: bool = False  # False in attempts recorded before `StateNoted` existed.
     # False in attempts from releases that did not record nodes, handoffs and nested agents as steps.
     has_frameworks: bool = False
     # False in attempts from releases that did not record guarded method calls.
     has_method_calls: bool = False
-    is_explicit: bool = False  # If true in the first attempt, all attempts follow the rules of `aip/v2`.
+    # Whether the work follows the rules of `aip/v2`. The first attempt's value counts.
+    is_explicit: bool = False
 
 
 class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
@@ -250,7 +254,8 @@ class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
     capability: str = ""
     key: str = ""
     request: bytes = b"\xc0"
-    lane: str | None = None  # For example "#7" for a step inside the function of step 7.
+    # Names the code that requested the step, such as "#7" for the function of step 7.
+    lane: str | None = None
     family: str = ""
     branch: tuple[int, ...] = ()
     place: float = 0
@@ -506,9 +511,9 @@ class Transcript:
             step = self.steps[entry.number] = Step(entry, begun_place=place)
             if entry.lane and entry.lane.startswith("#"):
                 self.steps[int(entry.lane[1:])].inner.append(step)
-        elif entry.kind == "model":  # The request may differ from that of the failed try.
+        elif entry.kind == "model":  # A retry may send the model another request, so keep the new record.
             step.begun = entry
-        else:  # A retried step's function may differ from that of the failed try.
+        else:  # Any other step is being retried, possibly with a changed function.
             is_given = entry.values is not None and bool(entry.values.given)
             step.begun = entry if is_given else msgspec.structs.replace(entry, request=step.begun.request)
         if step.ended is not None:
@@ -525,13 +530,13 @@ class Transcript:
         for number, step in self.steps.items():  # A step always precedes its inner steps.
             if step.place in places or step.begun.lane in lanes:
                 has_failed, was_replayed = bool(step.ended and step.ended.error), step.is_replayed
-                # An answer that arrived after the code cancelled the step is still valid.
+                # Keep a successful result that arrived after the agent's code cancelled the step: it is still valid.
                 step.is_replayed &= (
                     step.cancelled_s is not None and not has_failed and step.begun.lane not in lanes
                 )
                 step.place, step.cancelled_s = 0, None
-                # If an earlier outcome is discarded too, or the step had succeeded, its function may see other values in the
-                # next attempt. The records of its inner steps then no longer apply.
+                # The step's function may see other values in the next attempt if the step had succeeded, or if an earlier
+                # step's outcome is discarded too. The steps recorded inside that function are then discarded as well.
                 follows_another = first < step.begun_place or (was_replayed and not has_failed)
                 if follows_another and not step.is_replayed and not step.may_have_acted:
                     lanes.add(f"#{number}")

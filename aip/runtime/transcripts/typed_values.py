@@ -31,9 +31,9 @@ from . import record_fit
 from .transcript import StepsDiverged
 
 TYPED, TYPE = b"typed", "$type"
-# The keys of a plain result that carries its function's fingerprint (`turn_keys.py`).
+# The keys of a record that pairs a result (`VALUE`) with the fingerprint of the function that made it (`turn_keys.py`).
 BY, VALUE = b"by", b"value"
-# For a result from a loop, the key of the digests of the loop's item and the function's variables.
+# A further record key for a result made in a loop. It holds digests of the loop's item and of the function's variables.
 ITEM = b"item"
 ATTRIBUTE_BYTES_MAX = 64 * 2**10  # The size limit of one recorded attribute of an exception.
 
@@ -237,10 +237,11 @@ def _made(kind: Any, content: Any, more: Any) -> Any:
             *([content[name] for name in record_fit.fields_of(kind)] if type(content) is dict else content)
         )
     elif hasattr(kind, "model_construct"):
-        more = more or [list(content), {}]  # The class was not a pydantic model when this was recorded.
+        # `more` is empty if the class was not yet a pydantic model when recorded.
+        more = more or [list(content), {}]
         gone = sorted(more[1].keys() - kind.__private_attributes__.keys())
         if gone and kind.__private_attributes__.keys() - more[1].keys() and record_fit.is_authors_class(kind):
-            # One private attribute is gone and another is new. This is probably a rename, which would lose the recorded value.
+            # The class lost one private attribute and gained another: probably a rename, which would lose the recorded value.
             raise record_fit.missing_field(kind, gone[0])
         value = kind.model_construct(_fields_set=set(more[0]), **content)
         # Restore the set of assigned fields, since OpenAI's models would mark all fields as set.

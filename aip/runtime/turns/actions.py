@@ -135,7 +135,7 @@ class Actions:
         turn = self.turn
         if not is_placed(target):
             target = await turn.find(target, capability)
-        # Await the report before creating the envelope, so that messages are sent in the order of their sequence numbers.
+        # Report this tell to its chat turn first: an await after the envelope gets its sequence number could reorder messages.
         if turn.envelope.labels:
             await turn.cell.services.note_started(turn.envelope, capability)
         envelope = turn.new_envelope(Kind.TELL, target, capability, arguments, None, "")
@@ -159,12 +159,12 @@ class Actions:
         else:
             target = await services.named(turn.run, target)
         payload = codec.encode(message, turn.cell.limits)
-        # These values go into the new message's idempotency key, so they must be equal in every attempt, even on another
-        # replica. The new payload is part of that key too, since a model may write a different text on a retry.
+        # The new message's idempotency key is built from these values, so they must be equal in every attempt and replica. The
+        # key also covers the new payload, so that a different text from a model on a retry is not dropped as a duplicate.
         work = (question.asker(turn.agent, turn.run), cause.capability, cause.payload, turn.idempotency_key)
         # Number the sends within each scope (such as a step), since a retry may skip other scopes.
         name, number = counted or turn.keys.count(SENT)
-        # Omit the code digest, so that the key stays the same after an upgrade.
+        # Strip the code digest from the address, so that the message's idempotency key survives an upgrade.
         to = f"{base_type(target)}/{target.partition('/')[2]}"
         about = (*work, number if name == SENT else (name, number), to, capability, payload)
         if timer is not None:
@@ -275,9 +275,8 @@ class Actions:
     def progress(self, fraction: float | None, text: str) -> Awaitable[None]:
         turn = self.turn
         reported = turn.reported
-        if (
-            reported.kind == Kind.CALL
-        ):  # A tell has no caller, and the reader of a stream gets only its parts.
+        # Only a plain call can receive progress: a tell has no caller, and a stream carries only its own output.
+        if reported.kind == Kind.CALL:
             # Convert to built-in types: a numpy value would make the whole frame unsendable, with its other messages.
             done = None if fraction is None else float(fraction)
             item = Progress(reported.id, done, sendable(str(text)[:500]))
@@ -301,7 +300,7 @@ class Actions:
         return address
 
     def _spawned_type(self, kind: str) -> str:
-        """Resolve a type name within this agent's code. The name of the agent's own class falls back to the agent's own type."""
+        """Return the full name of the agent type `kind`. If it is unknown and names this agent's class, use this agent's type."""
         turn = self.turn
         named, own = turn.of_own_code(kind), turn.activation.kind.name
         is_own_class = kind in (plain_type(own), type_name(type(turn.activation.instance)))
@@ -499,7 +498,7 @@ class Actions:
         return Actions(PartTurn(turn, msgspec.structs.replace(turn.envelope, budget=part)))
 
     def _unpaid_account(self) -> str:
-        """Return the account from which `split` takes its parts if the task's plan sets no budget. That account is unlimited."""
+        """Return the unlimited budget account that `ctx.split` divides in a task whose plan sets no budget."""
         turn = self.turn
         task = turn.labels.get("task")
         if not turn.run or not task:

@@ -62,9 +62,10 @@ class Activation:
     gone: asyncio.Future[None] | None = None  # Resolved when the state becomes GONE. Created lazily.
     saving: asyncio.Lock | None = None  # Serialises checkpoints. Created lazily.
     acting: asyncio.Lock | None = None  # Serialises the agent's calls to its own effect capabilities.
-    labels: Labels | None = None  # Created by the first turn, if several sessions share the agent.
+    # Tracks the state's data labels, if several conversations or runs share the agent.
+    labels: Labels | None = None
     plan_rules: str = ""  # Identifies the plan rules that apply to `on_start` and `on_stop`.
-    claimed_by: str = ""  # The cell that has claimed this agent and awaits its hand-over.
+    claimed_by: str = ""  # The cell that is waiting to take this agent over from the current cell.
     turns: dict[RunningTurn, None] = field(default_factory=dict)  # The running turns, in start order.
     run: str = ""  # The run whose message activated the agent.
     # The run that the agent belongs to, which the agents that it spawns inherit; "" if anybody may call it.

@@ -34,8 +34,8 @@ class AgentType:
     refuses_ungoverned: bool = False  # Whether the plan has `ungoverned: refuse`.
     repeated_tools: tuple[str, ...] | None = None  # The plan's `repeat_framework_tools`.
     has_plan_rules: bool = False  # Whether the plan has rules. The agent then refuses calls that bypass them.
-    is_explicit: bool = False  # Whether the plan has `apiVersion: aip/v2`.
-    # A hook that applies the plan's environment, or sets `cls`.
+    is_explicit: bool = False  # True if the plan has `apiVersion: aip/v2`, false under `aip/v1`.
+    # Called before the agent's class is imported. It applies the plan's environment, or loads the class into `cls` itself.
     before_import: Callable[[], None] | None = None
     reproduction: str = ""  # A shell command that reproduces this import, for error hints.
 
@@ -152,6 +152,6 @@ def _check_not_shadowed(loaded: ModuleType, code_root: str) -> None:
         else f"the installed package at {origin.parent}"
     )
     raise UserError(
-        f"{source.name} has the name of a module of {owner}, and Python imports that module instead",
+        f"{source.name} has the name of a module of {owner}, so Python imports that module instead of your file",
         hint=f"rename {source.name}",
     )

@@ -42,7 +42,7 @@ def is_person(name: Any) -> bool:
 def audit_note(
     kind: str, said: Mapping[str, Any], person: str, values: Mapping[str, Any], limits: Limits
 ) -> tuple[dict[str, Any], int]:
-    """Validate a `ctx.note`, and return the agent's part of the entry's detail with its size. Raises `UserError`."""
+    """Validate the arguments of `ctx.note`. Return them as an audit entry's detail, and its size in bytes. Raises `UserError`."""
     if not KIND.match(kind) or len(kind) > KIND_CHARS_MAX:
         raise UsageError(
             f"note({kind!r}): the kind must be a short name in lower case",

@@ -72,7 +72,7 @@ def _watched_turn() -> Any:
 
 
 def _check_key(destination: Destination | None) -> None:
-    """Refuse a request with a placeholder API key, even outside of turns: it was meant for one of the plan's models."""
+    """Refuse a request that carries AIP's placeholder instead of a real API key. This applies outside of turns too."""
     if destination and any(key in value for key in PLACEHOLDERS for _, value in destination.headers):
         raise UsageError(
             f"the client for {destination.address} has no API key, and no model of the plan serves this request",

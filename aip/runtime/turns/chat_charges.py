@@ -11,7 +11,7 @@ import msgspec
 from ...errors import AIPError
 from .turn import CellTurn
 
-# The maximum time that an answer waits for the broker. The report then continues in the background.
+# The maximum time that a turn waits for the broker to accept a cost report. The report then continues in the background.
 WAIT_S_MAX = 2.0
 
 
@@ -22,7 +22,7 @@ async def note_charge(turn: CellTurn, usage: Mapping[str, int]) -> None:
         return
 
     async def note() -> None:
-        with suppress(AIPError):  # A lost report is harmless: budgets use the ledger, which has the charge.
+        with suppress(AIPError):  # Budgets do not depend on this report, so losing it is harmless.
             broker, work = cell.services.files, msgspec.structs.replace(turn.envelope, payload=b"")
             await broker.note_charge(work, cell.new_id(), dict(usage))
 

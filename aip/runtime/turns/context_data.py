@@ -3,7 +3,7 @@
 A record lists each *place* that a call changed: a dict key, an attribute, or a whole list or set. It omits the data that the
 place held before (`given_data.py`). Surrounding code may hold a reference to an object in the context, such as a cart, and must
 see its changes. So if the call mutated an object, a replay mutates that object too instead of replacing it. A record names the
-mutated objects as a nested list of pairs, `[[KEY, INNER], …]`. None in place of a list means that the value was replaced.
+mutated objects in the format that `in_place` returns.
 """
 
 from __future__ import annotations
@@ -140,10 +140,9 @@ def is_unchanged(old: Picture, new: Picture) -> bool:
 
 
 def in_place(old: Picture | None, new: Picture) -> InPlace:
-    """Return the keys of the objects that were mutated between two snapshots, as `[[KEY, INNER], …]`; None for a replaced
-    value.
+    """Return a pair `[key, result of this function for that child]` for each child mutated in place between two snapshots.
 
-    List items are excluded, since a replay's list may have different items.
+    Return None if the value itself was replaced. List items are excluded, since a replay's list may have different items.
     """
     if (
         old is None
@@ -185,7 +184,7 @@ def is_single(value: Any) -> bool:
 
 
 def earlier_trees(old: Picture) -> Iterator[Any]:
-    """Yield the data of the snapshot `old`, encoded by `tree_of`. An object that has changed since is yielded part by part."""
+    """Yield the data in the snapshot `old`, encoded by `tree_of`. A container that was mutated later is yielded item by item."""
     if _is_current(old):
         with suppress(InvalidPayload):  # A value that cannot be recorded cannot appear in a record.
             yield from tree_of([old.value])

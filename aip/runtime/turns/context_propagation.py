@@ -95,7 +95,7 @@ def _submitting(submit: Callable[..., Any], place: int, variable: ContextVar[Any
         args = list(arguments)
         if len(args) > place:
             args[place] = _PooledWork(variable, variable.get(), args[place], place_in_framework())
-        # Keep a worker that starts here from inheriting this turn: it also serves others.
+        # Submitting may start a pool worker. It must not inherit this turn, since it will run other turns' jobs too.
         token = variable.set(None)
         try:
             return submit(*args, **named)

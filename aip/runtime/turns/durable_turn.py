@@ -177,7 +177,7 @@ class DurableTurn:
 
     @property
     def state_records(self) -> StateRecords | None:
-        """The records for replaying the agent's attributes. A sandbox reads them here, and adds to them with `note_state`."""
+        """The records from which a replay restores the agent's attributes. A sandbox reads them through this property."""
         return self._recorder.state if isinstance(self._recorder, Recorder) else None
 
     def note_state(self, note: bytes) -> None:
@@ -341,9 +341,9 @@ class DurableTurn:
         return await self._step(asked, make)
 
     def _effect_key(self, given: str, key: str | None) -> str:
-        """Return the idempotency key to record for an effect: normally `given`, the key that the effect gets.
+        """Return the idempotency key to record for an effect. `given` is its actual key, and `key` is what user code passed.
 
-        If that is the turn's own key, and user code did not pass it as `key`, return "". Approval digests do the same.
+        The result is `given`, or "" if the effect merely defaulted to the turn's key. Approval digests follow the same rule.
         """
         is_numbered = not key or key != self.turn.idempotency_key
         return "" if is_numbered and given == self.turn.idempotency_key else given
@@ -410,7 +410,8 @@ class DurableTurn:
         self._known_by(deadline, name)
         until_s = await self._step(deadline, due)
         claim = self._asked("step", step, payload, key=step)
-        claim.is_exact = False  # Otherwise a test's playback would take this step for a sleep, and skip it.
+        # `aip.testing.play` takes a step with this flag for a sleep, and would skip it.
+        claim.is_exact = False
         claim.event = name
         self._known_by(claim, name)
         return list(await self._step(claim, lambda _, key, __: self._actions.claim_event(name, key, until_s)))
@@ -517,12 +518,12 @@ class DurableTurn:
 def _counted(key: str) -> tuple[str, int]:
     """Split a step key `NAME-NUMBER` into its name and number.
 
-    A key that was already taken has a suffix `~N`. Its number is -N, which cannot collide with an ordinary number.
+    A duplicate key has the form `NAME-NUMBER~N`. For it, return -N as the number, which no ordinary key has.
     """
     name, _, number = key.rpartition("-")
     return name, -int(number.partition("~")[2]) if "~" in number else int(number)
 
 
 def _raw(asked: Asked) -> Any:
-    """Return a step's already encoded arguments, since the agent may have mutated the originals in the meantime."""
+    """Return a step's arguments as they were encoded when it was requested. The agent may have mutated the objects since."""
     return msgspec.Raw(asked.payload)

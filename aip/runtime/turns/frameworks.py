@@ -63,7 +63,7 @@ def place_in_framework() -> dict[ContextVar[Any], Any]:
     """Return the context variables that tie a new thread's calls to the current framework node or tool."""
     turn = current_turn() if "aip.adapters.turn_limits" in sys.modules else None
     if turn is None or turn.keys.adapter is None or turn.keys.adapter.is_older:
-        # Still pass on `IS_CHECKED`, since a request that was already checked may do its DNS lookup in a thread.
+        # Pass on only the flag that an HTTP request was already checked, since its DNS lookup may run in the new thread.
         return {backstop.IS_CHECKED: True} if backstop.IS_CHECKED.get() else {}
     return {variable: value for variable, value in copy_context().items() if variable.name.startswith("aip_")}
 
@@ -87,7 +87,7 @@ def _hook(name: str, module: ModuleType) -> None:
         private_names.require(name)
         for hooked in HOOKS:
             if hooked.rpartition(".")[0] == name and importlib.util.find_spec(hooked) is None:
-                raise ImportError(f"it has no module {hooked}")
+                raise ImportError(f"the installed package has no module {hooked}")
         if name in backstop.HOOKS:
             backstop.HOOKS[name](module)
         elif name in HOOKS:

@@ -25,14 +25,14 @@ from .object_forms import is_recordable, tree_of
 PART, ITEMS, MAP, TEXT = "aip:given", "aip:given_items", "aip:given_map", "aip:given_text"
 DIGEST_CHARS = 16
 LINE_CHARS_MIN = 3  # A shorter line would match other texts by chance.
-PASSAGE_CHARS_MIN = 24  # A shorter passage, such as a timestamp's date, also matches by chance.
+PASSAGE_CHARS_MIN = 24  # A shorter substring, such as a timestamp's date, would match other texts by chance.
 _BLOCK_CHARS = PASSAGE_CHARS_MIN // 2  # At this size, every passage contains at least one whole block.
 _SETS = ("builtins:set", "builtins:frozenset")
 _TIMES = ("datetime:datetime", "datetime:time", "datetime:timedelta")
 
 
 class GivenDataGone(Exception):
-    """Raised when a replay's context lacks data that the record omitted."""
+    """Raised when a record holds only the digest of some data, and a replay cannot find that data in the framework's context."""
 
 
 class GivenData:
@@ -43,9 +43,10 @@ class GivenData:
         self._texts: list[Any] = []
         # Maps each short slice of the earlier texts to (its text, its offset).
         self._blocks: dict[Any, tuple[Any, int]] = {}
-        # Maps each line shorter than a passage to (its text, its offset).
+        # Maps each line shorter than `PASSAGE_CHARS_MIN` to (the text that contains it, its offset there).
         self._lines: dict[Any, tuple[Any, int]] = {}
-        self._lengths: defaultdict[Any, set[int]] = defaultdict(set)  # The lengths of those lines, by prefix.
+        # The lengths of the keys of `_lines`, by prefix.
+        self._lengths: defaultdict[Any, set[int]] = defaultdict(set)
         for tree in trees:
             self._add(tree)
 

@@ -88,11 +88,12 @@ async def _answer(turn: CellTurn) -> bytes:
     if spec is None and not instance.open_ended:
         raise unknown_capability(type(instance), envelope.capability)
     if spec is None and (before := getattr(type(instance), "_before_terms", None)):
-        await before(instance, context_of(turn))  # A tool server's options may depend on the person.
+        # Connect an MCP server first: its tool schemas may differ per person.
+        await before(instance, context_of(turn))
     terms = instance.terms_of(envelope.capability) if spec is None else spec.terms
     if envelope.labels and _cancels(turn) and not hasattr(type(instance), "_passes_on"):
         return await _cancel(turn, instance, spec, terms)
-    # Refuse a repeated effect before requesting approval.
+    # Refuse a duplicate of an earlier effect here, before a person is asked to approve it.
     if terms.effect and AGAIN in envelope.idempotency_key:
         turn.check_may_act(envelope.capability, envelope.idempotency_key)
     if instance.keeps_conversation:
@@ -154,7 +155,7 @@ async def _handle(
             return await _invoke(turn, instance, spec, given)
     except (TimeoutError, asyncio.CancelledError):  # A `TaskGroup` can surface the timeout as a cancellation.
         if not time.expired():
-            raise  # The agent's own code raised this.
+            raise  # The timeout has not expired, so the exception has another cause.
         late = f"{envelope.recipient} was still at {spec.name} after its {spec.timeout_s:g} s"
         raise DeadlineExceeded(late) from None
 
@@ -219,10 +220,10 @@ async def _send_parts(turn: CellTurn, promised: Callable[[Any], Any], parts: Any
                     while needs_receipt(data) and turn.credited < number:
                         await _wait_for_reader(turn, turn.wake)
                 if passages and (yielded := yielded + 1) % cell.limits.stream_window == 0:
-                    # Yield to the event loop, since flow control does not pause live text.
+                    # Let other tasks run: text that goes directly to chat readers never waits for flow control.
                     await asyncio.sleep(0)
     finally:
-        # Readers got this text through the live channel, so these last parts can be deferred until the reply is sent.
+        # Chat readers already got the remaining text directly from this cell, so its copy in the stream can wait for the reply.
         for data in passages.end() if passages else ():
             cell.router.send(envelope.origin, Part(envelope.id, number, data), is_deferred=True)
             number += 1

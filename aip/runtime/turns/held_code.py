@@ -55,7 +55,8 @@ def parts_with_code(value: Any) -> Iterator[Any]:
             return
         if is_authors(type(owner).__module__) and role_of(type(owner)) == "data":
             yield from _own(owner).values()
-        elif isinstance(owner, tuple) or role_of(type(owner)) == "own":  # A graph's branch is a named tuple.
+        # LangGraph's branches are named tuples.
+        elif isinstance(owner, tuple) or role_of(type(owner)) == "own":
             yield owner
     elif isinstance(value, list | tuple | dict):
         items = value.values() if isinstance(value, dict) else value
@@ -80,9 +81,9 @@ def _may_hold_code(value: Any) -> bool:
 
 @by_class
 def role_of(kind: type) -> str:
-    """Classify a class as "own", "framework" or "data".
+    """Classify a class as "own" (user code), "framework" (a library class of an agent framework) or "data" (all others).
 
-    "own" is a user's class that is callable or derives from a framework's class.
+    A user's class is "own" only if its instances are callable, or if it derives from a framework's class.
     """
     modules = [cls.__module__ for cls in kind.__mro__]
     if issubclass(kind, type) or any(

@@ -83,9 +83,8 @@ async def ledger_key(turn: CellTurn, name: str, key: str | None) -> str | None:
     """
     if not key or KEYLESS not in key or (placed := PLACED.fullmatch(key)) is None:
         return key
-    is_namesake = (
-        name == turn.envelope.capability and _capability(turn)[1].effect
-    )  # If the capability is an effect of the same name, that effect takes the number 1.
+    # If the capability is itself an effect of this name, it is number 1, so the effects inside it start at 2.
+    is_namesake = name == turn.envelope.capability and _capability(turn)[1].effect
     counter = f"{name}:{key.rpartition('#')[0]}"
     number = await count(turn, counter, 0) or await count(turn, counter, int(placed[2]) + is_namesake)
     return placed[1] if number == 1 else f"{placed[1]}#{number}"
@@ -153,15 +152,14 @@ async def _perform(
         cell.audit.note(kind, turn.agent, about | more)
         if result is None and MAY_HAVE_ACTED not in more:
             turn.keys.effects_begun -= 1
-            # Tell the chat turn that the effect was not performed. If this fails, it stays listed as done, which is the safer
-            # error.
+            # Tell the chat turn that the effect was not performed. If that report is lost, the chat lists the effect as done.
             with suppress(AIPError):
                 await cell.services.note_effect(turn.envelope, turn.agent, key, "")
 
     if grant.status == "doubt":
         raise await in_doubt("an earlier attempt did not end")
     if raised and not idempotent and not await count(turn, f"asked {key}", 0):
-        # The next attempt runs only after a person confirms that the effect did not happen.
+        # Record that a person is being asked. Once they confirm that the effect did not happen, a retry skips this branch.
         await count(turn, f"asked {key}", 1)
         raise await in_doubt(f"an earlier try has raised {raised}, and may have acted before that")
     caller = asyncio.current_task()
@@ -258,7 +256,7 @@ async def _begin(turn: CellTurn, name: str, key: str, idempotent: bool) -> tuple
 
 
 def has_failed(error: BaseException) -> bool:
-    """Return whether the error guarantees that the action changed nothing. The failure of a nested effect does not."""
+    """Return whether the error proves that an effect's function changed nothing. An error from a nested effect never does."""
     is_certain = isinstance(error, AIPError) and (
         isinstance(error, EffectFailed) or error.details.get(UNKNOWN) is False
     )
@@ -437,7 +435,7 @@ async def of_capability(
             return await keep_files(result) if keep_files and spec and spec.gives_files(result) else result
         except Exception as broken:
             raise EffectInDoubt(
-                f"{name} has run, and its answer cannot be used: {_reason(broken)}"
+                f"{name} has already run, but its answer cannot be used: {_reason(broken)}"
             ) from broken
 
     timeout_s = None if spec is None else spec.timeout_s
@@ -446,7 +444,7 @@ async def of_capability(
     def perform(key: str) -> Awaitable[Any]:
         return _perform(turn, name, action, key, False, timeout_s, b"", note_raised)
 
-    # Lock before recording the intent, so that a crash leaves no queued effect in doubt.
+    # Take the lock before the effect is recorded as begun, or a crash while waiting for the lock would leave it in doubt.
     async with turn.alone():
         done = await (perform("") if turn.is_explicit else turn.keys.rules.effect(name, action, perform))
     return turn.reply(done)

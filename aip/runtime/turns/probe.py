@@ -33,7 +33,7 @@ PROMPT = "Say OK."
 
 
 class _Cause(msgspec.Struct):
-    """The error details that say what to probe. They are validated because user code may have produced them."""
+    """The error details that identify the failed call or spent budget to test. User code may set them, so they are validated."""
 
     restarts: str
     callee: tuple[str, str] | None = None
@@ -42,9 +42,9 @@ class _Cause(msgspec.Struct):
 
 
 async def check_cause(turn: CellTurn) -> None:
-    """Test whether the outage that failed the last attempt is over, and raise the test call's error if it is not.
+    """Send a test request, and raise its error if the outage that failed the last attempt is not over.
 
-    The first label of the turn's message describes the outage, and is removed.
+    The outage is described by the first entry of `turn.envelope.labels`, which this function removes.
     """
     (_, label), *labels = turn.envelope.labels
     turn.envelope = msgspec.structs.replace(turn.envelope, labels=tuple(labels))
@@ -52,7 +52,8 @@ async def check_cause(turn: CellTurn) -> None:
         cause = msgspec.convert(json.loads(label), _Cause)
     except ValueError:
         return
-    if cause.restarts != turn.activation.kind.name:  # Another version of the code may make different calls.
+    # The code has changed, and may no longer make the failed call.
+    if cause.restarts != turn.activation.kind.name:
         return
     try:
         await _probe(Actions(turn), cause)

@@ -28,10 +28,11 @@ from .object_forms import attributes_of, form_of, is_authors
 
 REACHED_MAX = 2_048  # The maximum number of objects that one breadth-first search visits.
 _LOADS = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_DEREF")
-_CONSTANTS = ("LOAD_CONST", "LOAD_SMALL_INT")  # Python 3.14 loads an import's level with the second.
+# Opcodes that load a constant. Python 3.14 added `LOAD_SMALL_INT`.
+_CONSTANTS = ("LOAD_CONST", "LOAD_SMALL_INT")
 _RUNS_TEXT = frozenset({"__import__", "eval", "exec"})
 _BY_NAME = frozenset({"getattr", "globals", "vars"})
-# Only a `ToolNode` runs this middleware hook, so it is followed only from there.
+# The name of a LangChain middleware hook. Only a `ToolNode` runs it, so the search enters it only from a `ToolNode`.
 _AROUND_TOOLS = "wrap_tool_call"
 _FINDS_CODE = frozenset({"importlib", "pkgutil", "pydoc", "runpy"})
 # Packages that only compute or log, or whose calls already pass the guard.
@@ -191,7 +192,7 @@ def _imported(function: FunctionType, names: _Names, found: Reach) -> Iterator[M
 @functools.lru_cache(CODES_MAX)
 def _names(code: CodeType) -> _Names:
     variables, words, is_binding = set[str](), set(code.co_names), False
-    # An import is preceded by two constants: its level and its names.
+    # In bytecode, `IMPORT_NAME` follows two constants: the number of leading dots, and the names to import.
     imports, constants = set[str](), deque[Any](maxlen=2)
     for instruction in dis.get_instructions(code):
         if instruction.opname == "IMPORT_NAME":

@@ -35,9 +35,11 @@ from .turn import CellTurn, person_detail
 
 KEY = "repeat_framework_tools"
 REPEATED = "tool.repeated"
-HELD_TOOLS = "tools"  # The `EffectInDoubt` detail that names the held tools.
-BEGUN = "aip.tools"  # The effect that records that non-durable work has begun running tools.
-HAPPENED = "done"  # The tool result that the model gets if the person supplies none.
+# The key in `EffectInDoubt.details` for the tools that may not rerun until a person decides.
+HELD_TOOLS = "tools"
+BEGUN = "aip.tools"  # The name of a dummy effect, recorded when non-durable work starts running tools.
+# The tool result for the model if a person confirms that a call happened, but supplies no result.
+HAPPENED = "done"
 
 
 async def result_on_record(turn: CellTurn, asked: Asked, repeat: Repeat) -> str | None:
@@ -110,7 +112,7 @@ async def _note_tools(turn: CellTurn) -> bool | AIPError:
 
 
 def unlisted(tools: Sequence[str], patterns: Sequence[str] | None) -> list[str]:
-    """Return the tools that match none of the plan's patterns, and so must not run twice. None allows all tools."""
+    """Return the `tools` that match none of the `patterns` of repeatable tools. If `patterns` is None, all are repeatable."""
     return [] if patterns is None else [tool for tool in tools if not _matches(tool, patterns)]
 
 

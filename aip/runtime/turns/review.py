@@ -63,8 +63,7 @@ class Review:
         self._used = [*self._by_policy]
         self._tries: Tries | None = None  # The failed attempts of the effect or tool under review.
         self._raised_keys: set[str] = set()  # The effects within this call that have raised in this attempt.
-        # No correction is allowed if the policy required an approval, since that was given before the turn for the exact
-        # payload.
+        # Arguments cannot be edited after an approval that the policy required, since it was given for the exact payload.
         self._can_correct = not self._used and (function is None or function.schema is not None)
 
     async def run(self, handle: Callable[[], Awaitable[bytes]]) -> bytes:
@@ -110,7 +109,7 @@ class Review:
         by_policy = [*self._by_policy, *([of_effect] if self._grants.approvers(of_effect) else [])]
         if not (by_policy or self._is_guarded):
             return await perform(None)
-        # A retry of the whole call is reviewed afresh, so the count of its effects' failed tries starts again.
+        # Key the count of this effect's failures by the enclosing call's try too, so that a retry of that call starts at zero.
         outer = self._tries.repeat if self._tries else ""
         tries = Tries(self._turn, self._sent, f"{key} {outer}", by_policy)
         await tries.read()
@@ -127,7 +126,7 @@ class Review:
         again = Review(PartTurn(self._turn, self._sent), self._spec, self._terms)
         again._tries = tries
         if not tries.repeat or not (acts_once(self._turn, self._terms) or key in self._raised_keys):
-            # The amount that this attempt reserved in the rules' totals is still unused, so it covers this effect.
+            # This call's amount is already counted in the rules' running totals and is still unused, so do not count it again.
             again._recall = self._recall
             await again._admit(recalls=False)
             again._recall = None
@@ -152,7 +151,7 @@ class Review:
 
     @property
     def _is_tool(self) -> bool:
-        """Whether the call runs a framework's tool that may act by itself."""
+        """Whether the call runs a framework's tool now, and that tool may have side effects that the guard does not see."""
         function = self._function
         return function is not None and not (function.only_admits or function.only_delegates)
 
@@ -203,7 +202,10 @@ class Review:
         return files_in([arguments.get(name) for name in self._spec.file_parameters])
 
     async def _admit(self, recalls: bool = True) -> None:
-        """Raise an error if the call may not start. If `recalls` is false, reuse the rule history that was already fetched."""
+        """Raise an error if the call may not start.
+
+        If `recalls` is false, stateful rules reuse the call history fetched before.
+        """
         turn, function = self._turn, self._function
         matching = [correction for correction in corrections(self._grants) if correction.call == self._call]
         if matching:
@@ -225,7 +227,7 @@ class Review:
         self._keep_denials()
         if function and function.correction:
             raise InvalidPayload(
-                f"{self._sent.capability} would run with arguments that an approver corrected for another call"
+                f"{self._sent.capability} is refused: it would run with arguments that an approver corrected for another call"
             )
         return None
 
@@ -241,7 +243,9 @@ class Review:
     def _apply(self, correction: Correction) -> None:
         function, given = self._function, codec.decode(self._sent.payload)
         if self._grants.approvers(correction.reopened) or not self._can_correct:
-            raise InvalidPayload("the arguments cannot be corrected, because the original call was approved")
+            raise InvalidPayload(
+                "the arguments cannot be corrected: the call is already approved as it was sent"
+            )
         if function and (function.problem or function.correction != correction.digest):
             raise InvalidPayload(function.problem or "this tool cannot take a correction")
         before = self._validated(given)
@@ -249,13 +253,14 @@ class Review:
         for name in correction.changes.keys() & given.keys() & shown.keys():
             if self._validated({**given, name: shown[name]})[name] != before[name]:
                 raise InvalidPayload(
-                    f"`{name}` cannot be corrected: it has bytes or secrets, which JSON does not show exactly"
+                    f"argument `{name}` cannot be corrected: it contains bytes or secrets, which JSON cannot show exactly"
                 )
         for file in bytes_as_links(given)[1] if self._spec is None else ():
-            if file.sha256 in json.dumps(
-                correction.changes
-            ):  # After a correction, the tool would get a link instead of the file's bytes.
-                raise InvalidPayload(f"an argument that has the file {file.name} cannot be changed")
+            # If an approver edited this argument, the tool would get the file's link instead of its bytes.
+            if file.sha256 in json.dumps(correction.changes):
+                raise InvalidPayload(
+                    f"an argument that has the file {file.name} cannot be changed by an approver"
+                )
         after = correction.applied(given)
         self._validated(after)
         check_schema(self._terms.schema, shown, codec.as_json(after))
@@ -274,7 +279,7 @@ class Review:
         if self._terms.approval is not None:
             self._demand(self._terms.approval)
         for digest, repeat in self._tries.policy_repeats().items() if self._tries else ():
-            # The policy accepted the earlier approval, so ask the same people again.
+            # A failed try has used up an approval that the policy required, so ask the same people for a new one.
             approvers = self._grants.approvers(digest)
             for approver in [name for name in approvers if name.startswith("user:")] or approvers:
                 self._demand(Approval(approver), repeat=repeat)
@@ -324,7 +329,7 @@ class Review:
             mark, corrected, grown = approval.asked_again(used), [], GROWN
 
     def _covers_total(self, rule: str, *digests: str) -> bool:
-        """Return whether the rule's current total is within the total that the approver saw."""
+        """Return whether the running total that `rule` limits is still at most the value that the approver accepted."""
         if self._recall is not None:
             for now in (total for total in self._recall.totals() if total.rule == rule):
                 if (approved := approved_total(self._grants, digests, now)) is not None:
@@ -334,9 +339,9 @@ class Review:
         return True
 
     def _refuse_changing_values(self) -> None:
-        """Raise `InvalidPayload` for a changing default such as `uuid4`.
+        """Raise `InvalidPayload` if an omitted argument has a default that differs each time, such as `uuid4()`.
 
-        Approvals cover exact values, so none would ever match.
+        An approval covers exact values, so such a call could never match its approval.
         """
         envelope = self._turn.envelope
         first, second = (codec.as_json(self._validated(codec.decode(envelope.payload))) for _ in range(2))
@@ -382,7 +387,8 @@ class Review:
             sent = self._sent
             detail = {"capability": sent.capability, "state": outcome, "run": sent.run, "id": sent.id}
             detail |= {"tenant": sent.tenant} if sent.tenant else {}
-            with suppress(AIPError):  # The call has run, and the entry stays queued for the log.
+            # Do not fail a call that has already run. The audit log writes the entry later.
+            with suppress(AIPError):
                 await self._turn.cell.audit.record(
                     "approval.used", sent.recipient, detail | approval.used(sent.labels, *self._used)
                 )

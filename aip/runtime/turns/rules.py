@@ -37,8 +37,8 @@ def under_own_rules(turn: CellTurn) -> Envelope:
             hint="call it by the name that its service gives it, PLAN.AGENT: see `aip agents list`",
         )
     labels = [label for label in envelope.labels if label[0] != PLAN_RULES]
-    # The label names only the run, which selects the run's current rules. Insert it before the label with the granted
-    # approvals, which must come last.
+    # This label names just the run, so that the run's current rules apply. If the message has a label with granted approvals,
+    # that label must stay last, so insert before it.
     labels.insert(len(labels) - bool(Grants.of(envelope)), (PLAN_RULES, f"{run} "))
     return msgspec.structs.replace(envelope, labels=tuple(labels))
 
@@ -79,8 +79,8 @@ def acts_once(turn: CellTurn, terms: Terms) -> bool:
 def _callee(turn: CellTurn, spec: Capability | None, terms: Terms, function: Function | None) -> Callee:
     arguments = partial(_arguments, turn.envelope, spec)
     only_admits = bool(function and function.only_admits)
-    # Durable work checks a framework's tool call again only if no earlier attempt got past the check (`repeated_tools.py`). So
-    # the repeat is not counted twice in a rule's total.
+    # `is_continued` keeps a retry from being counted twice in a rule's running total. That is safe for a framework's tool in
+    # durable work, which is checked again only if no earlier attempt got past the check (`repeated_tools.py`).
     is_continued = acts_once(turn, terms) or (only_admits and turn.recording is not None)
     return Callee(
         arguments,

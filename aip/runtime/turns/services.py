@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 _ONE_MESSAGE = {"messages": 1}
 STARTED_CHARS_MAX = 100  # The length limit for the name of background work that a chat turn starts.
-# The number of background-work reports that a cell remembers, so that a loop of equal tells reports to the broker only once.
+# How many reports of started background work a cell remembers, so that it does not send the broker the same report twice.
 NOTED_MAX = 1_000
 
 
@@ -51,7 +51,7 @@ class TurnServices:
         self._effects = effects
         self._labels = labels
         self._noted: dict[tuple[str, str], None] = {}
-        # Set in a node cell: makes an agent type run on the control node instead.
+        # Moves an agent type to the control node. Only cells on the other nodes have this callback.
         self.keep_at_control: Callable[[str], Awaitable[None]] | None = None
 
     @property
@@ -98,7 +98,7 @@ class TurnServices:
         return self._labels.data_labels(envelope, more)
 
     def seen_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
-        """Add the already validated data labels `more` to the message's work, and return all its labels; () without a policy."""
+        """Add the valid data labels `more` to the work of `envelope`. Return all its data labels, or () without a policy."""
         if self._labels is None:
             return ()
         seen = self._labels.data_labels(envelope, ())
@@ -235,7 +235,7 @@ class TurnServices:
         """Make this cell learn the account's remaining budget, which a policy may need in order to decide on an effect."""
         if account and self.budgets is not None:
             try:
-                # Leasing a small amount reveals the remainder. The lease is returned unspent when the turn ends.
+                # Borrow a minimal amount, because the reply reveals the remaining budget. It is given back when the turn ends.
                 await self.budgets.fill(account, _ONE_MESSAGE)
             except (BudgetExceeded, NotFound):
                 return  # Either the budget is known to be exhausted, or the run has ended and has no ledger.
@@ -261,7 +261,7 @@ class TurnServices:
         return self.budgets
 
     async def settle_account(self, account: str) -> None:
-        """Report the spending to the account's ledger. A failure is audited, and does not block the turn's answer."""
+        """Report this cell's spending from a budget account to the ledger. A failure is written to the audit log, not raised."""
         if self.budgets is not None:
             try:
                 await self.budgets.close(account)

@@ -54,10 +54,11 @@ class StateLabels:
     def __init__(self, instance: Agent) -> None:
         kind: type = type(instance)
         self._own, self._of_class = fingerprint(_own_data(instance)), _at_first_turn(kind)
-        # A key for the last turn, if it added no label. An equal turn skips the check.
+        # Identifies the origin of the last turn, if it had no new data label. `exchange` skips a turn of the same origin.
         self._settled: object = None
-        self._facts = 0  # The counter of new labels (`label_facts`) when all running turns were last checked.
-        # The running turns with data labels that the agent's state lacks.
+        # The value of `label_facts()`, which grows with each new data label, at the last check of all turns.
+        self._facts = 0
+        # The running turns that have seen a data label which the agent's state does not carry yet.
         self._suspects: Sequence[RunningTurn] = ()
 
     @classmethod
@@ -115,7 +116,7 @@ class StateLabels:
 
 @lru_cache(AGENTS_MAX)
 def _sessions(agent: str, module: str) -> tuple[Envelope, Envelope]:
-    """Return two placeholder messages under which data labels are stored.
+    """Return two dummy envelopes that serve as keys in the store of data labels.
 
     The first stands for the agent's state, and the second for the data of its module, which the agents of a run share.
     """
@@ -156,9 +157,9 @@ def _is_of_aip(kind: type) -> bool:
 
 
 def _is_watched(kind: type) -> bool:
-    """Return whether a class's state needs label tracking. AIP's built-in agents track their labels themselves.
+    """Return whether the data labels of this agent class's state must be tracked here. AIP's built-in agents track their own.
 
-    The result is not cached: each service has a class of its own, so a cache would keep the service's run in memory.
+    Do not cache the result: each service creates its own class, and a cached class would keep that service in memory.
     """
     if getattr(kind, "tracks_labels", False) is True:
         return False

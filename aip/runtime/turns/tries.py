@@ -47,7 +47,7 @@ class Tries:
         return self._name(self._key)
 
     def policy_repeats(self) -> dict[str, str]:
-        """Map the digest of each policy approval that a failed try has used up to an identifier for the next try."""
+        """Return {approval digest: id of the next try} for the approvals that the policy required and a failed try used up."""
         return {digest: self._name(key) for digest, key in self._policy_keys.items() if self._counts[key]}
 
     def _name(self, key: str) -> str:

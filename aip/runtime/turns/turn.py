@@ -66,8 +66,8 @@ if TYPE_CHECKING:
 CURRENT: ContextVar[CellTurn | None] = ContextVar("aip_turn", default=None)
 TURNS.append(CURRENT)
 
-# The label that forbids effects in a call. Replaying code sets it on a new call while a recorded side effect is still to be
-# replayed (W2).
+# The message label that forbids a call to have effects. A replay sets it on a call that is not in the transcript, as long as
+# the code has not yet reached all recorded side effects (W2).
 DIVERGED = "aip.diverged"
 _NONE: frozenset[str] = frozenset()
 
@@ -90,7 +90,7 @@ class Extension(Protocol):
 
 
 class EffectReview(Protocol):
-    """The part of a call's `Review` (`review.py`) that the effects within that call use."""
+    """The methods of `Review` (`review.py`), which checks a call's rules and approvals, that effects inside the call need."""
 
     async def run_effect(
         self, effect: Envelope, key: str, perform: Callable[[NoteRaised | None], Awaitable[Any]]
@@ -170,7 +170,7 @@ class CellTurn:
         self.started = self.waited_until = cell.clock()
         self.stopped: AIPError | None = None
         self.begun = False
-        self.runs_unrecorded = False  # Whether non-durable capability code has started.
+        self.runs_unrecorded = False  # True once the code of a non-durable capability has started.
         self.task: asyncio.Task[Any] | None = None
         self.credited = 0
         self.wake: asyncio.Event | None = None
@@ -179,7 +179,8 @@ class CellTurn:
         self._keys: TurnKeys | None = None
         self._ungoverned: frozenset[str] = _NONE  # The ungoverned requests that are already reported.
         self.recorder: Recorder | Player | None = None  # Set while a durable capability runs.
-        self.review: EffectReview | None = None  # Set while a reviewed call runs.
+        # Set while a call runs that is subject to rules or approvals.
+        self.review: EffectReview | None = None
 
     @property
     def context(self) -> Context:
@@ -205,7 +206,7 @@ class CellTurn:
 
     @property
     def reported(self) -> Envelope:
-        """The message whose caller gets this turn's progress and log lines."""
+        """The message whose sender receives this turn's progress updates and log output."""
         return self.envelope
 
     @property
@@ -240,7 +241,7 @@ class CellTurn:
         if self.activation.kind.data_dir is None:
             raise UsageError(
                 f"ctx.data_dir: {self.agent} has no data folder",
-                hint="name one beside its `use` in the plan: `data: books`",
+                hint="add `data: NAME` to the agent's entry in the plan",
             )
         return self.activation.kind.data_dir()
 
@@ -297,16 +298,15 @@ class CellTurn:
         """End this turn from outside with `error` as its outcome."""
         if self.stopped is None:
             self.stopped = error
-            # Cancel the task only if the turn has started and this is a different task. Otherwise the turn raises `stopped`
-            # itself.
+            # A turn that has not begun, or that is stopping itself, needs no cancellation: it raises the error itself.
             if self.begun and self.task is not None and self.task is not asyncio.current_task():
                 self.task.cancel()
 
     def error_for(self, raised: BaseException, *, is_unrecorded: bool = False) -> AIPError:
         """Convert an exception to the error for the caller.
 
-        If an outage caused it and a retry would rerun user code, mark the error so that the retry first tests the outage
-        (`probe.py`).
+        If the cause is an outage and a retry would rerun user code, mark the error. The retry then first checks whether the
+        outage is over (`probe.py`).
         """
         if self.stopped is not None:
             return self.stopped
@@ -355,7 +355,7 @@ class CellTurn:
     def alone(self) -> AbstractAsyncContextManager[object]:
         """Return the lock that runs the agent's effect capabilities one at a time.
 
-        Here it does nothing, since the mailbox serialises messages. An agent's call to itself overrides this.
+        This default does not lock, since the mailbox serialises messages. The turn of an agent's call to itself overrides it.
         """
         return contextlib.nullcontext()
 
@@ -449,9 +449,9 @@ class CellTurn:
         return self.envelope.for_model
 
     def session(self) -> str:
-        """Return the id under which this work's data labels are tracked, for messages that carry no caller chain.
+        """Return the id of the conversation or agent under which this work's data labels are tracked.
 
-        It is "" if the labels are tracked by run.
+        Messages that do not list their callers carry this id instead. It is "" if the labels are tracked by run.
         """
         cause = self.envelope
         if cause.conversation or self.run:
@@ -459,9 +459,9 @@ class CellTurn:
         return agent_session(cause.chain[0] if cause.chain else self.agent)
 
     def readers(self) -> tuple[Envelope, ...]:
-        """Return the messages whose senders see this turn's data, and so get its data labels.
+        """Return the envelopes whose work must inherit this turn's data labels, because their senders see the turn's data.
 
-        These are the turn's message and, if it comes from outside any run or chain of calls, a message from the agent itself.
+        The first is the turn's message. If no run or other agent sent it, a dummy message from this agent usually follows.
         """
         cause = self.envelope
         if cause.run or cause.chain or is_well_known(self.agent):
@@ -520,7 +520,7 @@ class CellTurn:
         return sibling
 
     def check_may_act(self, name: str, key: str) -> None:
-        """Raise `StepsDiverged` if this call must not have effects, because it is unrecorded or duplicates an earlier call."""
+        """Raise `StepsDiverged` if this call may have no effects: a diverged replay sent it, or it duplicates an earlier call."""
         from ..transcripts.transcript import AGAIN, StepsDiverged
 
         if parted := self.labels.get(DIVERGED):
@@ -557,8 +557,7 @@ class CellTurn:
             item = self.labels.get("attempt", "").rpartition(".")[0]
             work = self.run, item, name_in_plan(self.agent), cause.idempotency_key or cause.id
             key = conversation_key(person, "\0".join(work) + hashlib.sha256(cause.payload).hexdigest())
-        # If the key would be too long, use only its hash, without the person's name. The broker still keeps each person's files
-        # apart.
+        # Cut an overlong key to its hash. It then lacks the person's name, but the broker separates people's files anyway.
         is_short = len(f"{self.run}.{WORKSPACE}:{key}") + 2 * key.count(".") <= 128
         return served_key(self.run, WORKSPACE, key if is_short else key[-HASH_CHARS:])
 
@@ -623,7 +622,7 @@ class CellTurn:
 
 
 class PartTurn(CellTurn):
-    """A view of a turn that pays from a part of its budget, or may call only some capabilities."""
+    """A restricted view of a turn: it spends from a sub-budget, or may call only some capabilities."""
 
     __slots__ = ("whole",)
 
@@ -657,9 +656,8 @@ class PartTurn(CellTurn):
 
     def check_running(self) -> None:
         super().check_running()
-        if self.envelope.deadline != (
-            deadline := self.whole.envelope.deadline
-        ):  # The whole turn's deadline was extended while it waited for a model vendor.
+        # The underlying turn's deadline moves while it waits for a model vendor, so copy the new deadline.
+        if self.envelope.deadline != (deadline := self.whole.envelope.deadline):
             self.envelope = msgspec.structs.replace(self.envelope, deadline=deadline)
 
     def remaining_s(self) -> float:

@@ -27,7 +27,7 @@ PASSED, REFUSED = "ungoverned.passed", "ungoverned.refused"  # The kinds of the 
 # The maximum number of reports per turn, since code could invent a new name for each request.
 REPORTS_MAX = 32
 TEXT_CHARS_MAX = 200
-# The timeout of a budget check. A slower check is waiting for other reservations, which means that the budget is not exhausted.
+# The timeout of a budget check. A slower check is waiting for amounts that other calls have reserved but not yet spent.
 BUDGET_CHECK_S = 2.0
 REQUEST = "a request to "  # The prefix of reports from `backstop.py`.
 UNSERVED = "no model of the plan serves it"
@@ -81,7 +81,7 @@ def report(turn: Any, what: str, why: str, *, is_in_client: bool = False) -> Non
     """
     what, why = (sendable(text)[:TEXT_CHARS_MAX] for text in (what, why))
     if (cell := getattr(turn, "cell", None)) is not None:  # A sandbox has no cell, and no network.
-        # Check kill orders here, because they cannot cancel a thread, and never terminate an application that embeds AIP.
+        # A kill order cannot cancel a thread or end an application that embeds AIP, so such code must be stopped here.
         stopped = cell.guard.fence.peek(turn.envelope, cell.clock()) or turn.stopped
         if isinstance(stopped, Killed):
             _stop(turn, stopped, is_in_client)
@@ -109,7 +109,7 @@ def _start_budget_check(turn: Any) -> concurrent.futures.Future[None] | None:
     task, adapter = turn.keys.task, turn.keys.adapter
     if task is None or not hasattr(turn, "cell") or not turn.envelope.budget or is_refusing(turn):
         return None
-    # An agent with an `OwnModel` has reserved its cost already.
+    # An adapted agent that uses its own model client (`OwnModel`) has already reserved the cost, so it needs no check.
     if (adapter is not None and adapter.has_own_model) or not task.get_loop().is_running():
         return None
     checking = turn.cell.services.spent_budgets.check(turn.envelope, BUDGET_CHECK_S)

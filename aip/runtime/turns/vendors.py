@@ -80,7 +80,7 @@ class Destination(NamedTuple):
 
     @property
     def address(self) -> str:
-        """The host and port for a report. The path is left out, since it may hold a key or a person's data."""
+        """The host and port, for logs and errors. The path is omitted: it may hold an API key or personal data."""
         return self.host if self.port in (None, *PORTS.values()) else f"{self.host}:{self.port}"
 
 
@@ -121,7 +121,7 @@ def _lies_under(destination: Destination, base_url: str, variable: str) -> bool:
     try:
         base: SplitResult = urlsplit(base_url.strip() if "://" in base_url else f"//{base_url.strip()}")
         port = base.port or PORTS.get(base.scheme, OLLAMA_PORT if variable == "OLLAMA_HOST" else 443)
-    except ValueError:  # No SDK can use such an address.
+    except ValueError:  # The base URL is malformed, so no SDK can be using it.
         return False
     if not base.hostname or (_host(base.hostname), port) != (_host(destination.host), destination.port):
         return False

@@ -97,7 +97,7 @@ def opened(home: Home, path: Path, data: bytes) -> bytes:
 
 
 def read_file(path: Path) -> bytes:
-    """Read a file, and decrypt it if it is encrypted. Raises the errors of `opened`."""
+    """Read a file, and decrypt it if it is encrypted. Raises `HomeKeyNeeded` without the right key, `Corrupt` if altered."""
     data = path.read_bytes()
     return opener_at(path).open(data) if is_sealed(data) else data
 
@@ -230,7 +230,7 @@ def seal_under(home: Home, name: str) -> Seal:
 
 
 def key_named(home: Home, name: str) -> str:
-    """Return the named key from the environment, the keyring or the nodes. Raises `HomeKeyNeeded`."""
+    """Return the encryption key `name` from the environment, the keyring or the cluster's nodes. Raises `HomeKeyNeeded`."""
     if key := _recovered.get(home.root):
         return key
     if name != NODES:

@@ -51,8 +51,8 @@ def seal_home(home: Home) -> int:
         return 0
     if name != NODES and os.path.lexists(file_of(name, home)):
         raise Denied(
-            f"the key {name} is a file in the data directory that it is to encrypt: a stolen disk would have both",
-            hint=f"keep its value in the environment or the keyring, then remove {file_of(name, home)}",
+            f"the key {name} must not be stored in the data directory that it encrypts: a stolen disk would have both",
+            hint=f"store the key in the environment or the keyring, then remove {file_of(name, home)}",
         )
     seal = seal_under(home, name)
     wanted = Sealing(name, seal.key_id.hex())

@@ -19,11 +19,11 @@ def keep(home: Home, key: str) -> None:
     try:
         folder.mkdir(mode=0o700, exist_ok=True)
         if not is_own(folder):
-            raise Unavailable(f"{folder} is not private to this user", hint="remove it")
+            raise Unavailable(f"the key folder {folder} is not private to this user", hint="remove it")
         write_private(folder / "key", key, replace=True, sync=False)
     except OSError as error:
         raise Unavailable(
-            f"the key of this data directory cannot be kept in memory: {error}",
+            f"the data directory's encryption key cannot be stored in shared memory: {error}",
             hint=f"mount a tmpfs at {SHARED_MEMORY}",
         ) from None
 

@@ -17,7 +17,7 @@ NAME = "at_rest"
 def _reference(text: str) -> str:
     if text not in ("", "nodes") and not is_reference(text):
         raise ValueError(
-            "write secret:NAME, and store the key with `aip secret set NAME --keyring`; or write `nodes`"
+            "invalid key reference: write secret:NAME, and store the key with `aip secret set NAME --keyring`; or write `nodes`"
         )
     return text
 

@@ -27,7 +27,8 @@ def create(path: Path, passphrase: str = "") -> Path:
     public = path.with_name(name_of(path) + PUBLIC_ENDING)
     if public == path:
         raise UsageError(
-            f"{path} is the name of a public key", hint=f"name the private one {name_of(path)}.pem"
+            f"cannot write a private key to {path}: that is the name of a public key",
+            hint=f"name the private key {name_of(path)}.pem",
         )
     if public.exists():
         raise UsageError(f"{public} exists already", hint="name another file, or remove it first")

@@ -10,9 +10,9 @@ from typing import ClassVar
 from .. import stores
 
 VERSION = "0.1.0"
-GROUP_RECORD = stores.GROUP.path  # This file exists if the data directory has replicas.
+GROUP_RECORD = stores.GROUP.path  # This file exists if the data directory is replicated to other nodes.
 GATEWAY_RECORD = stores.GATEWAY.path  # This file exists if the gateway restarts with the platform.
-# The files that record keys which are secret-shared among the nodes.
+# The record file of each key that is split into shares among the nodes, by key name.
 SHARED_KEYS = {"issuing": "keys/issuer.json", "home": "keys/home.json"}
 RECOVERY_RECORD = "keys/recovery.json"
 
@@ -46,8 +46,8 @@ class Limits:
     idle_passivate_s: float = 300.0  # An agent that is idle this long is checkpointed and unloaded.
     idle_pool_s: float = 120.0  # A pool without agents and runs keeps its cells this long.
     checkpoint_bytes_max: int = 16 * 2**20  # The maximum size of the state that one `ctx.checkpoint` saves.
-    # The maximum size of an audit entry that an agent writes. Entries are kept forever, so the limits below allow at most 1.4
-    # GB a day.
+    # The maximum size of an audit entry that an agent writes. The audit log never deletes entries, so the next two settings
+    # limit each agent to 1.4 GB a day.
     note_bytes_max: int = 16 * 2**10
     notes_per_s: float = 10.0  # The rate at which agents may write audit entries.
     note_bytes_per_s: float = 16 * 2**10  # The byte rate of agents' audit entries.
@@ -56,8 +56,8 @@ class Limits:
     stream_window: int = 64  # A streaming agent waits for its reader once this many chunks are unread.
     loop_warn_s: float = 1.0  # The watchdog reports the agent that blocks its cell's loop this long.
     loop_fatal_s: float = 30.0  # A cell that is blocked this long is killed, to protect its other agents.
-    # A platform process other than a cell is replaced if it is unresponsive this long. On a busy machine that takes up to 20 s
-    # more.
+    # A platform process other than a cell is replaced if it is unresponsive this long. On a busy machine, the replacement may
+    # come up to 20 s later.
     frozen_s: float = 25.0
     # An agent is no longer restarted after this many failed starts within agent_restart_window_s.
     agent_restarts_max: int = 5
@@ -75,7 +75,7 @@ class Limits:
     fan_out_max: int = 100_000  # The maximum number of items in one for_each.
     # Larger results are stored as artifacts, and the journal keeps only their hashes.
     inline_bytes_max: int = 4 * 2**10
-    # The maximum size of the code and data beside a plan, which cells copy.
+    # The maximum total size of the code and data files in a plan's folder, which are copied for its cells.
     bundle_bytes_max: int = 32 * 2**20
     # Journals
     segment_bytes_max: int = 32 * 2**20  # The maximum size of one journal file.

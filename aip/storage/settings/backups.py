@@ -30,7 +30,7 @@ def _cron(cron: str) -> str:
     except UsageError as error:
         raise ValueError(f"{error.message.removeprefix('cron: ')}; {error.hint}") from None
     if next(cron_times(cron, "UTC", 0), None) is None:
-        raise ValueError(f"{cron!r} names no time that ever comes")
+        raise ValueError(f"the cron expression {cron!r} never matches any date")
     return cron
 
 
@@ -44,10 +44,10 @@ def _timezone(name: str) -> str:
 
 def _command(words: list[str]) -> list[str]:
     if words and (not words[0] or any("\0" in word for word in words)):
-        raise ValueError("write a program and its arguments, as a list")
+        raise ValueError("invalid command: write a program and its arguments, as a list")
     if words and not any(FILE_WORD in word or FOLDER_WORD in word for word in words[1:]):
         raise ValueError(
-            f'no argument names the backup that the command should process: add "{FILE_WORD}" or "{FOLDER_WORD}"'
+            f'the command lacks a placeholder for the backup: add "{FILE_WORD}" or "{FOLDER_WORD}" to its arguments'
         )
     return words
 

@@ -1,8 +1,8 @@
 """Lets a running `aip dev` publish its gateway address and its `.env` folder to other processes of the same data directory.
 
-Each gateway replica publishes its public address as `console`.
+Each gateway replica publishes its public address in the same way, under the kind `console`.
 
-A record is valid only while its process holds a lock on it, so no record outlives `kill -9`.
+Each value is a file that is valid only while its process holds a lock on it, so no value outlives `kill -9`.
 """
 
 from __future__ import annotations

@@ -243,9 +243,9 @@ def _fill(document: Document, data: bytes, sections: Collection[str], aliases: b
 
 
 def _stray(path: Path, text: str, marks: list[Any]) -> Problem | None:
-    """Report a look-alike character in the lines of these YAML error marks, if there is one."""
+    """Return a `Problem` if a YAML error's line has a look-alike character, such as a curly quote. `marks` locate the error."""
     lines = text.split("\n")
-    # Also check the previous line: a key without its colon continues on the next line, which the error then names.
+    # Check the error's line and the one before, since YAML reports a missing colon one line late. `mark.line` is 0-based.
     for line in sorted({line for mark in marks for line in (mark.line, mark.line + 1)}):
         if (odd := stray_in(lines, line)) is not None:
             return Problem(f"{path}:{line}:{odd.column}", f"here is {odd.message}", odd.hint)

@@ -23,7 +23,7 @@ def check_name(name: str) -> str:
     """Return the name, or raise `UsageError`. The error does not quote the text, which may be the secret itself."""
     if not NAME.match(name):
         raise UsageError(
-            "this is not the name of a secret: it has an invalid form",
+            "the text is not a valid name of a secret",
             hint="use only letters, digits and _, not beginning with a digit",
         )
     return name

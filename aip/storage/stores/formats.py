@@ -28,7 +28,7 @@ def recorded(home: Rooted) -> dict[str, int]:
         FileNotFoundError,
         NotADirectoryError,
         PermissionError,
-    ):  # Ignore these here: the command reports them when it uses the data directory.
+    ):  # Treat these errors as no record. If they matter, they recur when the data directory is used.
         return {}
     except (ValueError, LookupError, TypeError, AttributeError):
         raise Corrupt(

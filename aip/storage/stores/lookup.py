@@ -50,7 +50,7 @@ def is_draft(path: str) -> bool:
 
 
 def copy_of(path: str) -> Copy | None:
-    """Return how a path is copied, or None if it is not AIP's. Undeclared files in a store are copied too, to be safe."""
+    """Return how a path is backed up and replicated; None if it is not AIP's. A store's undeclared files are copied too."""
     if entry := declared(path):
         return entry.files.copy
     top, slash, _ = path.partition("/")

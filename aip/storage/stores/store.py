@@ -24,8 +24,8 @@ class Copy(Enum):
     # Copied only to backups that include keys. Replicas store just the file's name, so that a restore can list it.
     KEY = "key"
     NODE_KEY = "node key"  # A key of one node, copied only to backups that include keys.
-    # The state of a node that witnesses the audit log. Copied only to backups that include keys: after a restore without them
-    # the log has a new signing key, which the witness would reject.
+    # The state of a node that verifies the audit log's signatures. It is copied only to backups that include keys. Restoring
+    # any other backup gives the log a new signing key, which a node with the old state would reject.
     WITNESS = "witness"
     # Copied only to backups. The file is not written by AIP, and any byte of it may change.
     IN_PLACE = "in place"
@@ -49,7 +49,7 @@ class Files(NamedTuple):
     encryption: Encryption
 
 
-# The erasure step of a store. `folder` removes its `{person}` folder; the others name steps in `aip/client/erasure.py`.
+# How `aip erase` removes a person's data from a store. "folder" deletes their folder; see `aip/client/erasure.py` for the rest.
 Step = Literal[
     "", "messages", "runs", "conversations", "memories", "transcripts", "logins", "audit", "name", "folder"
 ]
@@ -74,7 +74,7 @@ class Quota(Enum):
 
     NONE = "none"
     RUN = "run"  # Counted with the run to which the data belongs.
-    FOLDER = "folder"  # Counted by the size of its `{project}` folder.
+    FOLDER = "folder"  # The size of the project's folder in the store is counted.
 
 
 class Rooted(Protocol):

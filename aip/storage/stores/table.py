@@ -26,7 +26,7 @@ def readable() -> list[str]:
 
 
 def not_reached() -> list[str]:
-    """List the personal data that remains after an erasure."""
+    """Describe the kinds of personal data that `aip erase` cannot remove."""
     return [*dict.fromkeys(store.erasure.leaves for store in ALL if store.erasure.leaves)]
 
 
