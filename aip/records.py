@@ -37,8 +37,8 @@ _LOSSES = ("process.ended", "cell.killed_blocked", "supervisor.gave_up")
 class History(TypedDict):
     """The history of a run.
 
-    `view` is the output of `aip run show -o json`, without inputs and results of agents. `audit` has the entries of the audit log
-    about the run and about the ends of its processes, oldest first. `complete` is false if limits left something out.
+    `view` is the output of `aip run show -o json`, without agents' inputs and results. `audit` has the audit log entries about
+    the run and about exits of its processes, oldest first. `complete` is false if a size limit caused omissions.
     """
 
     view: dict[str, Any]
@@ -117,6 +117,6 @@ def _entries(home: Home, run: str, until: float | None) -> tuple[list[dict[str, 
         entry for entry in ends.entries if entry["subject"] in subjects or pool_of(entry["subject"]) in pools
     ]
     entries = sorted([*of_run.entries, *lost], key=lambda entry: (entry["at"], entry["index"]), reverse=True)
-    if not spec.serves:  # If the run is a service, its entries hold its callers' data and stay encrypted.
+    if not spec.serves:  # Do not decrypt a service's entries, since they hold its callers' data.
         entries = [*map(Disclosure.of(home).disclosed, entries)]
     return entries, of_run.complete and ends.complete

@@ -1,4 +1,4 @@
-"""Represents agents' questions and their answers as messages, for protocols that have nothing else. Does no I/O.
+"""Encodes agents' questions and their answers as ordinary messages, for protocols without a question type. Does no I/O.
 
 `message` is always a dict from `aip.messaging.views`. Questions and answers are complete messages (`aip.Message`).
 """

@@ -53,7 +53,7 @@ def verified_event(
         id = named.get("id", "")
     elif kind == "slack" and isinstance(inner := named.get("event"), dict):
         id, type = named.get("event_id", ""), inner.get("type")
-        # An edit or deletion may have the same timestamp as its post, so it keeps its `event_id`.
+        # Identify a post by channel and timestamp. An edit or deletion may share that timestamp, so it uses `event_id`.
         if (
             type in ("message", "app_mention")
             and inner.get("ts")
@@ -88,7 +88,7 @@ def _is_slack_echo(data: Mapping[str, Any]) -> bool:
     if event.get("type") in SLACK_MEMBERSHIP:
         return False
     if event.get("type") == "app_mention" and _edited_after_s(event) > REMEMBERED_S:
-        # Ignore this late edit: the broker may have forgotten the mention's id, and would answer it twice.
+        # Ignore an edit of an old mention: the broker may have forgotten the mention's id, and would deliver it again.
         return True
     # An edit or deletion event contains the post, and with it the author.
     after, before = _mapping(event.get("message")), _mapping(event.get("previous_message"))
@@ -96,7 +96,7 @@ def _is_slack_echo(data: Mapping[str, Any]) -> bool:
     if event.get("subtype") == "message_replied" or (
         after and before and _written(after) == _written(before)
     ):
-        return True  # Slack only updated the reply count, or added a link preview.
+        return True  # Ignore the event: Slack only updated a reply count or added a link preview.
     bots = [auth.get("user_id") for auth in _mappings(data.get("authorizations")) if auth.get("is_bot")]
     if post.get("user") and post["user"] in bots:
         return True

@@ -18,7 +18,7 @@ SLEEP_WAITED_S_MAX = 30.0
 
 
 def reason_of(message: Json) -> str:
-    """Explain why a message waits and what will end the wait. Return "" unless it is held or scheduled."""
+    """Explain why a message waits and what will end the wait. Return "" unless its state is `held` or `scheduled`."""
     if message["state"] == "scheduled":
         return f"The work sleeps until {_moment(message['due_at'])}, and then continues by itself."
     if message["state"] != "held":

@@ -27,8 +27,8 @@ class OrderView(TypedDict):
 class Reach(TypedDict):
     """The processes and nodes that a new kill order cannot reach, and the target's effects in doubt.
 
-    `near` is None if the target exists; otherwise it lists known names that resemble the target. `unread` and `names_unread`
-    name files that could not be read.
+    `near` is None if the target exists; otherwise it lists known names that resemble the target. `unread` is the error, if any,
+    from reading the audit log for `in_doubt`, and `names_unread` is the error from looking up `near`.
     """
 
     unreachable: list[str]
@@ -41,8 +41,8 @@ class Reach(TypedDict):
 class Enforced(TypedDict):
     """How far a kill order has been enforced.
 
-    Each effect gateway in `unsettled` may commit one more effect. `killed` lists the processes that a local kill ended, and
-    `left` lists those that it did not end.
+    `unsettled` lists the effect gateways that may still commit one more effect. `killed` lists the processes that were killed
+    locally, and `left` lists the processes that could not be killed.
     """
 
     unsettled: list[str]

@@ -91,7 +91,7 @@ class WatchedMessage(MessageView):
 
 
 class MessageUpdate(TypedDict):
-    """A new state of a message, a line of progress, or a part of its answer."""
+    """An update on a message: its new state (`message`), a progress report (`text`), or a `part` of its streamed answer."""
 
     number: int
     message: MessageView | None

@@ -1,4 +1,4 @@
-"""Result types for the platform's status, its consensus group, schedules and councils."""
+"""Result types for the platform's status, its consensus group, schedules, and councils (groups that vote on questions)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class MemberRow(TypedDict):
 
 
 class ConsensusSummary(TypedDict):
-    """The state of the consensus group. `holds` is true while a majority responds; `next` is the next repair step."""
+    """The consensus group's state. `holds` is true while a majority responds. `next` says how to repair the group, if needed."""
 
     replicas: int
     holds: bool
@@ -74,7 +74,7 @@ class PlannedTime(TypedDict):
 
 
 class ScheduleView(TypedDict):
-    """A schedule. `held` and `project` are present only if some of its firings are held after a restore."""
+    """A schedule. `held` (the firings on hold after a restore from backup) and `project` are present only if there are any."""
 
     held: NotRequired[list[str]]
     project: NotRequired[str]

@@ -43,7 +43,7 @@ class ReputationRow(Scores):
 
 
 class AgainstRow(TypedDict):
-    """A run that lowers an agent's reputation. `marks` maps each factor of the reputation to its negative observations."""
+    """A run that lowers an agent's reputation. `marks` gives the run's negative observations, by reputation factor."""
 
     run: str
     at_s: float

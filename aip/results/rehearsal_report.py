@@ -22,10 +22,11 @@ class RehearsalReport(TypedDict):
 
     cases: int
     compared: int
-    controls: int  # The size of the unchanged sample.
+    controls: int  # The number of turns that were also rerun with the unchanged version, for comparison.
     skipped: dict[str, int]  # The number of skipped turns, by reason.
     # The differences by kind: `blocked`, `actions`, `approvals`, `refusals`, `failures`, `unrecorded`, `wording`, `answers`.
     changes: dict[str, RehearsalChange]
-    usage: dict[str, dict[str, int]]  # Each side's total usage by unit: `usd_micro`, `tokens`.
-    scores: dict[str, dict[str, float]]  # The mean scores, by name.
+    # Totals by result set (such as `recorded`), then `usd_micro` or `tokens`.
+    usage: dict[str, dict[str, int]]
+    scores: dict[str, dict[str, float]]  # Mean scores by result set (such as `recorded`), then by score name.
     scorer_errors: dict[str, str]  # The first error that each scorer raised.

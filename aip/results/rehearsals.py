@@ -22,7 +22,8 @@ class RehearsalSide(TypedDict):
     error: dict[str, str] | None  # The error's `code` and `message`.
     usage: dict[str, int]  # The usage of the turn's model calls: `tokens`, `usd_micro`.
     calls: list[RehearsedCall]
-    blocked: list[str]  # The code's blocked attempts at direct side effects, each with its source line.
+    # The I/O that the code tried directly and that was blocked, each with its source line.
+    blocked: list[str]
 
 
 class RehearsalCase(TypedDict):
@@ -34,7 +35,8 @@ class RehearsalCase(TypedDict):
     recorded: RehearsalSide
     rehearsed: RehearsalSide | None
     control: RehearsalSide | None  # A rerun with the unchanged version, only for turns in the sample.
-    facts: list[str]  # The ids, numbers and names in the recorded calls that came from a person or a tool.
-    # Present only if the caller may see statistics about this turn but may not read it. It holds the differences found in
-    # `rehearsed` and `control`, whose content is removed.
+    # The ids, numbers and names that a person or a tool supplied and that the recorded calls use.
+    facts: list[str]
+    # Present only if the caller may see this turn's statistics but not its content. Under the keys `rehearsed` and `control`,
+    # it lists how each of these executions differs from the recorded turn.
     differences: NotRequired[dict[str, list[list[Any]]]]

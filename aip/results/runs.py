@@ -153,7 +153,7 @@ class AttemptView(TypedDict):
 
 
 class TaskDetail(TypedDict):
-    """The attempts of a task, and the beginning of the input and output of one of its units."""
+    """A task's attempts, and the truncated input and output of one of its `for_each` items or voters (number `unit`)."""
 
     task: str
     needs: list[str]
@@ -204,5 +204,5 @@ class RetryEffects(TypedDict):
     effects: list[MadeEffect]
     total: int
     why_not_kept: str
-    # True if a retry repeats no effect unless `fresh` is passed (`aip/v2`).
+    # True if a retry skips the effects that were already performed, unless the retry is requested with `fresh` (`aip/v2`).
     keeps_by_default: NotRequired[bool]

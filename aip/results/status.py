@@ -55,7 +55,7 @@ class ProjectStatus(Status):
 
 
 class About(TypedDict):
-    """The versions of a platform behind a gateway, and the identity and rights of the requesting key."""
+    """The software versions of the platform behind a gateway, and the identity and rights of the caller's API key."""
 
     api: str
     aip: str

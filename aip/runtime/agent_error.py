@@ -32,7 +32,7 @@ CAUSES_MAX = 5  # The maximum number of group members, or chained causes, that a
 CAUSE_CHARS_MAX = 1_000  # The length limit for each cause, so that the first leaves room for the others.
 LEAVES_MAX = 10_000  # The maximum number of exceptions counted in a group.
 
-# The exception attribute and error detail that carry the packed exception, so that a method's caller can re-raise the original.
+# The name of the attribute and error detail that hold a serialised exception, which a guarded method's caller can re-raise.
 PACKED_ERROR = "aip_packed_error"
 LOGGED_LINES_MAX = 60  # The maximum number of traceback lines that are logged, counted from the end.
 # The logger for tracebacks. They may contain personal data, so only the run's log and the application's handlers receive them.
@@ -111,7 +111,7 @@ def log_exception(capability: str, raised: BaseException, error: AIPError) -> No
     vars(raised)["__aip_logged__"] = True
     first = f"{capability} raised at {error.details.get('location')}"
     text = "\n".join([first, *error.details["traceback"].splitlines()[-LOGGED_LINES_MAX:]])
-    # Attach the error, so that the cell can count it as a failure of a code update.
+    # Attach the error for the cell's log filter, which counts failures to judge new code versions (`actors/cell/outcomes.py`).
     logging.getLogger(FAILURES).error("%s", text, extra={"error": error})
 
 

@@ -93,7 +93,7 @@ async def all_parts(
             if size_bytes > limits.payload_bytes_max:
                 raise InvalidPayload(
                     f"the parts of this stream exceed {limits.payload_bytes_max} bytes, the limit of one answer",
-                    hint="read it as a stream",
+                    hint="stream the capability's parts, instead of requesting them all in one call",
                 )
     return encode(encoded, limits)
 
@@ -128,9 +128,9 @@ def as_json(value: Any) -> Any:
 
     try:
         return to_jsonable_python(value, bytes_mode="base64", inf_nan_mode="null", fallback=_link)
-    # This includes objects that nest too deeply, since `encode` checks only lists and maps.
+    # Too deeply nested objects also raise `ValueError` here: `encode` checks the depth of only lists and maps.
     except ValueError as error:
-        raise InvalidPayload(f"cannot be written as JSON: {error}") from None
+        raise InvalidPayload(f"the value cannot be written as JSON: {error}") from None
 
 
 def _link(value: Any) -> Any:
@@ -145,7 +145,7 @@ def validated(adapter: Any, value: Any, *what: str) -> Any:
     try:
         return adapter.validator.validate_python(value)
     except ValueError as error:
-        from pydantic import ValidationError  # Imported only on failure: this runs twice per message.
+        from pydantic import ValidationError  # Imported only on failure, to keep the success path fast.
 
         if not isinstance(error, ValidationError):
             raise

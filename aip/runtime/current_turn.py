@@ -21,7 +21,8 @@ def in_effect() -> Iterator[None]:
     try:
         yield
     finally:
-        IS_IN_EFFECT.set(before)  # `reset(token)` would fail if the garbage collector closes the coroutine.
+        # Not `reset`, which fails if garbage collection runs this in another context.
+        IS_IN_EFFECT.set(before)
 
 
 def current_turn() -> Any:

@@ -185,7 +185,7 @@ class Frame(msgspec.Struct, frozen=True, array_like=True, tag="F"):
     generation: int
     number: int
     items: list[Item]
-    # The sender's membership epoch. A receiver with an older epoch waits to catch up, unless it hosts all recipients.
+    # The version of the sender's list of cells. A receiver with an older list waits for it, unless it hosts all recipients.
     epoch: int = 0
 
 

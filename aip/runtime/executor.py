@@ -83,7 +83,7 @@ class Tasks:
     def ends(self, error: BaseException, task: asyncio.Task[Any] | None) -> bool:
         """Return whether `task` got `error` because its cell or loop is shutting down, rather than from its own code."""
         if isinstance(error, GeneratorExit):
-            # A coroutine that is being closed runs outside its task.
+            # `GeneratorExit` means shutdown only if the coroutine is closed from outside, when `task` is not the current task.
             return asyncio.current_task(self._loop) is not task
         return self.ended and isinstance(error, asyncio.CancelledError)
 

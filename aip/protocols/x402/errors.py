@@ -6,8 +6,9 @@ from ...errors import InvalidPayload, Refused, Undelivered
 
 
 class PaymentNeeded(Refused):
-    """An anonymous client's call has no payment, or one that does not fit (402). `details["reason"]` names the fault: `missing`
-    is a request without one.
+    """An anonymous client's call has no payment, or its payment does not meet the requirements (402).
+
+    `details["reason"]` names the fault, such as `missing` for a request without a payment.
     """
 
     code = "refused.payment"

@@ -108,7 +108,7 @@ class Facilitator:
             )
         if reply.payer is not None and reply.payer.lower() != payer:
             raise FacilitatorFailed(
-                f"{self.url} has verified the payment of another payer than the one named in the request"
+                f"{self.url} has verified the payment for the wrong payer, not the payer named in the request"
             )
 
     async def settle(self, request: bytes, payer: str, network: str) -> Outcome:
@@ -166,10 +166,10 @@ class Facilitator:
         try:
             headers |= self._login(url) if self._login else {}
             http = await self._client()
-        except AIPError as error:  # The error may name local files, and payers see our errors.
+        except AIPError as error:  # Hide this error from the payer, since it may name local files.
             self._on_fault(error)
             raise _Unsent(
-                f"the login for {url} cannot be made: the audit log of this platform has the reason"
+                f"the request to {url} cannot be made, as its credentials are unavailable: see this platform's audit log"
             ) from None
         async with http.stream("POST", url, content=request, headers=headers) as answer:
             async for part in answer.aiter_bytes():

@@ -150,7 +150,7 @@ def _check_accepted(accepted: Terms, terms: Terms) -> None:
         if actual != wanted:
             raise PaymentNeeded(
                 f"the payment is for the {name} {actual[:100]!r}, not {wanted}",
-                hint="pay as PAYMENT-REQUIRED says now",
+                hint="pay as the current PAYMENT-REQUIRED header says",
                 reason=name,
             )
 
@@ -179,7 +179,7 @@ def _decoded(header: str) -> dict[str, Any]:
     if len(header) > HEADER_BYTES_MAX:
         raise PaymentMalformed(
             f"the payment has {len(header)} bytes, more than {HEADER_BYTES_MAX}",
-            hint="leave out extensions that the terms do not name",
+            hint="leave out the x402 extensions that the PAYMENT-REQUIRED header does not list",
         )
     try:
         payment = msgspec.json.decode(base64.b64decode(header.encode(), validate=True))

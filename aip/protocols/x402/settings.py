@@ -26,7 +26,7 @@ def _headers(headers: dict[str, str]) -> dict[str, str]:
 
 
 class FacilitatorSettings(Section):
-    """The login at the facilitator of payments that gateway.yaml names (docs/advanced/economy.md), read for each request."""
+    """The credentials for the payment facilitator named in gateway.yaml (docs/advanced/economy.md). Each request rereads them."""
 
     url: Annotated[
         str,
@@ -54,5 +54,5 @@ class FacilitatorSettings(Section):
                 "the facilitator's login is incomplete: set `url`, and also `headers` or `coinbase_key`"
             )
         if self.coinbase_key and any(name.lower() == "authorization" for name in self.headers):
-            raise ValueError("the token of coinbase_key is sent as Authorization: leave that header out")
+            raise ValueError("`coinbase_key` sets the Authorization header: remove it from `headers`")
         return self

@@ -71,8 +71,8 @@ class Call:
     started_at: float
     is_indexed: bool = False
     cell: str = ""  # The cell that the call was sent to; "" while it is unsent.
-    is_returned: bool = False  # Whether that cell is shutting down and has returned the call unstarted.
-    has_waited: bool = False  # Whether the call has waited for a model vendor.
+    is_returned: bool = False  # Whether the receiving cell is exiting and has returned the call unstarted.
+    has_waited: bool = False  # Whether the call's receiver has reported a wait for a model vendor.
     listener: Listener | None = None
     log: Callable[[int, str], None] | None = None  # Receives the callee's log lines.
     parts: deque[bytes] | None = None
@@ -137,7 +137,7 @@ class OpenCalls:
         self._calls.pop(call_id, None)
 
     def placed(self, call_id: str, cell: str) -> None:
-        """Record the cell that a call was sent to. "" means that the call came back and is waiting in this cell."""
+        """Record the cell that a call was sent to. An empty `cell` means that the call is queued here to be sent again."""
         call = self._calls.get(call_id)
         if call is not None:
             call.cell = cell
@@ -286,7 +286,7 @@ class OpenCalls:
         return [self._calls[id] for id in self._by_sender.get(sender, ()) if id in self._calls]
 
     def _send_probe(self, call: Call, probe: Probe) -> None:
-        """Send a probe to the cell that has the call, or that will get it once its mailbox has room."""
+        """Send a deadlock probe to the cell that `call` was sent to or, if it is still unsent, to its recipient's cell."""
         cell = call.cell or self._locator.locate(call.envelope.recipient)
         if cell is not None:
             self._send(cell, probe)

@@ -82,7 +82,7 @@ class FrameAuth:
                 and not item.budget
                 and item.id.startswith(life)
             ):
-                continue  # Fast path for the common case, four times cheaper.
+                continue  # Accept an already verified sender here, which is four times faster than `_item`.
             if why := self._item(frame, item):
                 forbidden[index] = why
         return forbidden
@@ -104,7 +104,7 @@ class FrameAuth:
             case Probe():
                 allowed = len(item.path) > 1 and hosts(source, item.path[-2])
             case _:
-                # Replies are checked later by `self.answers`, and live text by its secret ticket.
+                # Other items are checked later: replies by `self.answers`, and streamed text by its secret token.
                 allowed = True
         return (
             ""
@@ -122,7 +122,7 @@ class FrameAuth:
             if self._locator.hosts(source, envelope.recipient):
                 return ""
             if envelope.kind == Kind.TELL and self._locator.precedes(source, envelope.recipient):
-                return ""  # After an upgrade, the old version's cell forwards its queued messages.
+                return ""  # Allowed: after an upgrade, the old version's cell forwards its queued messages.
             return f"{source} passes on a message of {envelope.origin or 'no cell'}, and does not host {envelope.recipient}"
         if not envelope.id.startswith(f"{source}.{frame.generation}."):
             return f"{source}#{frame.generation} sent a message of another generation"

@@ -181,7 +181,7 @@ class FrameSender:
         # The pause after sending progress or a stream part to a run, so that more items share the next frame. Only busy cells
         # outside the control node pause.
         self.gather_s = 0.0
-        self.text_gather_s = 0.0  # The pause after sending streamed text; 0 on the control node.
+        self.text_gather_s = 0.0  # The pause after sending streamed text, to batch it; 0 on the control node.
         self.is_closing = False  # Whether the cell is exiting, so that newly queued items may never be sent.
 
     def send(self, destination: str, item: Item, is_deferred: bool = False) -> None:
@@ -380,7 +380,7 @@ class FrameReceiver:
         if frame.epoch > self._locator.epoch and not all(
             self._serves(item.recipient) for item in frame.items if isinstance(item, Envelope)
         ):
-            # The sender has a newer membership. Wait for it, or these messages would bounce between the two cells.
+            # The sender has a newer list of cells. Wait for that list, or the messages would bounce between the two cells.
             await self._epochs.reached(frame.epoch, CATCH_UP_S)
         forbidden = NOTHING if peer is None else self.auth.forbidden_items(frame)
         if forbidden and peer is not None:
@@ -416,8 +416,9 @@ class FrameReceiver:
         return Ack(full=full, items=ack.items)
 
     async def _refuse_items(self, frame: Frame, peer: PeerIdentity) -> Mapping[int, str]:
-        """Wait for the next membership, in which the source may be a new member, then refuse the items that are still
-        forbidden.
+        """Refuse the items that the frame's source may not send, and return the reasons by item index.
+
+        First wait for the next update of the list of cells, since the source may have just joined.
         """
         await self._epochs.reached(max(frame.epoch, self._locator.epoch + 1), CATCH_UP_S)
         forbidden = self.auth.forbidden_items(frame)

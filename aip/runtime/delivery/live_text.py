@@ -45,7 +45,7 @@ class Passage:
         self.room_chars = chars_max
         self.pieces: list[str] = []
         self.chars = 0
-        self.readers: set[str] | None = set()  # None after the broker's final read.
+        self.readers: set[str] | None = set()  # The subscribed cells; None after the broker's final read.
 
 
 class Follower:
@@ -139,8 +139,8 @@ def is_summary(part: Any) -> bool:
 class PassageWriter:
     """Splits the text of one stream into passages: stretches of text that readers can follow live.
 
-    While an attempt may still be repeating an earlier attempt's text, readers cannot subscribe and get the text from the
-    broker. Passages then start short and double in length, so that the broker notices early if the two attempts differ.
+    While an attempt may still be repeating an earlier attempt's text, readers get the text from the broker instead of live.
+    Passages then start short and double in length, so that the broker notices early if the two attempts differ.
     """
 
     def __init__(self, live: LiveText, earlier_chars: int, limits: Limits) -> None:
@@ -154,7 +154,7 @@ class PassageWriter:
     def of(cls, live: LiveText, envelope: Envelope, limits: Limits) -> PassageWriter | None:
         """Return a writer if the stream has the `LIVE` label, else None.
 
-        A call by an agent always gets None, since it can only have inherited the label from the agent's own caller.
+        Return None for a call by an agent too: there the label is merely inherited from the message that the agent handles.
         """
         earlier = (
             "" if envelope.chain or envelope.kind != Kind.STREAM else dict(envelope.labels).get(LIVE, "")

@@ -133,10 +133,10 @@ class PeerVerifier:
         try:
             claim = _proof.decode(proof)
         except msgspec.DecodeError:
-            raise PeerNotAuthenticated("the proof of a peer cannot be read", reason="unproven") from None
+            raise PeerNotAuthenticated("a peer's identity proof is malformed", reason="unproven") from None
         key = peer_key(self._link_key, claim.peer)
         if not hmac.compare_digest(claim.mac, _proof_mac(key, self._receiver, challenge)):
-            raise PeerNotAuthenticated(f"the proof of {claim.peer} does not verify", reason="forged")
+            raise PeerNotAuthenticated(f"the identity proof of {claim.peer} does not verify", reason="forged")
         self._accept(claim.peer)
         return claim.peer
 
@@ -146,15 +146,17 @@ class PeerVerifier:
             claim = _seal.decode(seal)
         except msgspec.DecodeError:
             raise PeerNotAuthenticated(
-                f"a call of {self._receiver} through Ray without a seal is refused", reason="unproven"
+                f"a call of {self._receiver} through Ray without a seal (a MAC) is refused", reason="unproven"
             ) from None
         peer, key = claim.peer, peer_key(self._link_key, claim.peer)
         if not hmac.compare_digest(claim.mac, _seal_mac(key, self._receiver, method, payload, claim)):
-            raise PeerNotAuthenticated(f"the seal of {peer} does not verify", reason="forged")
+            raise PeerNotAuthenticated(
+                f"the seal of {peer} does not verify: the request's MAC is wrong", reason="forged"
+            )
         if not now - SEAL_AGE_S_MAX <= claim.at <= now + AHEAD_S_MAX:
             age_s = now - claim.at
             raise PeerNotAuthenticated(
-                f"the seal of {peer} is {age_s:.1f} s old, outside the time in which it is valid",
+                f"the seal (request MAC) of {peer} is {age_s:.1f} s old, outside the time in which it is valid",
                 reason="stale",
                 untimely=True,
             )
@@ -169,7 +171,7 @@ class PeerVerifier:
     def _accept(self, peer: PeerIdentity) -> None:
         if not self.is_current(peer):
             newest = self._newest[peer.name]
-            raise PeerNotAuthenticated(f"{peer} was replaced by generation {newest}", reason="stale")
+            raise PeerNotAuthenticated(f"peer {peer} was replaced by generation {newest}", reason="stale")
         if peer.name not in self._newest and len(self._newest) >= NAMES_MAX:
             del self._newest[next(iter(self._newest))]
         self._newest[peer.name] = peer.generation

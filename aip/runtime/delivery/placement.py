@@ -80,7 +80,7 @@ class Membership(msgspec.Struct, frozen=True):
 
     epoch: int
     pools: dict[str, tuple[CellRecord, ...]] = {}
-    types: dict[str, str] = {}  # agent type (with its code digest) -> pool
+    types: dict[str, str] = {}  # Maps each agent type (with its code digest) to its pool of cells.
     pins: dict[str, str] = {}  # address -> cell_id
     contained: frozenset[str] = frozenset()  # The pools whose agents all run in sandboxes.
     # For each agent type, the older versions that it replaced in an upgrade. The field's wire name is `elders`.
@@ -208,7 +208,7 @@ class Placement:
         return self.membership.types.get(type_of(address)) == pool_of(cell_id)
 
     def precedes(self, cell_id: str, address: str) -> bool:
-        """Return whether the cell runs an older version of the agent that an upgrade has replaced."""
+        """Return whether the cell runs a version of the agent at `address` that an upgrade has since replaced."""
         membership, pool = self.membership, pool_of(cell_id)
         return any(
             membership.types.get(predecessor) == pool
@@ -242,7 +242,7 @@ class Placement:
         return owner
 
     def _compute_facts(self, address: str) -> AgentFacts:
-        """Compute and cache an agent's facts. Agents with the same type and plan name share one description."""
+        """Compute and cache the attributes that policies see for an agent. Equal attributes share one `AgentFacts` instance."""
         kind, _, key = address.partition("/")
         named = name_of(key, key.partition(".")[0])
         if named not in self._named.get(kind, ()):

@@ -60,7 +60,10 @@ class PlatformTime:
         return now_s
 
     def learn(self, asked_ns: int, said_ns: int, heard_ns: int) -> None:
-        """Correct the clock offset from one round trip to the control node. The first estimate is the midpoint of the bounds."""
+        """Correct the clock offset from one round trip to the control node.
+
+        `asked_ns` and `heard_ns` are the local times of the request and the response, and `said_ns` is the control node's time.
+        """
         least, most = said_ns - heard_ns, said_ns - asked_ns
         offset = self._words[0]
         self._words[0] = min(max(offset, least), most) if offset else (least + most) // 2
@@ -88,7 +91,7 @@ def verified_time(key: bytes, question: bytes, answer: bytes) -> int:
             "the answer with the platform's time cannot be read", reason="unproven"
         ) from None
     if not hmac.compare_digest(signed.mac, _mac(key, question, signed.at_ns)):
-        raise PeerNotAuthenticated("the answer with the platform's time does not verify", reason="forged")
+        raise PeerNotAuthenticated("the response to a time request has an invalid MAC", reason="forged")
     return signed.at_ns
 
 

@@ -291,13 +291,14 @@ class Router:
                 case Reply() | Cancel() | Credit() | Claim() | Taken() | Waited() if again:
                     self.send(cell, item)
                 case _:
-                    pass  # A lost part fails its stream at the end. Progress and probes may be lost.
+                    # Not resent: a stream fails at its end if it lacks a part, and progress and probes are optional.
+                    pass
 
     def cell_ended(self, cell: str) -> None:
         """Fail the calls that a lost cell may have received, and reroute the messages that it never received or started."""
         unsent = self.frames.take_back(cell)
         if returned := self.calls.take_returned(cell):
-            # Later messages from the same senders may be in the backlog, and must stay behind these (O1).
+            # Also take the later messages for these recipients out of the backlog, so that none overtakes a returned call (O1).
             later = [
                 queued
                 for to in dict.fromkeys(e.recipient for e in returned)
@@ -404,7 +405,7 @@ class Router:
             return
         waiting = [envelope for envelope in self.stalls.release(recipient) if self._is_due(envelope, now)]
         if owner is None and waiting and self._locator.absent(recipient).retryable:
-            if self._wake is not None:  # The agent's last cell may have exited since they were sent.
+            if self._wake is not None:  # Start a cell for the recipient, whose last cell may have exited.
                 self._wake(recipient)
             self._stall(recipient, waiting)
         elif owner is None or not waiting:
@@ -486,7 +487,7 @@ class Router:
         """Fail the open calls, return the backlog to its senders, and flush the outboxes."""
         self.calls.stop()
         self.frames.is_closing = True
-        while self._paused:  # This cell will exit before the delay of these messages ends.
+        while self._paused:  # Route the delayed messages now, since this cell exits before their delay ends.
             self._route_paused()
         # The second round handles messages that the flush returns because a mailbox is full.
         for _ in range(2):

@@ -61,7 +61,7 @@ def with_arguments(
         except InvalidPayload as error:
             raise InvalidPayload(
                 f"{what}: argument {name} {error.message}",
-                hint="pass data, such as an id or a dataclass, and bind a client with functools.partial",
+                hint="pass plain data, such as an id or a dataclass; bind objects like API clients with functools.partial",
             ) from None
     bound = WithArguments(function, *args, **kwargs)
     bound.__module__ = getattr(function, "__module__", "")

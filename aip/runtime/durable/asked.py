@@ -21,8 +21,8 @@ NODE, CALLBACK = "aip.node.", "aip.callback."
 BY_HAND = "by_hand."
 # The name prefix of a step that lists the tool calls which the author's code is about to run (`unrecorded_calls.py`).
 HANDED = "handed."
-# The name prefix of a scope with one model request that is matched loosely (rule 3 of `replay.py`), so that its instructions
-# may change between attempts.
+# The name prefix of a scope whose single model request may match a record with different content (rule 3 of `replay.py`). This
+# lets the model's instructions change between attempts.
 LIKE = "like."
 MODEL_CAPABILITIES = ("chat", "chat_stream", EMBED)
 READ_IN_STEPS = (
@@ -38,7 +38,8 @@ class Repeat:
 
     tools: tuple[str, ...]
     key: str  # The key of these calls in the effect ledger.
-    has_happened: bool  # True if the code went on to call its model, so the calls were made.
+    # True if the calls were certainly made, because the code's next model request followed.
+    has_happened: bool
     was_asked_about: bool  # True if the error that ended the last attempt reported these calls as in doubt.
 
 
@@ -61,16 +62,17 @@ class Asked:
     has_code: bool = False  # True if the step runs a function of the agent's author.
     # The original exception, if a framework's tool raised. The step itself fails with an `AIPError`.
     raised: Exception | None = None
-    # Set by the recorder for a keyless effect: the interrupted effects of the same name.
+    # Set by the recorder for an effect without an explicit idempotency key: the interrupted effects of the same name.
     unsettled: Unsettled | None = None
     number: int = 0  # The number of the step, set by the recorder.
-    # If set, describes how the replay has diverged from its records. The call may then be made, but must cause no effect.
+    # How the replay has diverged from its records, if it has. This step's call is then allowed, but must cause no effect.
     diverged: str = ""
     terms: Terms | None = None  # The options of a framework's tool.
-    # Set by the recorder: this call is made again only to cancel the work of its receiver.
+    # Set by the recorder if this call is resent only so that its receiver cancels the work that it has begun.
     cancels: bool = False
     is_own: bool = False  # True if the function of this `ctx.step` is part of AIP.
-    repeat: Repeat | None = None  # Set by the recorder if this step would repeat unrecorded tool calls.
+    # Earlier tool calls without a recorded outcome, which this step would repeat.
+    repeat: Repeat | None = None
     event: str = ""  # The name of the outside event that this step claims.
 
     @property
@@ -110,7 +112,8 @@ def identity_of(asked: Asked, is_explicit: bool = False) -> Identity:
         if kind == "step"
         else digest
     )
-    is_loose &= not is_explicit or family == "step sleep"  # A code update may change the duration of a sleep.
+    # Under `aip/v2` only a sleep may match a record inexactly, since a code update may change its duration.
+    is_loose &= not is_explicit or family == "step sleep"
     is_single = scope.single and kind not in ACTS
     if is_single and family.startswith(LIKE):
         return Identity(kind, family, known_by, origin, True, False, (name, digest))

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from ..transcripts.trace_context import WAIT_CODES, TraceContext
 from ..transcripts.transcript import Step, Transcript, Work
 
-# Holds a tracer factory after OpenTelemetry's SDK is imported.
+# Empty until OpenTelemetry's SDK is imported; then it holds the one factory that creates each attempt's tracer.
 TRACERS: list[Callable[[AttemptTrace], Any]] = []
 
 
@@ -17,7 +17,7 @@ class Position(NamedTuple):
     """How far the execution of a capability, or of a step's function, has progressed."""
 
     step: int  # The number of the step, or 0 for the capability's own code.
-    attempt: int  # The number of the attempt that first reached this point.
+    attempt: int  # The number of the attempt that first got this far in the code.
     at_s: float  # The time of the last record before this point.
 
 

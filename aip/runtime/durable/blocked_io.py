@@ -47,7 +47,7 @@ _PATHS = {  # For each audit event, the indexes of the arguments that are paths 
 _EVENTS = frozenset({*_ALWAYS, *_PATHS, "socket.__new__"})
 _CONNECTS = re.compile("connect|send|open|endpoint|makeSocket|createSocket")
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
-# These modules probe the machine, and carry on if the probe fails.
+# I/O by these modules is not reported: they only inspect the machine, and carry on if that fails.
 _PROBING = ("importlib._bootstrap", "importlib._bootstrap_external", "platform", "uuid", "ctypes.util")
 # These modules only forward a call to a thread or a wrapped function, so I/O inside them is attributed to their caller.
 _PASSING_ON = ("aip.runtime.executor", "aip.runtime.turns.context_propagation", "aip.runtime.turns.backstop")
@@ -110,7 +110,7 @@ def _attempt(event: str, arguments: tuple[Any, ...], watch: Watch) -> str:
         return _ALWAYS[event]
     if event == "open" and not arguments[2] & _WRITES:
         return ""
-    # Paths relative to a directory descriptor come from `shutil.rmtree`, whose own event has the full path.
+    # Skip removals relative to a directory descriptor. `shutil.rmtree` makes them, and its own audit event has the full path.
     if event in ("os.remove", "os.rmdir") and arguments[1] not in (None, -1):
         return ""
     for raw_path in (arguments[at] for at in _PATHS[event] if not isinstance(arguments[at], int)):

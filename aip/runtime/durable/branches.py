@@ -35,7 +35,8 @@ from .turn_keys import Progress, Send, TurnKeys
 
 # A parent task sees its child finish after three loop iterations, plus one for each nested `gather`.
 QUIET_TICKS = 5
-TICKS_MAX = 1_000  # Bounds the wait, so that code that keeps starting tasks cannot delay its steps forever.
+# The most loop iterations to wait for tasks to block, since code may start tasks endlessly.
+TICKS_MAX = 1_000
 UNREAD_MAX = 16
 
 # A function that waits for a timer, given its origin, name and delay in seconds.
@@ -58,7 +59,7 @@ class _Tree:
     is_effect: bool = False
     counts: Counter[tuple[Any, ...]] = field(default_factory=Counter)
     tasks: dict[asyncio.Task[Any], _Branch] = field(default_factory=dict)
-    others: int = 0  # The number of the author's tasks and timers, excluding the first task.
+    others: int = 0  # The number of extra tasks and timers that the agent's code has started in this tree.
     failed: list[tuple[asyncio.Task[Any], tuple[int, ...]]] = field(default_factory=list)
     progress: Progress = field(default_factory=Progress)
 
@@ -70,7 +71,7 @@ class _Branch:
     born: tuple[int, ...] = ()
     handles: tuple[str, ...] = ()
     is_authors: bool = False
-    # True if a thread is waiting for this task, and another branch is in turn waiting for that thread.
+    # True if another thread started this task. That thread waits for the task, and some other task waits for the thread.
     is_of_thread: bool = False
     is_in_step: bool = False
     is_asleep: bool = False
@@ -107,7 +108,8 @@ class Branches:
         self._first_new_place = 0
         self.is_past_records = False
         self.work = ""
-        self._places: dict[int, float] = {}  # Record positions of outcomes not yet delivered, by step serial.
+        # The journal position of each undelivered outcome, by step serial.
+        self._places: dict[int, float] = {}
         self._refusals: dict[str | None, AIPError] = {}
         # Set if a recorded result cannot be decoded. It stops the work even if the code catches it.
         self._misfit: StepsDiverged | None = None
@@ -169,7 +171,7 @@ class Branches:
         tree, frames, rules = branch.tree, self._asking_frames(sys._getframe(1)), self.keys.rules
         self._serial += 1
         self.activity += 1
-        if not is_timer:  # Timers are not counted as progress, since their number depends on timing.
+        if not is_timer:  # Count steps but not timers, since the number of timers varies between attempts.
             tree.progress.moves()
             tree.progress.asked += 1
             tree.progress.has_part = False
@@ -247,7 +249,7 @@ class Branches:
         self._cancel_rest([*self._top.tasks], QUIET_TICKS)
 
     def _cancel_rest(self, tasks: list[asyncio.Task[Any]], ticks: int) -> None:
-        """Cancel the tasks that the capability's own cancellation has not reached."""
+        """After `ticks` loop iterations, cancel the `tasks` that were not already cancelled along with the capability."""
         self.activity += 1
         if ticks:
             asyncio.get_running_loop().call_soon(self._cancel_rest, tasks, ticks - 1)
@@ -257,7 +259,7 @@ class Branches:
                 task.cancel()
 
     async def unwound(self) -> None:
-        """Wait for the `finally` blocks of the other branches, after the cancelled capability has ended."""
+        """Wait for the work's other cancelled tasks to run their `finally` blocks, after the cancelled capability has ended."""
         assert self._task is not None
         self._task.uncancel()
         if unwinding := [task for task in self._top.tasks if task is not self._task and task.cancelling()]:
@@ -412,7 +414,7 @@ class Branches:
             quiet = quiet + 1 if self.activity == before else 0
             if quiet == QUIET_TICKS:
                 break
-        # Flush the state, since the work may be suspended next.
+        # Record the pending changes to the agent's state, since the work may be suspended next.
         if inspects and self._state is not None and self.wait is not None:
             with contextlib.suppress(AIPError):
                 self._state.flush()
@@ -485,7 +487,7 @@ def _enter(branch: _Branch, task: asyncio.Task[Any] | None) -> None:
 
 
 class _Timer:
-    """A replacement for `asyncio.TimerHandle` that the recorder fires. asyncio's own functions call only its `cancel`."""
+    """A timer that the recorder fires instead of the event loop. It mimics `asyncio.TimerHandle` only as far as `cancel`."""
 
     def __init__(self, branch: _Branch, name: str, delay_s: float, callback: Action) -> None:
         owner, loop = branch.tree.owner, asyncio.get_running_loop()
@@ -501,7 +503,8 @@ class _Timer:
         assert wait is not None
         try:
             await wait(origin, name, delay_s)
-        except AIPError:  # The attempt has ended, so the timers of its cleanup code run on the event loop.
+        # The attempt has ended and records no more timers, so use an ordinary event loop timer.
+        except AIPError:
             self.hand_to_loop()
         else:
             self._leave()

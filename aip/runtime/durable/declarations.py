@@ -82,7 +82,7 @@ def guard_attributes(kind: Any, is_durable_code: Callable[[object], bool]) -> No
                 f"{callers_line()}: durable code uses self.{name}, which other messages may change before its replay",
                 hint=DECLARE_STATE,
             )
-            # A library may just be probing the agent, so only an access by the author's code stops the work.
+            # Only an access by the author's code stops the work: a library may merely be inspecting the agent.
             is_meant = is_authors(user, type(agent).__module__.partition(".")[0])
             raise current_turn().keys.broken(error) if is_meant else error
 

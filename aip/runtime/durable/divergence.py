@@ -58,9 +58,9 @@ class Divergence:
             level = level.lane.parent
 
     def _check_input(self, records: Records, recorded: Step, asked: Asked) -> None:
-        """Stop a framework run whose input differs from the recorded input.
+        """Raise `StepsDiverged` for an agent framework's run whose input, in `asked`, differs from the `recorded` input.
 
-        Under `aip/v1` the run is stopped only if its last message is duplicated.
+        Under `aip/v1` raise only if the last two input messages are equal.
         """
         before, last = [None, None, *codec.decode(asked.payload).get("messages", ())][-2:]
         if records.is_explicit or before == last:

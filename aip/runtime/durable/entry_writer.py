@@ -80,8 +80,8 @@ class EntryWriter:
             base = self.request if is_chat and self.request.step < begun.number else Request()
             added = request.added_to(base)
             begun = msgspec.structs.replace(begun, request=self.refs.shortened(added) if self.refs else added)
-            # Later model requests are stored as differences from `self.request`. A failed request cannot serve as that base,
-            # since a retry may change it.
+            # Later chat requests are stored as differences from `self.request`. Only an answered request may become that base,
+            # since a retry may change a failed request.
             if is_chat and is_answered:
                 self.request = request
         _, written = self.write_in(slot.lane, begun)

@@ -53,7 +53,8 @@ class EventClaims:
 
     def recover(self, transcript: Transcript) -> None:
         """Abandon the claims whose events earlier attempts did not consume, and keep the replay from delivering these events."""
-        received = set()  # A retry that drops a wait may reuse that wait's key for a new wait.
+        # The waits that got their event. They are not abandoned, even if a discarded wait had the same key.
+        received = set()
         for step in transcript.steps.values():
             if (wait := _wait_of(step)) is None:
                 continue

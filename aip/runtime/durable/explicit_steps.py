@@ -40,7 +40,7 @@ class Keys(Protocol):
 class ExplicitSteps:
     def __init__(self, keys: Keys) -> None:
         self._keys = keys
-        # Used only in non-durable work. In durable work the recorder tracks these keys.
+        # The idempotency keys derived for effects and calls that have none. Durable work uses the recorder's set instead.
         self._keyless = KeylessKeys(keys.key)
         # The action of each keyless effect that is running or may have taken effect, by key.
         self._open: dict[str, Any] = {}

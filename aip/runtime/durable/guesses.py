@@ -12,7 +12,8 @@ from ..current_turn import current_turn
 from .introspection import is_authors, module_of, waiting_frames
 from .rules import where
 
-VARIABLE = "AIP_GUESSES_FILE"  # This variable names the output file, which gets one JSON array per finding.
+# The environment variable that names the output file: one JSON array per finding.
+VARIABLE = "AIP_GUESSES_FILE"
 
 GIVE_A_KEY = "give it key=ctx.key(…): one key for all tries, and another for each effect that is to happen"
 GIVE_ARGUMENTS = "name the function, and pass its values as arguments"

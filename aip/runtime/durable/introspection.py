@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 if TYPE_CHECKING:
     import ast
 
-CODE_BYTES = 8  # The length of each half of a fingerprint: one identifies the code, the other its values.
+# A function's fingerprint is two digests of this length: of its code, and of the values that it uses.
+CODE_BYTES = 8
 FILES_MAX = 64  # The maximum number of files whose syntax trees are cached.
 CODES_MAX = 4_096  # The maximum number of functions whose analysis is cached.
 PARSES_MAX = 10
@@ -154,7 +155,7 @@ def guarded_lines(function: CodeType, file: str) -> list[tuple[range, set[str]]]
             named = [item.context_expr for item in node.items]
         else:
             continue
-        # A block that starts above the function encloses only its definition, not the call.
+        # Skip a `try` or `with` block that starts above `function`: it encloses the definition, and catches nothing in a call.
         if node.lineno >= function.co_firstlineno:
             names = {
                 getattr(part, "attr", getattr(part, "id", "")) for expr in named for part in ast.walk(expr)
@@ -171,7 +172,7 @@ def waiting_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
     awaited: Any = task.get_coro()
     while awaited is not None:
         if type(awaited).__name__ in ("async_generator_asend", "async_generator_athrow", "coroutine_wrapper"):
-            # These wrappers do not expose their generator as an attribute.
+            # These interpreter objects wrap a generator or coroutine, which only the garbage collector can reveal.
             awaited = gc.get_referents(awaited)[0]
         prefix = "cr" if hasattr(awaited, "cr_frame") else "ag"
         if (frame := getattr(awaited, f"{prefix}_frame", None)) is not None:

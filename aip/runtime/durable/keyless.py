@@ -40,7 +40,7 @@ class KeylessKeys:
         self._taken: Counter[str] = Counter()
 
     def covers(self, key: str) -> bool:
-        """Return whether this work derived the key, rather than inheriting it from its caller's keyless call."""
+        """Return whether this work derived `key` for an effect or call that had none. A key inherited from a caller is not."""
         return key.startswith(self._prefix) and _KEYLESS.search(key) is not None
 
     def is_taken(self, key: str) -> bool:
@@ -83,6 +83,6 @@ def key_within(work_key: str, parts: Sequence[object]) -> str:
             hint="name the effect by an id, as in ctx.key(invoice.id)",
         )
     text = "/".join(quote(str(part), safe="", errors="backslashreplace") for part in parts)
-    # AIP's own key markers must not appear in the key.
+    # Hash a text that is too long, or that contains "aip" and so could imitate a reserved key suffix such as `KEYLESS`.
     is_plain = len(text) <= PARTS_CHARS_MAX and "aip" not in text
     return f"{work_key}:key:{text if is_plain else '#' + hashlib.sha256(text.encode()).hexdigest()[:32]}"

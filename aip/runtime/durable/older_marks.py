@@ -1,4 +1,4 @@
-"""Rebuilds a call's arguments as older releases sent them: without the notice of omitted chat turns, and equal files merged.
+"""Rebuilds a call's arguments as older releases sent them: without duplicate files, and without the omitted-turns notice.
 
 A step is matched to its record by the digest of its arguments, so work that an older release recorded needs this form.
 """
@@ -12,7 +12,7 @@ GAP = "[Earlier turns of this conversation are not shown.]\n\n"
 
 
 def unmarked(capability: str, payload: bytes) -> bytes:
-    """Return the arguments in their older form, or b"" if the call has no older form."""
+    """Return the arguments in `payload` as older AIP releases sent them, or b"" if there is nothing to convert."""
     if capability != "attach" and GAP.encode() not in payload:
         return b""
     match codec.decode(payload):

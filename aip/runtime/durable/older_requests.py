@@ -1,7 +1,7 @@
 """Converts a model request to the forms in which earlier releases recorded it. Pure.
 
-A graph's request is matched by its digest. Work that waited across an upgrade sends more than its record contains: the tools
-that list documents and open pages, untruncated descriptions and errors, and notes about pictures.
+A graph's model request is matched to its record by digest. After an AIP upgrade, the same request has additions that its record
+lacks: the tools `list_documents` and `open_page`, untruncated descriptions and errors, and notes about pictures.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def _with_cuts(payload: bytes) -> bytes:
 
 
 def _without_pages(payload: bytes) -> bytes:
-    """Return the request without the tools that list documents and open pages; b"" if it has none."""
+    """Return the model request without the tools `list_documents` and `open_page`; b"" if it does not offer them."""
     if b"open_page" not in payload:
         return b""
     match codec.decode(payload):
@@ -68,8 +68,7 @@ def _older_tool(tool: Any) -> Any:
                 "parameters": {"properties": dict(properties)} as schema,
             } as function
         } if name.endswith(_SEARCH) and "file" in properties:
-            # Drop the search tool for linked files, which older releases did not offer. It is recognised by its lack of
-            # `limit`.
+            # A search tool without a `limit` parameter searches linked files. Older releases did not offer it, so drop it.
             if "limit" not in properties:
                 return None
             schema = {

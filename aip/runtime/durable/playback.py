@@ -70,7 +70,7 @@ class Player:
     def __init__(
         self, steps: list[Mapping[str, Any]], is_live: Callable[[Asked], bool], is_older: bool = False
     ) -> None:
-        self.is_older = is_older  # Has the same meaning as `Recorder.is_older`.
+        self.is_older = is_older  # True if the transcript's release did not record frameworks' inner steps.
         self.ran_methods_in_place = not any(METHOD_CALL in (step.get("key") or "") for step in steps)
         self.differences: list[str] = []
         self.blocked: list[str] = []  # The I/O that the code tried directly, as reported by `blocked_io.py`.
@@ -186,7 +186,7 @@ def _outcome(step: Mapping[str, Any]) -> Any:
             ErrorRecord(error["code"], error["message"], False, error["hint"], error["details"])
         )
     if step["state"] != "succeeded":
-        raise NotReplayed(f"step {step['number']} ({step['name']}) has no answer on record")
+        raise NotReplayed(f"step {step['number']} ({step['name']}) has no recorded answer to replay")
     return {TYPED: step["typed"]} if step.get("typed") else step["result"]
 
 

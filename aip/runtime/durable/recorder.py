@@ -155,19 +155,19 @@ class Recorder:
         self._keyless = KeylessKeys(turn.idempotency_key)
         self._groups = CallGroups()
         self._event_claims = EventClaims(release_events)
-        # The open waits for events.
+        # The steps that are waiting for an outside event, each with its request and its asyncio task.
         self._event_waits: dict[Slot, tuple[Asked, asyncio.Task[Any] | None]] = {}
         self._sequencer = Sequencer(turn)
         self._catching_up = asyncio.Lock()
         self._is_effect = False
         self._has_succeeded = False
-        # True once a step of this attempt has begun with at least `RENEWED_BEFORE_S` left.
+        # True once a step has begun with at least `RENEWED_BEFORE_S` seconds of the attempt's time limit left.
         self._had_time = False
         self._noted: asyncio.Future[None] | None = None
-        # True once the attempt has let all its tasks run until they block, before running its first step function.
+        # True once the attempt has waited for all its tasks to block. It does so once, before a step function first runs.
         self._has_settled = False
-        self._cancel_place = 0.0  # The record position of the cancellation; 0 until the code is cancelled.
-        self._has_cleaned_up = False  # True if a side effect has run since the cancellation.
+        self._cancel_place = 0.0  # The journal position at which the work was cancelled; 0 if it was not.
+        self._has_cleaned_up = False  # True if a side effect has run since the work was cancelled.
         self.has_records = False
         # True if the work began in an older release, which did not record the handoffs, nodes and nested calls of frameworks.
         self.is_older = False
@@ -198,8 +198,8 @@ class Recorder:
         envelope, person = turn.envelope, claims.person
         labels = dict(envelope.labels)
         name = labels.get("attempt", "")
-        # Include the attempt's name without its number, which identifies the task and its item. The idempotency key is not
-        # enough: a plan may give the same key to all voters of a task, and to a manual retry.
+        # The label `attempt`, minus its trailing number, identifies the plan's task and item. The work's id needs it, since a
+        # plan may give the same idempotency key to all voters of a task, and to a manual retry.
         of_whom = envelope.tenant, person, turn.run, name.rpartition(".")[0]
         id = work_id(
             *of_whom, party(turn.agent), envelope.capability, turn.idempotency_key, sent or envelope.payload
@@ -228,15 +228,15 @@ class Recorder:
         has_begun = len(entries) == 1 and entries[0] == first
         before = Transcript(() if has_begun else map(decode_entry, entries))
         last, recorder._unrecorded = before.outcome, UnrecordedCalls(before)
-        # A run starts another attempt after a successful one only if it has rejected the answer (R9).
+        # If the last attempt succeeded and the run still starts a new attempt, the run has rejected the answer (R9).
         is_rejected = (
             last and last.state == "succeeded" and not envelope.chain and before.attempts[-1].name != name
         )
         is_retry = bool(is_rejected or (last and last.state == "failed"))
         if not before.attempts or before.attempts[0].arguments == arguments:
             recorder._writer.refs = refs
-        # A retry discards the outcomes that led to the failure, unless the cause was an outage. The earlier model answers are
-        # then still valid, and already paid for.
+        # A retry discards the outcomes that led to the failure. After an outage it discards nothing, since the recorded model
+        # answers are still valid, and already paid for.
         drops = is_retry and not (last and last.error and outside_cause(last.error))
         if before.attempts:
             begun = msgspec.structs.replace(begun, at_s=clock(), arguments=None, is_retry=drops)
@@ -278,7 +278,8 @@ class Recorder:
             return False
         if not (place := records.timers.get(CANCELLED, 0)):
             place = self._writer.count
-            with contextlib.suppress(AIPError):  # The next step raises this write error.
+            # If the write fails, the writer raises the error again at the next step.
+            with contextlib.suppress(AIPError):
                 self._writer.write(TimerFired("", CANCELLED, ()))
         code.cancel(place)
         self.trace.advance(0, place)
@@ -301,7 +302,7 @@ class Recorder:
         self._divergence.check_complete(self._lanes.values())
 
     def note_ungoverned(self, entry: Ungoverned) -> None:
-        """Record a request that bypassed the guard."""
+        """Add a transcript entry for a request that the agent's code made without passing through the guard."""
         self._writer.write(entry)
 
     def halt(self) -> None:
@@ -331,7 +332,7 @@ class Recorder:
         has_unwound = self.is_cancelled and (state == "failed" or isinstance(error, Cancelled))
         if error is None or has_unwound:
             self._cancel_event_waits()
-        # If no cleanup with side effects has run, a retry may discard the cancellation's records and continue the work.
+        # The work was cancelled, but its cleanup had no side effect. So let a retry discard the cancellation and continue.
         if self._cancel_place and not self._has_cleaned_up and state != "waiting":
             again = (*again, self._cancel_place, *range(int(self._cancel_place), self._writer.count))
         self._has_succeeded = error is None
@@ -358,7 +359,7 @@ class Recorder:
                 task.cancel()
             written = None
             if slot.begun is not None and slot.is_written and slot.cancelled_s is None:
-                # If this write fails, so does the write of the attempt's outcome, and the event is not released.
+                # A write error is safe to ignore: the attempt's outcome then cannot be written either, so no event is released.
                 with contextlib.suppress(AIPError):
                     _, written = self._writer.write_in(slot.lane, StepCancelled(slot.begun.number, 0))
             self._event_claims.abandon(EventWait(asked.event, (slot.begun or asked).key), written)
@@ -370,7 +371,7 @@ class Recorder:
             failed = [(event, event.error) for event in lane.events if event.error is not None]
             raised = lane.parent and lane.parent.error if error is self._turn.stopped else error
             if isinstance(raised, ENDS_THE_ATTEMPT):
-                # The code re-raised this error, so a retry that replayed it would fail again.
+                # Discard the step error that the code re-raised, or a retry would replay that error and fail again.
                 places += [
                     event.place
                     for event, failure in failed
@@ -403,12 +404,13 @@ class Recorder:
 
         `make` executes the step, given its target and key. `check` raises if a replay is forbidden.
         """
-        if self._has_succeeded:  # This task has outlived its turn, so no attempt would replay the step.
+        # The work has already succeeded and is never replayed, so run the step unrecorded.
+        if self._has_succeeded:
             if asked.event:
                 raise Cancelled("the work has ended, so it cannot wait for further events")
             return await make(asked.target, asked.key)
         began_s = self._clock()
-        # Through this hook, `check_replay` sees each result first.
+        # The test helper `check_replay` sets the hook `watch`, to see each step's result before the code does.
         if watch := vars(self._steps).get("watch"):
             make = functools.partial(watch, asked, make)
         if asked.event:
@@ -424,7 +426,7 @@ class Recorder:
                 if ended is not None:
                     return await self._outcome(slot, asked, ended)
                 if asked.has_code and self.state.notes and not self._has_settled:
-                    await self._code.settle()  # The other branches may still replay changes of state.
+                    await self._code.settle()  # Let the other tasks replay their state changes first.
                     self._has_settled = True
                 was_cut_off = slot.record is not None and not slot.place
                 if self.has_records and (asked.is_of_framework or (was_cut_off and _is_in_framework(slot))):
@@ -449,7 +451,7 @@ class Recorder:
                 raise
 
     async def _catch_up(self, slot: Slot) -> None:
-        """Wait until other steps' functions have replayed their changes to the framework context that `slot` shares with them."""
+        """Wait until other steps have replayed their changes to the agent framework's context object, which `slot` also uses."""
 
         def is_behind(other: Slot) -> bool:
             if not other.has_code or other.begun is None or other.state in ("replayed", "parked", "ready"):
@@ -458,13 +460,13 @@ class Recorder:
             return records is not None and records.is_behind
 
         def is_awaited() -> bool:
-            # Also wait for records inside an unfinished step that a thread has not requested again yet.
+            # A new step also waits for interrupted steps with inner records, which a thread may not have requested again yet.
             return not slot.place and self._records[""].is_behind_below
 
-        # A function that still has records to replay must not wait: its inner steps are replayed only when it runs.
+        # A step whose own function has records left to replay must not wait, since only running it replays those records.
         if not is_behind(slot):
-            # The lock keeps waiting calls in order. A call with a recorded outcome skips the lock, since the lock's holder may
-            # be waiting for that call.
+            # The lock makes the waiting steps resume in order. A step with a recorded outcome skips the lock, or it could
+            # deadlock with a lock holder that waits for this step.
             async with contextlib.nullcontext() if slot.place else self._catching_up:
                 await self._sequencer.outlast_replays(is_behind, is_awaited)
         self._code.behind = self._records[""].functions_behind
@@ -532,8 +534,8 @@ class Recorder:
                 else f"{'.'.join(map(str, asked.origin.branch))} {asked.name}"
             )
             if slot.timer == "wake":
-                # Add the sleep's start to the events, so that a retry can discard the record of its end too. A retry that skips
-                # the sleep would never reach that record.
+                # Track the sleep's start as an event, so that a retry that discards the sleep also discards the record of its
+                # end. Otherwise the replay would wait for a record that the code never requests.
                 lane.events.append(slot.start)
             slot.place = lane.records.timers.pop(name, 0)
             if slot.place:
@@ -602,9 +604,9 @@ class Recorder:
             yield slot
         except asyncio.CancelledError:
             if slot.timer in ("sleep", "wake") and not self._writer.is_closed:
-                # A cancelled sleep has no journal entry, but its task may react to the cancellation, so track it as an event. A
-                # retry discards events by position. The fraction makes the position unique even in a replay, where `count` does
-                # not grow.
+                # Track the cancelled sleep as an event, since its task may react to the cancellation. Each event needs a unique
+                # position, but a cancelled sleep has no journal entry. So use a fraction below `count`, which stays constant
+                # during a replay.
                 place = self._writer.count - 1 / (2 + len(slot.lane.events))
                 slot.lane.events.append(Event(identity, place=place, is_setback=True, is_cancellation=True))
             slot.given = 0
@@ -691,7 +693,7 @@ class Recorder:
                 _note_act(slot)
                 await asyncio.shield(self._writer.write_begun(slot, asked))
             elif slot.asked.family == "step aip.checkpoint" and self._noted is not None:
-                # The state must not be saved before the records of its changes are written.
+                # Before a checkpoint saves the agent's state, the records of the state changes must be in the journal.
                 await asyncio.shield(self._noted)
         except AIPError as error:
             await self._park(slot, error)
@@ -707,11 +709,11 @@ class Recorder:
             await self._catch_up(slot)
         await self._groups.enter(slot)
         if slot.record is None:
-            # Check again, since the attempt may have begun to end meanwhile.
+            # Ask the sequencer again whether the step may start, since the attempt may have begun to end during the wait.
             await self._sequencer.hold(slot)
 
     async def _unless_cancelled(self, slot: Slot, asked: Asked) -> None:
-        """During cancellation, start a step only if it is needed to reach the point at which the work was waiting."""
+        """If the work is being cancelled, block this step, unless the replay needs it to reach the interrupted wait."""
         record = slot.record
         if not self._sequencer.is_cancelling or (record and record.inner and asked.kind != "effect"):
             return
@@ -809,13 +811,13 @@ class Recorder:
         branch = slot.record.begun.branch if slot.record and has_branch else asked.origin.branch
         identity, slot.is_written, values = slot.asked, False, asked.origin.values
         if slot.record and slot.record.may_have_acted and identity.is_loose and not asked.has_code:
-            # A message or request that may have been sent is repeated unchanged: with a new id it would not be deduplicated.
+            # The earlier attempt may have sent this request. Resend the same payload, so the receiver can deduplicate it.
             asked.payload, values = slot.record.begun.request, slot.record.begun.values
         elif values is not None and asked.diverged:
             values = msgspec.structs.replace(values, live=PARTED)
         elif values is not None and slot.lane.records.unreached() is not None:
-            # A recorded side effect is still unreached. Clear the digest of the code's variables, since a later attempt would
-            # take matching variables as permission to skip that side effect.
+            # This attempt has not reached a recorded side effect. Do not record the digest of the code's variables (`live`): a
+            # later attempt with the same digest would be allowed to skip that side effect.
             values = msgspec.structs.replace(values, live=b"")
         if identity.family.startswith(f"step {NODE}"):
             self._first_runs.setdefault(_node(slot), number)
@@ -840,7 +842,7 @@ class Recorder:
         if self._writer.is_closed:
             return
         if slot.is_cut_off and asked.is_of_framework:
-            # Do not record the outcome: an inner step was cancelled, and the framework merely reacted to that.
+            # Record no outcome for this framework call: it only ended because one of its inner steps was cancelled.
             raise asyncio.CancelledError
         assert slot.begun is not None
         raised = asked.raised or error
@@ -849,7 +851,7 @@ class Recorder:
             replays = result != b"\xc0" or not (is_tool or asked.runs_framework)
         elif isinstance(error, AIPError) and self._ends_attempt(error):
             replays = _is_named(asked.origin, error)
-        # Do not replay the error of a graph's tool: a graph that resumes from its checkpoint runs the tool again.
+        # Errors are replayed, except for a graph's tool: a graph that resumes from its checkpoint must run that tool again.
         else:
             replays = asked.raised is None or not slot.lane.name.startswith("/")
         try:
@@ -897,13 +899,14 @@ class Recorder:
         """Record that the code cancelled a step, and wait until it is the code's turn to see the cancellation."""
         if self._writer.is_closed or self._turn.stopped is not None or self._turn.cell.tasks.ended:
             outer = slot.lane.parent
-            # Cancellation does not reach enclosing steps that run in a thread's event loop.
+            # Mark the enclosing steps as interrupted, since those on another thread's event loop are not cancelled.
             while outer is not None:
                 outer.is_cut_off, outer = True, outer.lane.parent
             return
         lane, is_recorded = slot.lane, slot.cancelled_s is not None
         slot.cancelled_s = None
-        with contextlib.suppress(AIPError):  # The next step raises this write error.
+        # If a write fails, the writer raises the error again at the next step.
+        with contextlib.suppress(AIPError):
             begun = slot.begun or self._numbered(slot, asked)
             self._note_cut_off(slot, begun)
             if is_recorded and not self._is_remote:
@@ -929,7 +932,7 @@ class Recorder:
             isinstance(error, DeadlineExceeded) and not self._turn.remaining_s()
         ):
             return True
-        # An exhausted budget does not end the attempt: the call definitely did not run, so the code can handle it and go on.
+        # `BudgetExceeded` is exempt from ending the attempt: the refused call did not run, so the code can safely continue.
         return (
             isinstance(error, ENDS_THE_ATTEMPT)
             and not isinstance(error, BudgetExceeded)
@@ -985,9 +988,9 @@ def _runs_each_time(step: Step) -> bool:
 
 
 def _same_replica(target: str, before: str) -> str:
-    """Return the address `before`, which an earlier attempt called, updated to the code version in the address `target`.
+    """Return the address of the replica that an earlier attempt called (`before`), but with the code version of `target`.
 
-    The call must go to the same replica, since only that replica's ledger has the effects of the earlier call (E2).
+    A repeated call must reach the same replica, since only its effect ledger lists the earlier call's effects (E2).
     """
     if plain_type(target) != plain_type(before):
         return before

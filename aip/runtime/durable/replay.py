@@ -66,21 +66,22 @@ class Identity:
     is_loose: bool = False
     is_single: bool = False
     former: tuple[str, bytes] = ("", b"")
-    older: tuple[bytes, ...] = ()  # Other digests that its record may have (`older_requests.py`).
+    older: tuple[bytes, ...] = ()  # The digests under which older AIP releases may have recorded this step.
 
 
 @dataclass(slots=True)
 class Records:
     """The unused records of one lane."""
 
-    version: str  # The type of the agent, with the digest of its code.
-    former: dict[str, list[Step]]  # Older records of all lanes, by name.
+    version: str  # The running code's version: the agent's type name with the digest of its code.
+    # The steps that older AIP releases recorded, by step name. All lanes share it.
+    former: dict[str, list[Step]]
     # Maps the position of each event that is not yet replayed (an outcome, a timer or the start of an act) to its branch.
     due: dict[float, Path] = field(default_factory=dict)
     timers: dict[str, float] = field(default_factory=dict)
-    # If true, a recorded side effect matches only a step with equal values, since any other step may be a different effect.
+    # If true, a record of a side effect is never matched inexactly: a step with other values may be a different effect.
     is_strict: bool = False
-    below: list[Records] = field(default_factory=list)  # The lanes of this lane's unfinished steps.
+    below: list[Records] = field(default_factory=list)  # The records of the steps nested in unfinished steps.
     # True if this is the lane of a function that has not yet returned to the step at which it was interrupted.
     is_cut_off: bool = False
     is_explicit: bool = False  # True if the work follows the rules of `aip/v2`.
@@ -88,16 +89,17 @@ class Records:
     _acts: dict[int, Step] = field(default_factory=dict)
     # The records that were matched to a step although their digests differ.
     _lent: dict[tuple[str, bytes, bytes], Step] = field(default_factory=dict)
-    # Records matched by rule 3 that may be wrong: the code was edited, or their values may mislead it.
+    # Inexactly matched records that may belong to another step, because the code was edited or uses a value that differs.
     _unsure: list[Step] = field(default_factory=list)
     _latest: float = 0  # The position of the latest replayed outcome.
     # The position of each branch's latest used record.
     _reached: dict[Path, float] = field(default_factory=dict)
-    # For each branch, the latest position and highest step number at which the code's variables matched the record.
+    # For each asyncio task, the last journal position and step number at which its variables equalled the recorded values.
     _agreed: dict[Path, tuple[float, int]] = field(default_factory=dict)
-    # By family, the used records that an older code version made for steps without arguments.
+    # The replayed records of steps without arguments that an older code version made, by step name (`family`).
     _by_name_alone: dict[str, Step] = field(default_factory=dict)
-    _functions: set[bytes] = field(default_factory=set)  # Digests of the functions that have requested steps.
+    # Code digests of this attempt's step-requesting functions.
+    _functions: set[bytes] = field(default_factory=set)
 
     @property
     def is_behind_below(self) -> bool:
@@ -128,7 +130,7 @@ class Records:
                 return self.use(step)
         for step in self._families[asked.family].values():
             if asked.family == "step sleep" and self._is_removed(step):
-                continue  # An equal duration does not prove that this is the same sleep.
+                continue  # Skip a sleep that a code update has removed, even if its duration is the same.
             if asked.is_single or (step.begun.branch == asked.origin.branch and _is_equal(step, asked)):
                 return self.use(step, asked)
         return None
@@ -165,7 +167,8 @@ class Records:
         if not _has_arguments_of(step, asked) or (is_used and not _is_same_item(step, asked, is_other_code)):
             return None
         if step.may_have_acted and not step.is_replayed and not is_edited and _may_mislead(step, asked):
-            return None  # A match would overwrite the record of the values that the side effect used.
+            # Refuse the match, which would overwrite the recorded values of a side effect that may have run.
+            return None
         self.use(step, asked, is_sure=False)
         if is_used:
             self._lent[asked.family, step.begun.digest, _held(step.begun.values)] = step
@@ -188,7 +191,7 @@ class Records:
         return step
 
     def ahead(self, asked: Identity) -> Step | None:
-        """Return the first record that this step's branch has not reached yet."""
+        """Return the earliest unused record that lies ahead of the replay in the asyncio task that requests `asked`, if any."""
         branch, steps = (
             asked.origin.branch,
             (step for family in self._families.values() for step in family.values()),
@@ -209,14 +212,14 @@ class Records:
         return step if step and _has_only_a_name(asked) and self.is_behind_other_code else None
 
     def lent(self, asked: Identity) -> Step | None:
-        """Return the record of the step `asked`, if another step has already taken it through an inexact match."""
+        """Return the record that exactly matches the step `asked`, if an inexact match has already given it to another step."""
         step = self._lent.get((asked.family, asked.digest, _held(asked.origin.values)))
         return step or self._lent.get((asked.family, asked.digest, b""))
 
     def unused(self, asked: Identity) -> Iterator[Step]:
         """Yield the unused records that have the same name, or the same agent and capability, as the step `asked`."""
         yield from self._families[asked.family].values()
-        # Skip older releases' records for an effect with a numbered key: a record with another key is another effect.
+        # Include records of older releases, except for an effect with a generated key: there another key means another effect.
         if not (asked.kind == "effect" and asked.origin.is_numbered):
             yield from self.former.get(asked.former[0], ())
 
@@ -241,10 +244,10 @@ class Records:
         return any(step.place in self.due and step.place > self._latest for step in older)
 
     def owed(self, before: Step | None = None) -> Step | None:
-        """Return a recorded side effect that began before the step `before` and that this attempt has not requested, if any."""
+        """Return a recorded side effect that this attempt has not requested, if any. With `before`, it must precede that step."""
         if before is not None and before.begun.values is not None and before.begun.values.live == PARTED:
-            # `before` was recorded after a divergence, with its effects forbidden. Treat it as a new step, or rerunning it
-            # after a crash would allow those effects.
+            # The step `before` was recorded while its effects were forbidden, because the replay had diverged. Treat it as a
+            # new step, so that its effects are also forbidden when it is rerun after a crash.
             before = None
         is_repeat = before is not None and before.may_have_acted and before not in self._lent.values()
         for step in (*self._acts.values(), *self._unsure):
@@ -259,7 +262,7 @@ class Records:
         return None
 
     def unreached(self) -> Step | None:
-        """Return a recorded side effect that this attempt has not reached, unless a code update has removed it."""
+        """Return a recorded side effect that this attempt has not reached, if any. Ignore those that a code update removed."""
         if self.is_explicit:
             return next(iter(self._acts.values()), None)
         for step in (*self._acts.values(), *self._unsure):
@@ -269,7 +272,7 @@ class Records:
         return None
 
     def is_unchanged(self, step: Step) -> bool:
-        """Return whether the functions that requested this recorded step are unchanged in the running code."""
+        """Return whether the source of the functions that requested the recorded `step` is the same in the current version."""
         code = step.begun.values.code if step.begun.values else b""
         return step.version == self.version or (bool(code) and _digests(code) <= self._functions)
 
@@ -309,8 +312,8 @@ class Records:
                 (record for record in replayed if self.is_explicit or record.version == self.version), None
             )
         if asked.kind not in ACTS:
-            # An agent's model request conflicts with an unused tool call that older code recorded. If that tool was renamed,
-            # the model would call it again under its new name.
+            # Report a conflict if a model request is made while an older code version's tool call is still unreplayed. The tool
+            # may have been renamed, and the model would then call it a second time under its new name.
             earlier = (step for step in edited if found is None or step.begun_place < found.begun_place)
             return next((step for step in earlier if asked.is_single and step.begun.kind == "call"), None)
         if not asked.is_loose and (same := next(self.unused(asked), None)) is not None:
@@ -351,7 +354,7 @@ def _is_same_item(step: Step, asked: Identity, is_other_code: bool) -> bool:
     then, now = step.begun.values, asked.origin.values
     if now is None or not now.held or not (now.is_in_loop or (then and then.is_in_loop)):
         return True
-    if then is None:  # Records of earlier releases have no values to compare.
+    if then is None:  # The step was recorded by an older AIP release, without digests of its variables.
         return bool(now.stable) or is_other_code
     if then.held == now.held or (then.stable and then.stable == now.stable):
         return True
@@ -503,7 +506,7 @@ def _open_setbacks(events: Sequence[Event], cause: Event | None) -> tuple[set[fl
             later = stepped if event.error and event.asked.kind in ACTS and event is not cause else acted
             if all(later.get(path, 0) < origin.serial for path in prefixes(origin.branch)):
                 free.add(event.place)
-            # Stop here: any earlier error or timeout may have caused it, so none may be discarded.
+            # A side effect followed this cancellation, and any earlier error or timeout may have led to it. So discard none.
             elif event.is_cancellation:
                 return free, event.place
     return free, 0

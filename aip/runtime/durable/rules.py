@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, cast
 if TYPE_CHECKING:
     from ..transcripts.transcript import Origin, StateRecords, StepsDiverged, Transcript, Values
 
-WHERE_CHARS_MAX = 120  # The length limit of `Values.where`.
+WHERE_CHARS_MAX = 120  # The length limit of the `file.py:12` location that is recorded with a step.
 
 Action = Callable[[], Any]
 # Runs an effect, given its idempotency key. An optional second argument replaces the effect's function (`Unsettled.check`).
@@ -63,10 +63,10 @@ class StepRules(Protocol):
         """Return the digest by which a replay identifies this function or request."""
 
     def values(self, action: Any, lines: Sequence[Line], started_by: Sequence[Line]) -> Values | None:
-        """Return the `Values` to record for a step. `started_by` are the lines that started its task."""
+        """Return the source location and value digests to record for a step. `started_by` are the lines that started its task."""
 
     def site(self, frames: Sequence[FrameType]) -> int:
-        """Return a number that identifies the step's call site, for `Origin.site`."""
+        """Return a number that identifies the place in the source from which the stack `frames` requests a step."""
 
     def handled(self, frames: Sequence[FrameType]) -> Iterable[str]:
         """Return the codes of the errors that would suspend the work, but that `frames` catch without using `ctx.handling`."""
@@ -123,7 +123,7 @@ class CallChanges(Protocol):
         """Start tracking the call's changes to the framework's context, just before the call runs."""
 
     def end(self) -> dict[str, Any]:
-        """Return the changes to store in the call's record (`adapters/recorded_call.py`)."""
+        """Return the call's changes to the framework's context, to be stored in its record (`adapters/recorded_call.py`)."""
 
     def drop(self) -> None:
         """Stop tracking changes, whether or not the call was recorded."""
@@ -139,7 +139,7 @@ class ContextRules(Protocol):
     """Tracks changes to the context objects that agent frameworks share among their tools, during one attempt."""
 
     def start(self, context: Any) -> None:
-        """Register the context of a framework run that is starting. Raise `UsageError` if the context is unsuitable."""
+        """Register the user's context object at the start of an agent framework's run. Raise `UsageError` if it is unsuitable."""
 
     def of_call(self, name: str, what: str, roots: Sequence[Any], parent: Any) -> CallChanges:
         """Return a tracker for a call's changes to the objects in `roots`. `parent` is the tracker of the enclosing call."""

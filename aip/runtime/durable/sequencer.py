@@ -51,10 +51,10 @@ LOOK_S = 0.02
 # The number of polls before the first sleep. Unless it uses threads, a replay needs no sleep to progress.
 QUICK_LOOKS = 8
 MARGIN_S = 1.0
-# An inserted entry takes less than 1/INSERTIONS of the gap between two positions, to leave room for more.
+# An entry inserted between two journal positions advances by less than 1/INSERTIONS of the gap, so that more entries fit.
 INSERTIONS = 1_000
 
-# A step is `paused` while the code handles a part of its stream, or while its error is held back until concurrent steps end.
+# The states of a step (see the module docstring). `paused` includes the time in which the code handles a part of its stream.
 SlotState = Literal["entering", "held", "replayed", "running", "paused", "ready", "parked", "doomed", "given"]
 
 
@@ -64,7 +64,7 @@ class _Loop(Protocol):
 
 
 class RecordedTurn(RunningTurn, Protocol):
-    """The interface of the turn in which an attempt runs."""
+    """The attributes that recording needs from the turn that runs an attempt at durable work."""
 
     @property
     def cell(self) -> _Loop: ...
@@ -92,14 +92,15 @@ class Lane:
     replayed: dict[float, Slot] = field(default_factory=dict)
     ready: deque[Slot] = field(default_factory=deque)
     events: list[Event] = field(default_factory=list)
-    moved: set[Path] = field(default_factory=set)  # Branches that have used the records of other branches.
+    # The tasks that replayed a step which another task recorded.
+    moved: set[Path] = field(default_factory=set)
     has_steps: bool = False
-    # The timers that fired before this lane's function made any step. They affect a replay only after its first step, so their
-    # write is deferred.
+    # The timers that fired before this function requested any step. They are written to the journal only once it requests one,
+    # since a replay does not need them otherwise.
     unwritten: list[tuple[Slot, TimerFired]] = field(default_factory=list)
     has_departed: bool = False  # True once new steps have started before the replay has finished.
     place: float = 0  # The position of the latest delivered outcome.
-    is_impatient: bool = False  # True once a branch was busy for too long; it is not waited for again.
+    is_impatient: bool = False  # True once a wait for busy code has timed out; no further wait is made.
 
     def insertion(self, index: int) -> float:
         """Return the position at which a replay should see the new journal entry `index`, or 0 for its normal position.
@@ -126,14 +127,14 @@ class Slot:
     due_s: float = 0.0
     record: Step | None = None
     begun: StepBegun | None = None
-    is_written: bool = False  # Whether `begun` is in the journal.
+    is_written: bool = False  # Whether the entry for the step's start (`begun`) is in the journal.
     place: float = 0
     given: float = 0  # The position of the delivered outcome, whether replayed or new.
     # If the recorded step was cancelled, the seconds from its start to its cancellation.
     cancelled_s: float | None = None
     has_code: bool = False
     is_of_framework: bool = False
-    is_older: bool = False  # Has the same meaning as `Recorder.is_older`.
+    is_older: bool = False  # True if the work began in a release that did not record frameworks' inner steps.
     is_cut_off: bool = False  # True if the end of the attempt cancelled one of this step's inner steps.
     inner: Lane | None = None
     error: AIPError | None = None
@@ -152,12 +153,13 @@ class Sequencer:
         self._top: Records | None = None
         self._loop = asyncio.get_running_loop()
         self._entering = 0
-        self._parked: dict[Slot, float] = {}  # The time at which each slot was parked.
+        # The time at which each step began a wait that may suspend the work.
+        self._parked: dict[Slot, float] = {}
         self._is_frozen = False  # While true, no step starts and no outcome is delivered.
         self._failed_s: float | None = None  # The time at which the capability raised.
         self._active_s = self._loop.time()
         self._changes = 0
-        self._has_given_up = False  # True once the wait for replays in other lanes has timed out.
+        self._has_given_up = False  # True once a wait for other steps to finish replaying has timed out.
         self._pump: asyncio.Task[None] | None = None
         self._changed: asyncio.Future[None] | None = None
 
@@ -189,7 +191,8 @@ class Sequencer:
             case "parked":
                 del self._parked[slot]
         slot.state = state
-        if not slot.timer or slot.place:  # A new timer, such as a heartbeat, does not count as progress.
+        # Reset the idle clock, except for unrecorded timers such as heartbeats.
+        if not slot.timer or slot.place:
             self._active_s = self._loop.time()
         self._poke()
 
@@ -203,7 +206,7 @@ class Sequencer:
     async def replay(self, slot: Slot) -> None:
         """Wait until the recorded events before `slot.place` have happened."""
         is_next = next(iter(slot.lane.records.due), 0) == slot.place and slot.cancelled_s is None
-        # Older records inside a scope have no position in the order, so they do not wait.
+        # Wait only if the record is in the replay order (`due`). Nested steps that older releases recorded are not.
         if (
             not self.is_over
             and slot.place in slot.lane.records.due
@@ -287,7 +290,7 @@ class Sequencer:
         return True
 
     async def outlast_acts(self, slot: Slot) -> None:
-        """Wait for concurrent steps with side effects, since this step's error may make the code cancel them."""
+        """Delay the error of the step in `slot` until concurrent side effects end, since the code may cancel them on an error."""
         self.move(slot, "paused")
         while not self.is_over:
             if not any(
@@ -344,7 +347,7 @@ class Sequencer:
     # The end --------------------------------------------------------------------------------------------------------
 
     async def drain(self) -> None:
-        """Let the other branches finish after the capability has raised."""
+        """Let the work's other asyncio tasks finish after the capability has raised an exception."""
         if self.lanes:
             self._failed_s = self._loop.time()
             await asyncio.wait([self._start()])
@@ -364,7 +367,7 @@ class Sequencer:
                 self._give(slot)
             elif slot.future is None or slot.future.done():
                 continue
-            # Raise an error instead of cancelling, since a sandbox or an asyncio timer waits for an answer.
+            # Raise an error instead of cancelling: sandboxed code and wrapped asyncio timers need a reply in order to continue.
             elif self._code.is_remote or slot.timer in ("sleep", "timeout"):
                 slot.future.set_exception(Cancelled("the attempt has ended"))
             else:
@@ -416,7 +419,7 @@ class Sequencer:
                 if not is_cancelled and self._each_lane(self._unstall, working):
                     continue
                 if is_cancelled or self._cancels(working, is_stalled=True):
-                    # Code in a sandbox learns of the cancellation only through this call.
+                    # This call also passes the cancellation on to code that runs in a sandbox.
                     await self._code.settle()
                     continue
                 if self._is_ending and self._is_idle(working):
@@ -459,7 +462,7 @@ class Sequencer:
         first = lane.replayed[min(lane.replayed)] if lane.replayed else None
         new = [slot for slot in lane.held if slot.record is None and not slot.timer]
         if first and first.cancelled_s is not None and not new and waited_s < first.cancelled_s + MARGIN_S:
-            # The recorded step was cancelled, so give a library's timer time to do so again.
+            # The earlier attempt cancelled this step, perhaps by a library's timeout. Wait for the code to cancel it again.
             return self._give_ready(lane)
         if (lane.parent.asked.origin.serial if lane.parent else 0) in working and not lane.is_impatient:
             if waited_s < self._limit_s(PATIENCE_S) or not (lane.held or records.due):
@@ -473,25 +476,29 @@ class Sequencer:
         )
 
     def _depart(self, lane: Lane, first: Slot | None, held: list[Slot]) -> bool:
-        """Deviate from the recorded order as little as is needed to let the code continue."""
+        """Unblock a stalled replay by deviating as little as possible from the recorded order.
+
+        Return whether a step was released.
+        """
         lane.has_departed |= bool(held)
         streams = (slot for slot in lane.replayed.values() if slot.asked.family.endswith(" stream"))
         if (stream := next((slot for slot in streams if slot.cancelled_s is None), None)) is not None:
-            return self._give(stream)  # The stream's reader made steps before the stream ended.
+            # Replay the stream early: its reader's steps were recorded before its end.
+            return self._give(stream)
         timeouts = [slot for slot in held if slot.timer == "timeout"]
         if timeouts and lane.records.is_behind_older and all(map(_was_recorded_before, lane.slots)):
             earliest = min(timeouts, key=lambda slot: slot.due_s)
-            # The older release did not record timeouts, but its attempt got further, so this timeout must have fired. Fire it
-            # now.
+            # An older AIP release, which did not record timeouts, got past this point. So this timeout must have fired then:
+            # fire it now.
             earliest.due_s, earliest.timer = 0.0, "sleep"
             return self._give(earliest)
         is_patient = self._loop.time() - self._active_s < self._limit_s(PATIENCE_S)
         if timeouts and is_patient and lane.records.is_behind_other_code:
-            # Hold the timeouts back, so that the time spent in a step that a code update added does not trigger them.
+            # Do not start the timeouts yet: a code update may have added steps, whose duration must not trigger them.
             held = [slot for slot in held if slot.timer != "timeout"]
         harmless = [slot for slot in held if slot.record is None and slot.asked.kind not in ACTS]
-        # Find the tasks that have records left to replay. Only they may start a new step, since any other task could then win a
-        # race that it originally lost.
+        # Find the tasks that have records left to replay. Only these may start a new step: another task could otherwise
+        # overtake them, and win a race that it lost in the recorded attempt.
         behind = {
             lane.records.due[at] for at in takewhile(lambda at: at not in lane.replayed, lane.records.due)
         }
@@ -517,7 +524,7 @@ class Sequencer:
             return self._give(first)
         if self._give(*(slot for slot in held if slot.record is not None), *harmless):
             return True
-        # A running or parked branch may still request the recorded side effect that is outstanding.
+        # Start no new step while a running or waiting task may yet request a recorded side effect that has not been replayed.
         may_ask = is_busy or any(slot.state == "parked" for slot in lane.slots)
         return not (may_ask and lane.records.owed()) and self._give(*held)
 
@@ -591,7 +598,7 @@ def _is_among(slot: Slot, branches: set[Path]) -> bool:
 
 
 def _was_recorded_before(slot: Slot) -> bool:
-    """Return whether `slot` is held or being replayed, and is a timeout or a kind of step that older releases also recorded."""
+    """Return whether `slot` waits on the replay, and is of a kind that older AIP releases recorded or is a timeout."""
     is_newer_kind = slot.timer in ("sleep", "wake") or slot.asked.family.startswith(("send ", "step aip."))
     return slot.state in ("held", "replayed") and not is_newer_kind
 

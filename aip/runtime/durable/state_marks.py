@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from ...errors import InvalidPayload
 from .. import codec
 
-# The maximum number of marks per agent. Beyond it, the oldest work falls back to its own last checkpoint.
+# The most pieces of work whose applied state changes an agent tracks. Beyond it, the oldest resumes from its own checkpoint.
 MARKS_MAX = 10_000
 STARTS_MAX = 64
 ID_CHARS = 16
@@ -33,22 +33,23 @@ class Mark(NamedTuple):
     number: int = 0
     place: float = 0  # The journal position of the last outcome that the code received before this change.
     steps: int = 0
-    starts_left: int = 0  # The number of agent starts left before the mark is dropped; 0 means no limit.
+    starts_left: int = 0  # How many more restarts of the agent this entry survives; 0 means no limit.
 
 
 @dataclass(slots=True, eq=False)
 class Memory:
-    """Bookkeeping for the in-memory state of one agent instance, from its start until it leaves its process."""
+    """Tracks which changes by durable work one agent instance has applied and saved, for as long as it is in memory."""
 
     id: bytes = field(default_factory=lambda: os.urandom(8))
-    marks: dict[str, Mark] = field(default_factory=dict)  # Keyed by work id.
+    marks: dict[str, Mark] = field(default_factory=dict)  # The latest applied state change, by work id.
     saves: int = 0  # Counts the states that were encoded for a checkpoint.
-    saved: int = 0  # The value of `saves` for the latest state that was sent to the store.
+    saved: int = 0  # The sequence number (see `saves`) of the last checkpoint that was sent to the store.
     declared: bytes | None = None  # The encoded checkpoint, if the agent's class has a `State`.
-    # The packed results of the state updates that the checkpoint `declared` already includes. Each is kept until its update is
-    # recorded as a step (`aip/agent/state.py`).
+    # The encoded results of state updates that are already in the checkpoint, but are not yet recorded as steps
+    # (`aip/agent/state.py`).
     updates: dict[str, Any] = field(default_factory=dict)
-    updating: asyncio.Lock | None = None  # Serialises state updates. Created once the agent uses its `State`.
+    # Makes updates of the agent's `State` run one at a time. Created lazily.
+    updating: asyncio.Lock | None = None
 
     def mark(self, work: str, mark: Mark) -> None:
         self.forget(work)
@@ -93,20 +94,20 @@ def marked(agent: object, state: Any, work: str = "") -> Any:
 
 
 def declare(agent: object, state: Any) -> None:
-    """Remember the agent's initial checkpoint, after `on_upgrade`, if its class declares a `State`."""
+    """Remember `state` as the starting agent's checkpoint, if its class declares a `State`. Call this after `on_upgrade`."""
     if getattr(agent, "State", None) is not None:
-        # Ignore a state that cannot be encoded: under `aip/v1`, `State` may be an unrelated attribute.
+        # Ignore encoding errors: under `aip/v1`, a class may have an attribute named `State` that declares no state schema.
         with contextlib.suppress(InvalidPayload):
             memory_of(agent).declared = codec.encode(state)
 
 
 def split(saved: Any) -> tuple[Any, dict[str, Any]]:
-    """Split a decoded checkpoint into its state and its marks."""
+    """Split a decoded checkpoint into the agent's state and, by work id, the latest change that this state includes."""
     return (saved[_STATE], saved[_MARKS]) if type(saved) is dict and _MARKS in saved else (saved, {})
 
 
 def restored(agent: object, saved: Any) -> Any:
-    """Load the marks of a decoded checkpoint into a starting agent, and return the checkpoint's state."""
+    """Return the state in the decoded checkpoint `saved`, and remember for `agent` which changes that state already includes."""
     state, marks = split(saved)
     if state is not saved and _UPDATES in saved:
         memory_of(agent).updates = saved[_UPDATES]

@@ -38,7 +38,7 @@ class Scope:
 
     name: str = ""
     single: bool = False
-    # Inside a `ctx.step`, the scope that encloses the outermost step, since a step's effects belong to its caller.
+    # Inside a `ctx.step`, the name of the scope from which the outermost step was called. The step's effects count there.
     around: str | None = None
 
     @property
@@ -123,9 +123,8 @@ class Code(Protocol):
     """The recorder's interface to the agent's running code. It is implemented by `Branches`, and by a proxy for sandboxes."""
 
     is_remote: bool
-    has_begun: bool  # False until the code runs, which in a sandbox is only after the sandbox has started.
-    # The number of rerun step functions that have not yet reached the point where an earlier attempt was interrupted. The
-    # recorder sets it.
+    has_begun: bool  # False until the agent's code starts running; a sandbox must start first.
+    # How many step functions are still replaying an interrupted attempt's records. The recorder sets this count.
     behind: int
 
     def origin(self, key: str | None = None, action: Any = None) -> Origin: ...
@@ -196,7 +195,7 @@ class TurnKeys:
         # with.
         self.is_explicit = is_explicit
         self._rules: StepRules | None = None
-        # A callback that is awaited when durable work has its result.
+        # An optional callback that is awaited after the durable capability returns, to save the agent's state again.
         self.at_end: Callable[[], Awaitable[None]] | None = None
         self.task = task  # The turn's main asyncio task.
         self.history = History()
@@ -205,17 +204,20 @@ class TurnKeys:
         self.refusal: AIPError | None = None  # This error ends the turn, even if the code catches it.
         # The `refusal`, if it is for breaking a rule of `aip/v2`. Once it is set, no side effect runs.
         self.misuse: AIPError | None = None
-        self.branches: Local | None = None  # The same object as `code`, in the process that runs the code.
+        # `code` with its full interface; None if the code runs in another process.
+        self.branches: Local | None = None
         self._counts: Counter[str] = Counter()
         self.functions: list[str] = []  # The framework tools that are running in this turn's context.
-        self.undecided: dict[int, asyncio.Future[Any]] = {}  # Used by `turns/call_order.py`.
-        # The task that checks whether an earlier attempt has started any tool. Concurrent tools share it.
+        # By group of tool calls, a future for the guard's verdict on the group's latest call (`turns/call_order.py`).
+        self.undecided: dict[int, asyncio.Future[Any]] = {}
+        # The task that asks the effect ledger whether an earlier attempt ran tools. Concurrent tool calls await this one task.
         self.has_begun_tools: asyncio.Task[bool | AIPError] | None = None
         self.made: set[str | None] = set()  # The keys that `next_key` has generated.
-        # The arguments to send for each tool call of a model, by key. Records keep the arguments as the model wrote them.
+        # The converted arguments of each tool call that a model requested, by idempotency key. Records keep the originals.
         self.model_calls: dict[str, dict[str, Any]] = {}
         self.code: Code | None = None  # Set only in durable work.
-        self.adapter: Any = None  # `aip.adapters.TurnLimits`, once a framework works in this turn.
+        # The turn's `aip.adapters.TurnLimits`; None until an agent framework is used.
+        self.adapter: Any = None
 
     @property
     def rules(self) -> StepRules:
@@ -291,7 +293,7 @@ class TurnKeys:
         try:
             yield
         finally:
-            with suppress(ValueError):  # A coroutine that is closed from outside ends in another context.
+            with suppress(ValueError):  # `reset` fails if the coroutine is closed from another context.
                 _HANDLED.reset(token)
 
     @contextmanager
@@ -327,7 +329,7 @@ class TurnKeys:
 
 
 async def _not_done() -> None:
-    raise UsageError("the effect was cut off before it had happened", is_not_done=True, outcome_unknown=False)
+    raise UsageError("the effect was interrupted before it ran", is_not_done=True, outcome_unknown=False)
 
 
 class StepKeys:
@@ -337,7 +339,7 @@ class StepKeys:
         # The calls that got no answer, keyed by the step's lane, family and digest (see `replay.py`). A retry of such a call
         # reuses its idempotency key.
         self.cut_off: dict[tuple[str, str, bytes], StepBegun] = {}
-        # The interrupted effects that were given no explicit key, by their lane and family (see `replay.py`).
+        # The interrupted effects that have no explicit idempotency key, by enclosing step and effect name.
         self.unsettled: defaultdict[tuple[str, str], Unsettled] = defaultdict(Unsettled)
         self._taken: set[tuple[str, str]] = set()
         self._given: dict[tuple[str, str], str] = {}
@@ -349,7 +351,7 @@ class StepKeys:
         self._given[name, proposed] = key
 
     def fresh(self, name: str, proposed: str, number: int) -> str:
-        """Return a key for the new step with this number: `proposed`, with a suffix if a recorded step has taken it."""
+        """Return the idempotency key for new step `number`: `proposed`, with a suffix if a recorded step already uses it."""
         free = f"{proposed}~{number}" if (name, proposed) in self._taken else proposed
         return self._given.setdefault((name, proposed), free)
 

@@ -27,7 +27,7 @@ from .sequencer import Lane
 
 # The maximum number of groups of consecutive equal tools in a step's name. Beyond it, each tool is listed only once.
 ORDERED_MAX = 16
-# The maximum number of consecutive calls of one tool to check, since a sandbox may claim any count.
+# The maximum number of consecutive calls of one tool to check. The count comes from the agent's code, which may be untrusted.
 CALLS_MAX = 1_000
 NAME_CHARS_MAX = 256
 
@@ -44,7 +44,8 @@ def handed_name(number: int, tools: Sequence[str]) -> str:
 
 class _Call(NamedTuple):
     tool: str
-    values: frozenset[str]  # The call's argument values, if the guard checked the call just before.
+    # The tool call's argument values; known only if the guard has just checked the call.
+    values: frozenset[str]
 
 
 class UnrecordedCalls:
@@ -54,12 +55,13 @@ class UnrecordedCalls:
         error = before.outcome.error if before.outcome else None
         self._asked_about = {str(record.details.get("key")) for record in records(error)} if error else set()
         self._handed = _handed(before)
-        self._after_tool: set[Lane] = set()  # Lanes whose latest step is a tool's call or its admission.
+        # The step sequences whose latest step calls or authorises a tool.
+        self._after_tool: set[Lane] = set()
         # For each lane, a tool that its code executed outside of any step.
         self._by_hand: dict[Lane, str] = {}
 
     def repeat(self, asked: Asked, record: Step | None) -> Repeat | None:
-        """Return the calls that the code will repeat if it gets past this step, or None."""
+        """Return the tool calls without a recorded outcome that would run again if the code continued past `asked`, or None."""
         if record is None:
             return None
         if (handed := self._handed.get(record.begun.number)) is not None:
@@ -72,7 +74,7 @@ class UnrecordedCalls:
         return Repeat(tuple(tools), key, has_happened, key in self._asked_about)
 
     def note(self, lane: Lane, asked: Asked) -> None:
-        """Track a step of this attempt, for `cannot_wait`."""
+        """Track whether the code runs a tool outside of any recorded step, which makes a later wait for approval unsafe."""
         if (tool := _marked(asked.name, BY_HAND)) and lane in self._after_tool:
             self._by_hand.setdefault(lane, tool)
         elif _is_tool(asked):
@@ -105,7 +107,7 @@ def _marked(name: str, mark: str) -> str:
 
 
 def _handed(transcript: Transcript) -> dict[int, tuple[list[str], bool]]:
-    """Find the tool calls that a `HANDED` step announced, but for which no step was recorded.
+    """Find the tool calls that the code announced in a `HANDED` step, but for which the transcript has no step of their own.
 
     Map the announcing step's number to a pair: the names of those tools, and whether the code went on to call its model.
     """
@@ -150,7 +152,7 @@ def _without_steps(handed: Step, calls: list[_Call], later: Iterable[Step]) -> t
         if begun.kind in ACTS or (begun.kind == "step" and not begun.family.startswith("step aip.")):
             for place in _places(begun, left):
                 del left[place]
-                # If this step has no outcome, the code stopped here and never made the later calls.
+                # If this step has no outcome, the earlier attempt stopped here, so the later tool calls never ran.
                 reached = place if begun.branch == branch and not step.is_replayed else reached
     return [call.tool for place, call in left.items() if place < reached], False
 

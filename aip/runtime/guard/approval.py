@@ -37,7 +37,7 @@ from ..waits import Asked, approval_in, approval_needed, combined, each
 if TYPE_CHECKING:
     from ..terms import Approval
 
-# The label that carries grants. Only a run or the broker writes it, always as the last label.
+# The envelope label that carries people's approvals of a message. Only a run or the broker writes it, always as the last label.
 APPROVED = "approved"
 CORRECTED = "corrected:"  # The prefix of `by` in a grant that carries a correction (`correction.py`).
 TOTAL = "total:"  # The prefix of `by` in a grant that carries an approved total (`totals.py`).
@@ -66,7 +66,10 @@ class Grants(tuple[Grant, ...]):
 
     @staticmethod
     def of(envelope: Envelope) -> Grants:
-        """Return the grants that a guard may rely on. Only the last label counts; nearly every message has none."""
+        """Return the approvals that the message carries.
+
+        The label `approved` is trusted only if it is the envelope's last label.
+        """
         labels = envelope.labels
         return Grants._parse(labels[-1][1]) if labels and labels[-1][0] == APPROVED else NO_GRANTS
 
@@ -80,7 +83,7 @@ class Grants(tuple[Grant, ...]):
         return Grants(Grant(digest, by) for digest, _, by in (word.partition("=") for word in text.split()))
 
     def as_labels(self) -> tuple[tuple[str, str], ...]:
-        """Return a tuple with the one envelope label that carries these grants, or an empty tuple if there are no grants."""
+        """Return these approvals as envelope labels: a tuple of one (name, value) pair, or () if there are no approvals."""
         return ((APPROVED, label(self)),) if self else ()
 
     def approvers(self, digest: str) -> tuple[str, ...]:
@@ -158,7 +161,7 @@ def _callee(envelope: Envelope) -> str:
 
 def call_digest(envelope: Envelope, text: str = "", *terms: Any) -> str:
     """Return the digest of a call. If the displayed arguments and the approvers are passed too, it identifies one approval."""
-    # Ignore the key of a client's direct call: it is optional, and unchanged when the call is repeated.
+    # Include the idempotency key only for an agent's call. A client's key is optional, and is the same when it repeats a call.
     key = envelope.idempotency_key if envelope.chain else ""
     call = (envelope.run, _callee(envelope), envelope.capability, envelope.payload, text, key, *terms)
     return hashlib.sha256(_encode(call)).hexdigest()[:DIGEST_CHARS]
@@ -208,7 +211,7 @@ def demand(
             f"{capability} needs an approval, and its arguments have {len(text)} characters: "
             f"an approver can be shown {ARGUMENTS_CHARS_MAX} at most"
         )
-    # The note precedes the arguments, so that long arguments cannot push it off the screen.
+    # The question puts `note` before the arguments, so that long arguments cannot push it off the approver's screen.
     cut = f"{len(text)} characters, of which these are the first: " if len(text) > SHOWN_CHARS_MAX else ""
     question = f"{approval.question[:400] or 'May this be done?'}{note} {agent}.{capability} with {cut}"
     needed = Asked(

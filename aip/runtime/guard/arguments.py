@@ -46,8 +46,10 @@ def _plain_scalar(value: Any) -> Any:
         return value.decode(errors="replace")
     if isinstance(value, float | Decimal | Fraction):
         if not math.isfinite(value):  # JSON would turn this into null, which looks like a missing argument.
-            raise InvalidPayload(f"a rule cannot judge the argument {value}", hint="send a finite number")
-        is_long = 2**53 <= abs(float(value)) < 2**63  # A double would lose digits.
+            raise InvalidPayload(
+                f"a policy cannot evaluate the argument {value}", hint="send a finite number"
+            )
+        is_long = 2**53 <= abs(float(value)) < 2**63  # In this range a float loses digits that an int keeps.
         return int(value) if is_long else float(value)
     return codec.as_json(value)
 

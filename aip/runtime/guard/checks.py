@@ -96,15 +96,15 @@ class Callee(NamedTuple):
     is_validated: bool = False
     schema: Any = None  # A JSON Schema with the defaults of arguments that are validated elsewhere.
     writes: bool = False
-    is_function: bool = False  # Whether this is another framework's tool, which declares nothing.
-    is_call: bool = False  # Whether the check is made in the recipient's turn.
+    is_function: bool = False  # Whether the callee is a framework's tool function, without AIP's metadata.
+    is_call: bool = False  # Whether the recipient itself is making this check, while it handles the call.
     # Whether the sender is checking the rules in advance. A condition that cannot be evaluated is then left to the recipient.
     is_preview: bool = False
     # Whether the rules have already passed, so that only the check for untrusted text remains.
     has_passed_rules: bool = False
-    # Demands an `Approval` for the call, given the rule's name.
+    # A function that raises `ApprovalNeeded` unless the call is approved. It takes an `Approval` and the requiring rule's name.
     demand: Callable[[Any, str], None] | None = None
-    # Whether a repeat with the same idempotency key resumes the call or gets its result.
+    # Whether the callee is idempotent: a call repeated with the same key resumes the first call or gets its result.
     acts_once: bool = False
     only_admits: bool = False  # Whether a framework's tool is only being admitted now, and will run later.
     recall: Recall | None = None  # The call history, for stateful rules.
@@ -130,7 +130,7 @@ class Recall(Protocol):
         """Record that the call was denied or, if `asks` is true, that it needs approval."""
 
     async def reserve(self) -> bool:
-        """Add the call to the totals. Return False if concurrent calls changed a verdict, so that it must be checked again."""
+        """Add the call to the rules' running totals. Return False if concurrent calls force the rules to be checked again."""
 
     async def succeeded(self, answer: bytes | None) -> None:
         """Record the successful call, before its caller gets the answer."""

@@ -56,7 +56,7 @@ def conversation_owner(address: str) -> str:
     """Return the `owner_name` of the person who owns an agent, or "" if the whole project shares the agent."""
     if "+" not in address:
         return ""
-    match = _OWNED.fullmatch(address.replace("=2E", "."))  # A service escapes the dots of a key.
+    match = _OWNED.fullmatch(address.replace("=2E", "."))  # A service's addresses encode "." as "=2E".
     return match[1] if match else ""
 
 

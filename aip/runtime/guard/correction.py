@@ -32,7 +32,7 @@ STAYS_OPEN = "the approval is still open: correct it differently, approve it or 
 
 
 class Correction(msgspec.Struct, frozen=True):
-    """An approver's changes to a call's arguments. Unchanged arguments bypass JSON, so bytes and secrets stay intact."""
+    """An approver's changes to a call's arguments. Only the changes are stored as JSON, so other arguments keep their types."""
 
     digest: str  # This field and the next five are copied from the approval request (`Asked`).
     call: str
@@ -165,7 +165,7 @@ def corrections(grants: Iterable[Grant]) -> Iterator[Correction]:
 
 
 def in_force(labels: Mapping[str, str]) -> list[Correction]:
-    """Return each call's last correction from the grants in `labels`.
+    """Return the latest correction that an approver made to each call's arguments, read from the approvals in `labels`.
 
     Omit a correction that the recipient refused, if the original arguments were then approved.
     """

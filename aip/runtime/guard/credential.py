@@ -117,7 +117,7 @@ class Credentials:
         self._salts = hashlib.blake2s(key=hmac.digest(key, b"aip audit salts\x01", "sha256"), digest_size=16)
         self._of_owner = Credential(Claims(owner, (OWNER_ROLE,)))
         self._verified: dict[str, Credential] = {}
-        # Keyed by the encoded claims, because as dict keys 1 and True would be equal.
+        # The cache of issued credentials. Claims are encoded in the key, since Python would treat 1 and True as equal.
         self._issued: dict[tuple[bytes, tuple[str, ...]], str] = {}
 
     def issue(self, claims: Claims, conditions: Sequence[str] = ()) -> str:
