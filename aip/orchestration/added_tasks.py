@@ -32,7 +32,10 @@ class GrowingRun(Protocol):
 
 
 def not_yet_added(run: GrowingRun, adder: TaskRun, source: bytes) -> bytes | None:
-    """Return the encoded tasks in `source` that `adder` has not added yet, or None. Raises `PlanInvalid`, `UsageError`."""
+    """Return, as JSON, the tasks in `source` that the task `adder` has not added to the run yet, or None if there are none.
+
+    Raises `PlanInvalid`, `UsageError`.
+    """
     added = {task.name: task for task in adder.added}
     new = {}
     for name, entry in added_entries(source).items():

@@ -156,7 +156,7 @@ class ArtifactStore:
         size_bytes = self.size_of(sha256)
         try:
             return self.get(ArtifactRef(sha256, size_bytes))
-        except Corrupt:  # The file may be encrypted, and so larger than its content.
+        except Corrupt:  # An encrypted file is larger than its content, so retry with the smaller size.
             return self.get(ArtifactRef(sha256, size_bytes - OVERHEAD_BYTES))
 
     def renew(self, sha256: str) -> bool:
@@ -261,7 +261,7 @@ class ArtifactStore:
         return Collected(len(gone), sum(obj.size_bytes for obj in gone))
 
     def discard(self, sha256: str, touched_before_s: float) -> bool:
-        """Delete an object that no run needs, unless a `put` has renewed it."""
+        """Delete an unneeded object, unless it was stored again after `touched_before_s`. Return whether it was deleted."""
         return self._path(sha256).stat().st_mtime <= touched_before_s and self._discard(
             sha256, touched_before_s
         )
@@ -299,9 +299,8 @@ class ArtifactStore:
     def _append(self, run: str, sign: str, refs: Iterable[ArtifactRef], note: str = "") -> None:
         path = self._refs_file(run)
         lines = "".join(f"{sign} {self._checked(ref.sha256)}\n" for ref in refs)
-        lines += (
-            f"= {note};\n" if note else ""
-        )  # The semicolon distinguishes a complete note from a torn line that a later append terminated.
+        # Only a completely written note ends in a semicolon, so readers can skip a note that a crash cut short.
+        lines += f"= {note};\n" if note else ""
         with path.open("ab+") as file:
             end = file.seek(0, os.SEEK_END)
             file.seek(max(end - 1, 0))

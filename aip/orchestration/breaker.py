@@ -5,18 +5,18 @@ window and decides whether the next call may be made; `Breakers` holds those of 
 guard. The behaviour is that of resilience4j 2 (CircuitBreakerStateMachine and its tests), without its events, its time windows
 and its states for operators.
 
-    state          lets through            may become         when
+    state          calls passed            may become         when
     CLOSED         all                     OPEN               a rate reaches its threshold
-    OPEN           none                    HALF_OPEN          its time is up: at the next call
-    HALF_OPEN      `half_open_calls`       CLOSED, OPEN       the probes have been answered, or `half_open_max_s` ends
+    OPEN           none                    HALF_OPEN          a call arrives after the wait
+    HALF_OPEN      `half_open_calls`       CLOSED, OPEN       all test calls are answered, or `half_open_max_s` ends
 
 Every state but OPEN starts a new window. OPEN keeps the window that opened it, so that people can see why.
 
-Guarantees. `try_acquire` and `record` take constant time and allocate nothing while CLOSED. At most `half_open_calls` probes are
-in flight; a permit becomes free if its call was not made (`give_back`) or if its error says nothing about the recipient
-(`ignore`). Rates are compared as integers: one failure in two is 50 %. A call that began before the circuit became half open is a
-straggler: it is no evidence of recovery, so it neither counts nor frees a permit. (In resilience4j it counts: one old failure can
-open the circuit again, and one old ignored call allows one probe too many.)
+Guarantees. `try_acquire` and `record` take constant time and allocate nothing while CLOSED. At most `half_open_calls` test
+calls (*probes*) are in flight. A probe's permit is freed if the call was not made (`give_back`), or if its error says nothing
+about the recipient (`ignore`). Rates are compared as integers: one failure in two is 50 %. A call that began before the circuit
+became half open (a *straggler*) is no evidence of recovery, so it neither counts nor frees a permit. (In resilience4j it
+counts: one old failure can reopen the circuit, and one old ignored call allows one probe too many.)
 
 Not guaranteed. Breakers of different cells share nothing. A breaker notices that time has passed only when it is called.
 `duration_s` must count from the moment when the permit was taken. Nothing is locked: one event loop owns a breaker.
@@ -51,7 +51,7 @@ STRAGGLER_SLACK_S = 0.001
 
 BREAKERS_MAX = 4_096  # The maximum number of circuits in one cell. Each takes about 1 KB.
 EVICT_SCAN_MAX = 16  # The maximum number of circuits that an eviction scans to find a closed circuit.
-CALL = 0  # `Envelope.kind` of a call, the only kind whose answer can be counted.
+CALL = 0  # The `Envelope.kind` of a call. Breakers count only calls, since other messages get no answer.
 
 # An outcome is two bits, so that a window needs one byte for each call.
 FAILED = 1
@@ -127,7 +127,7 @@ class BreakerConfig:
         own_code = error.details.get("code")
         if isinstance(own_code, str):
             families |= _prefixes(own_code)
-        # `waited` marks a timeout of a call whose recipient had to wait for a vendor, which is not the recipient's fault.
+        # A timeout with `waited` set is ignored too: the recipient was waiting for an outside service, and is not at fault.
         if not families.isdisjoint(self.ignore) or error.details.get("waited") is True:
             return Judgement.IGNORED
         return Judgement.SUCCESS if families.isdisjoint(self.record) else Judgement.FAILURE
@@ -183,7 +183,7 @@ class CircuitBreaker:
         self._slow_s = config.slow_s
         self._since = 0.0
         self.lost_at = float("-inf")  # The time of the last counted `AgentLost` failure.
-        self.due_at: float | None = None  # The time at which OPEN or HALF_OPEN expires.
+        self.due_at: float | None = None  # The time at which the current OPEN or HALF_OPEN state times out.
         self._permits = 0  # The number of test calls that may still be sent.
         self._outstanding = 0  # The number of test calls that are not answered yet.
         self._begin_window(config.window_calls)
@@ -211,7 +211,7 @@ class CircuitBreaker:
             return not due and self._permits > 0
         return due
 
-    # After a call
+    # Recording a call's outcome
 
     def give_back(self) -> None:
         """Free the permit of a call that was not made."""
@@ -264,7 +264,7 @@ class CircuitBreaker:
         if state is _S.HALF_OPEN:
             self._outstanding -= 1
         self.window.record(outcome)
-        if state is not _S.OPEN:  # A late answer is counted, but the circuit is open already.
+        if state is not _S.OPEN:  # An open circuit cannot open again, so its rates need no check.
             self._judge_rates(now)
 
     def _is_straggler(self, now: float, duration_s: float) -> bool:

@@ -6,13 +6,13 @@ tool_calls, messages, …). A unit that no account on the way to the root limits
 The `Ledger` is the authority: one per run. Cells spend from a `BudgetLease`, a part of an account that was reserved at the ledger
 in advance, so that a message costs no round trip. `BudgetCheck` charges each message to the lease of its account.
 
-    reserve ──┬─► open ──settle──► closed      what was spent is charged, the rest is free again
-    draw ─────┘   │ ▲  ──lost────► closed      all of it counts as spent, because its holder cannot report any more
-                  └─┘ report, draw again       charged as far as known; enlarged
+    reserve ──┬─► open ──settle──► closed      the reservation's spending is charged, and the rest is freed
+    draw ─────┘   │ ▲  ──lost────► closed      the whole reservation counts as spent, since its holder is gone
+                  └─┘ report, draw again       `report` charges the spending so far; `draw` enlarges the reservation
 
 For every account and unit, after every operation (`check` verifies it):
 
-    spent, reserved = its own + those of its children; a closed child's spending counts as its parent's own
+    spent, reserved = the account's own + its children's; a closed child's spending becomes its parent's own
     spent + reserved <= limit + overrun
 
 `overrun` grows only when `report` or `settle` charges more than the limit allows. That can happen because the price of a
@@ -23,7 +23,7 @@ than a limit allows. What was really spent is always charged in full. An account
 it, in any unit, until the limit is raised. Reports name the total spent so far, so a repeated or late one changes nothing. The
 same operations give the same ledger; `to_state` converts it to plain data, to compare two.
 
-Not guaranteed. The ledger does not notice that a holder is gone: its owner must call `lost`. Budget that is reserved but unused
+Not guaranteed. The ledger does not notice that a reservation's holder is gone: the caller must call `lost`. Reserved budget
 is unavailable to others. So, beyond its immediate need, no draw gets more than a quarter of what is left, and leases shrink as
 the budget runs out (guided self-scheduling: Polychronopoulos and Kuck, 1987).
 
@@ -52,9 +52,9 @@ DRAW_SHARE = 4  # Beyond what it needs at once, a draw gets at most 1/4 of what 
 
 
 LEASES_MAX = 10_000  # The maximum number of budget accounts from which one cell may spend at a time.
-LOW_WATER = 4  # A lease is enlarged when less than 1/4 of a chunk is left.
-SPENT_SHARE = 4  # A lease's chunk grows to 1/4 of what the lease has spent.
-GROWTH_MAX = 64  # A chunk grows to at most this many times its initial size.
+LOW_WATER = 4  # A lease requests more budget when less than 1/4 of its usual request (`CHUNKS`) is left.
+SPENT_SHARE = 4  # The amount that a lease requests in advance grows to 1/4 of what the lease has spent.
+GROWTH_MAX = 64  # The amount that a lease requests in advance grows to at most this multiple of `CHUNKS`.
 # A lease requests at most 1/64 of the ledger's remaining budget in advance, so that unused leases do not starve other cells.
 LEFT_SHARE = 64
 # For a unit that is not in `CHUNKS`, a lease requests this multiple of the amount currently needed.
@@ -63,7 +63,7 @@ CHUNK_OF_NEED = 4
 Amounts = Mapping[str, int]
 
 MESSAGE_COST: Amounts = {"messages": 1}
-CHUNKS: Amounts = {  # The amounts that a new lease requests in advance: enough for some seconds of work.
+CHUNKS: Amounts = {  # The budget that a cell first reserves in advance, by unit: a few seconds' worth.
     "messages": 64,
     "tool_calls": 8,
     "tokens": 20_000,
@@ -143,7 +143,7 @@ class LeaseRequest:
 
 @dataclass(frozen=True, slots=True)
 class LeaseGrant:
-    """The ledger's answer: the lease's reservation, why it was not enlarged (if it was not), and what is left."""
+    """The ledger's answer to a `LeaseRequest`. `refusal` is set if the `reservation` could not be enlarged."""
 
     reservation: Reservation
     refusal: BudgetExceeded | None
@@ -233,8 +233,8 @@ class Ledger:
         node = self._account(account)
         if node.children or node.holds:
             raise UsageError(
-                f"account {account} has {node.children} open children and {node.holds} open reservations",
-                hint="close and settle those first; `lost` settles the reservations of a holder that is gone",
+                f"cannot close the account: {account} has {node.children} open children and {node.holds} open reservations",
+                hint="close the children and settle the reservations first; call `lost` if a reservation's holder is gone",
             )
         del self._accounts[account]
         parent = self._accounts.get(parent_of(account))
@@ -294,7 +294,7 @@ class Ledger:
             into = self._open_hold(account, holder)
             hold = self._holds[into]
         for unit, amount in granted.items():
-            # Spending beyond the reservation has already been charged, and must not be charged twice.
+            # Add the new amount on top of any overspending, which is already charged and must not be charged twice.
             before = hold.outstanding(unit)
             hold.granted[unit] = max(hold.granted.get(unit, 0), hold.spent.get(unit, 0)) + amount
             for _, node in path:
@@ -302,7 +302,7 @@ class Ledger:
         return self._reservation(into, hold)
 
     def grant(self, request: LeaseRequest) -> LeaseGrant:
-        """Charge what the lease has spent, then open or enlarge its one reservation.
+        """Charge the spending reported in `request`, then open or enlarge the requesting cell's reservation on that account.
 
         The reservation exists even if nothing can be granted, because what was spent has to be counted somewhere.
         """
@@ -483,7 +483,7 @@ def _check_path(account: str) -> None:
 
 
 def _charge_path(path: Path, unit: str, spent: int, freed: int) -> None:
-    """Turn reserved into spent amounts on the whole path, and record by how much limits are exceeded."""
+    """Add `spent` to each account in `path`, subtract `freed` from its reserved amount, and record any overrun of its limit."""
     for _, node in path:
         above_before = max(0, -(node.left(unit) or 0))
         node.spent[unit] = node.spent.get(unit, 0) + spent
@@ -567,7 +567,7 @@ class BudgetLease:
 
     @property
     def has_unreported(self) -> bool:
-        """Whether the lease has no reservation, but has spending to report to the ledger or a request without an answer."""
+        """Whether the lease has spent or requested budget, but has not received a reservation from the ledger yet."""
         return not self._reservation and bool(self._asked or self._spent)
 
     @property
@@ -588,7 +588,7 @@ class BudgetLease:
         }
 
     def spent_beside(self, amounts: Amounts) -> None:
-        """Record spending of the account that bypassed this lease, so that `left_in_all` reflects it."""
+        """Lower the balance that `left_in_all` reports by `amounts`, which were spent from the account outside this lease."""
         self._beside = {unit: max(0, left - amounts.get(unit, 0)) for unit, left in self._beside.items()}
 
     def covers(self, amounts: Amounts) -> bool:
@@ -610,7 +610,7 @@ class BudgetLease:
         for unit, amount in amounts.items():
             if self._spent.get(unit, 0) - amount < self._reported.get(unit, 0):
                 raise UsageError(
-                    f"{amount} {unit} of {self.account} cannot be refunded: less was spent since the last report"
+                    f"{amount} {unit} of {self.account} cannot be refunded: it exceeds the spending since the last report"
                 )
         for unit, amount in amounts.items():
             self._spent[unit] -= amount
@@ -638,7 +638,7 @@ class BudgetLease:
             left = self._held.get(unit, 0) - amount
             if left < 0:
                 raise UsageError(
-                    f"{amount} {unit} of {self.account} were not reserved, so they cannot be freed"
+                    f"{amount} {unit} of {self.account} were not reserved with `hold`, so `unhold` cannot free them"
                 )
             if left:
                 self._held[unit] = left
@@ -646,7 +646,7 @@ class BudgetLease:
                 self._held.pop(unit, None)
 
     def charge(self, amounts: Amounts) -> None:
-        """Charge an actual price. It is never refused: above a limit the ledger records an overrun."""
+        """Charge the actual cost of finished work. This is never refused: the ledger records any excess as an overrun."""
         check_amounts(amounts)
         add(self._spent, amounts)
 
@@ -695,15 +695,14 @@ class BudgetLease:
         return grant.refusal
 
     def request_failed(self) -> None:
-        """Allow a new request, because the answer to the last one was lost or the ledger was unreachable."""
+        """Note that the pending budget request to the ledger got no answer, so that `request` may issue a new one."""
         self._drawing = False
 
     def close(self) -> LeaseReturn | None:
-        """Return the final report for the ledger.
+        """Begin to close the lease, and return its final spending report for the ledger.
 
-        The result is None if there is no reservation, a request is in flight, or an amount is held.
-
-        A held amount belongs to an unfinished call, whose holder closes the lease afterwards.
+        Return None if the lease has no reservation, if a request to the ledger is in flight, or if `hold` has set budget aside
+        for an unfinished call. In the last case, that call's owner closes the lease afterwards.
         """
         if self._drawing or not self._reservation or self._held:
             return None
@@ -716,14 +715,14 @@ class BudgetLease:
         """Reset the lease once the ledger has settled its reservation."""
         late = {unit: amount - self._reported.get(unit, 0) for unit, amount in self._spent.items()}
         self._empty()
-        add(self._spent, positive(late))  # Charges made while closing carry over to the next reservation.
+        add(self._spent, positive(late))  # Spending since the final report goes to the next reservation.
 
 
 class BudgetLeases:
     """The budget leases of one cell, by account."""
 
     def __init__(self, holder: str, chunks: Amounts = CHUNKS, runs_low: RunsLow | None = None) -> None:
-        """`runs_low` is called with an account whose lease should be enlarged soon, possibly several times."""
+        """The callback `runs_low` receives the name of an account whose leased budget is nearly used up, possibly repeatedly."""
         self._holder = holder
         self._runs_low = runs_low
         self._chunks = chunks
@@ -743,7 +742,7 @@ class BudgetLeases:
             if len(self._leases) >= LEASES_MAX:
                 raise UsageError(
                     f"this cell spends from too many accounts: the limit is {LEASES_MAX}",
-                    hint="close idle leases",
+                    hint="close the budget leases of accounts that are no longer in use",
                 )
             lease = self._leases[account] = BudgetLease(account, self._holder, self._chunks, self._runs_low)
         return lease

@@ -73,7 +73,7 @@ _HABITS = {
 }
 
 
-# The maximum number of steps in one evaluation. A step of the library takes about 0.2 us.
+# The maximum cost of evaluating one expression, in steps. One step takes the CEL library about 0.2 microseconds.
 WORK_MAX = 5_000_000
 # The maximum number of values (or 64-character pieces of text) in a result, so that it fits in a cell's memory.
 SIZE_MAX = 2_000_000
@@ -149,7 +149,9 @@ class Node:
 def parse(text: str) -> Node:
     """Parse one expression into its syntax tree. Raises `SyntaxProblem`."""
     if len(text) > EXPRESSION_CHARS_MAX:
-        raise SyntaxProblem(f"longer than {EXPRESSION_CHARS_MAX} characters", 0, "compute it in an agent")
+        raise SyntaxProblem(
+            f"the expression is longer than {EXPRESSION_CHARS_MAX} characters", 0, "compute it in an agent"
+        )
     if not text.strip():
         raise SyntaxProblem(
             "the expression between ${{ and }} is empty", 0, "to write ${{ as plain text, use $${{"
@@ -163,7 +165,9 @@ def scan_end(text: str, start: int) -> int:
     for _, sign, at in _tokens(text, start):
         if at - start > EXPRESSION_CHARS_MAX:
             raise SyntaxProblem(
-                f"longer than {EXPRESSION_CHARS_MAX} characters", start, "compute it in an agent"
+                f"the expression is longer than {EXPRESSION_CHARS_MAX} characters",
+                start,
+                "compute it in an agent",
             )
         if sign == "}" and depth == 0:
             if text.startswith("}}", at):
@@ -210,7 +214,9 @@ class _Parser:
     def _expression(self) -> Node:
         self._depth += 1
         if self._depth > NESTING_MAX:
-            raise SyntaxProblem(f"nested deeper than {NESTING_MAX}", self._tokens[self._next][2])
+            raise SyntaxProblem(
+                f"the expression is nested deeper than {NESTING_MAX} levels", self._tokens[self._next][2]
+            )
         node = self._binary(1)
         if self._accept("?"):
             yes = self._binary(1)
@@ -311,7 +317,9 @@ class _Parser:
             raise SyntaxProblem(
                 f"expected {wanted}",
                 at,
-                f"this is a reserved word: write ['{text}']" if kind == "name" else "",
+                f"this is a reserved word: to use it as a field name, write ['{text}']"
+                if kind == "name"
+                else "",
             )
         self._next += 1
         return text, at
@@ -332,7 +340,9 @@ def _node(kind: str, name: str, children: tuple[Node, ...], at: int, start: int,
     depth = 1 + max((child.depth for child in children), default=0)
     if depth > TREE_DEPTH_MAX:
         raise SyntaxProblem(
-            f"more than {TREE_DEPTH_MAX} steps in one chain", at, "split it into several tasks"
+            f"too many operations: more than {TREE_DEPTH_MAX} in one chain",
+            at,
+            "split the expression over several tasks",
         )
     return Node(kind, name, children, at, start, variable, depth)
 
@@ -351,7 +361,9 @@ def _called(target: Node | None, name: str, arguments: tuple[Node, ...], at: int
     if target is None:
         if name == "has":
             if len(arguments) != 1 or arguments[0].kind != "field":
-                raise SyntaxProblem("`has` takes exactly one field", at, "write has(item.url)")
+                raise SyntaxProblem(
+                    "invalid argument: `has` takes exactly one field", at, "write has(item.url)"
+                )
             return _node("has", name, arguments, at, at)
         if name not in FUNCTIONS:
             wrong = (
@@ -481,7 +493,7 @@ class Cost:
             raise ExpressionFailed(
                 "an integer does not fit in 64 bits",
                 self._text,
-                hint="pass the whole value on unchanged, or as a text",
+                hint="do not compute with this integer: pass it on by a plain reference, or store it as a string",
             )
         if depth > VALUE_DEPTH_MAX:
             raise ExpressionFailed(f"a value is nested deeper than {VALUE_DEPTH_MAX}", self._text)
@@ -531,7 +543,7 @@ def pattern_work(pattern: str, text_size: int) -> int:
     states = len(pattern) + 1
     for repeat in re.finditer(r"\{(\d*),?(\d*)\}", pattern):
         states *= max(1, int(repeat[1][:9] or 0), int(repeat[2][:9] or 0))
-    # Compiling even a short pattern takes 0.4 ms, or 2,000 steps.
+    # The constant covers compiling the pattern, which takes 0.4 ms (2,000 steps) even if it is short.
     return 2_000 + states + 2 * states * text_size
 
 

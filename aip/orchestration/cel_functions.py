@@ -19,7 +19,7 @@ from typing import Any
 
 from .cel import CASES, TOKEN, Node, path_of
 
-# Maps the key under which a function returns its result to the error message for a missing result.
+# The error messages for the custom CEL functions. Each returns `{key: result}`, so a missing key means that it failed.
 FAULTS = {
     "aip_number": "an operand has the wrong type, a divisor is zero, or the result is too large",
     "aip_text": "lowerAscii and upperAscii need a text",
@@ -67,7 +67,7 @@ def rewritten(text: str, tree: Node, *, is_condition: bool) -> str:
     }
 
     def is_changed(node: Node) -> bool:
-        # The rewritten `has` evaluates its operand twice, so only a cheap operand is rewritten.
+        # In a condition, `has(x)` is rewritten to treat null as missing. That evaluates x twice, so x must be cheap.
         if node.kind == "has" and is_condition:
             (place,) = node.children
             is_cheap = all(part.kind in ("field", "index") or not part.children for part in _nodes(place))

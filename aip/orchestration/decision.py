@@ -44,7 +44,8 @@ from .run_tasks import (
     TaskRun,
 )
 
-TOTALS = "totals"  # The key in `GateDecided.answer` for the totals that the approver saw.
+# The key in `GateDecided.answer` for policy totals shown to the approver, such as daily spending.
+TOTALS = "totals"
 BY_EXPIRY = "aip"  # The name recorded as the decider when a gate expires.
 # The maximum number of approvals for one task or `for_each` item, since each attempt carries all earlier approvals.
 APPROVALS_MAX = 256
@@ -73,11 +74,11 @@ class TooManyGates(Refused):
 
 
 def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str, Asked]:
-    """Return the approval requests and questions in `error` that block the attempt, by the name of the gate for each.
+    """Return the approval requests and questions in `error` that block the attempt, keyed by the task name of their gate.
 
     The result is empty if the attempt has simply failed. Compensation and `finally` tasks never wait for a person, but a task
-    that cleans up cancelled work may. Requests above the limits on their number and size are deferred to a later attempt.
-    Raises `TooManyGates` if the limit on their number blocks every request.
+    that cleans up cancelled work may. If there are too many requests, or they are too large, some are left for a later attempt.
+    Raises `TooManyGates` if this work has already asked people `APPROVALS_MAX` times.
     """
     may_wait = run.phase is Role.WORK or attempt.task.cleans is not None
     if run.ending is not None or not may_wait or attempt.task.is_lost:
@@ -90,7 +91,7 @@ def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str
         if gate and (not gate.state.terminal or (gate.gate and gate.gate.lease_last >= attempt.lease)):
             needed[gate.name] = request
         elif request.is_doubt and (attempt.task.spec.plan or (gate and gate.state is TaskState.SUCCEEDED)):
-            # Do not wait for this effect's outcome, since the next attempt would fail with the same error.
+            # Skip a request to resolve an effect's unknown outcome: even once resolved, a retry would fail in the same way.
             continue
         elif count >= APPROVALS_MAX and not request.event:
             limit = (
@@ -231,8 +232,8 @@ def wait_of(run: Run, task: TaskRun) -> Asked:
 def check_decision(run: Run, task: TaskRun, act: msg.Decide, now_s: float) -> tuple[str, bytes | None]:
     """Validate a person's decision `act` on the gate `task`. Return (the role that entitled the person, encoded data or None).
 
-    The data is the answer to a question, or else the approver's corrections to the call and the running totals that the
-    approver was shown. Raises the errors of `transitions.decide`.
+    The data is the answer to a question. For an approval, it is the approver's edits to the call's arguments, and the policy
+    totals (such as daily spending) that the approver was shown. Raises the errors of `transitions.decide`.
     """
     if act.decision not in ("approve", "deny"):
         raise UsageError(f"the decision must be approve or deny, not {act.decision!r}")
@@ -269,7 +270,7 @@ def _correction(gate: GateState) -> Correction | None:
 
 
 def _terms(gate: GateState) -> dict[str, Any]:
-    """Decode the data stored with an approval: the approver's corrections to the call, and the running totals shown to them."""
+    """Decode the data stored with an approval: the approver's edits to the arguments, and the policy totals shown to them."""
     return msgspec.json.decode(gate.answer, type=dict) if gate.answer else {}
 
 
@@ -300,9 +301,9 @@ def _sequel(asked: Asked, gate: GateState) -> Sequel:
 
 
 def _sequels(run: Run, task: TaskRun, unit: int, *more: tuple[int, int]) -> Iterator[Sequel]:
-    """Yield the outcome (grants and answers) of each decided gate of the task's unit of work `unit`.
+    """Yield the resulting approvals and answers of each decided gate that the task's unit of work `unit` has opened.
 
-    `more` holds further (task number, unit) keys. A task that cleans up cancelled work also gets that work's outcomes.
+    The gates of the (task number, unit) pairs in `more` are included. So are those of the cancelled work that `task` cleans up.
     """
     cleaned = [] if task.cleans is None else [(run.tasks[task.cleans.task].number, task.cleans.unit)]
     units = (task.number, unit), *cleaned, *more
@@ -312,9 +313,9 @@ def _sequels(run: Run, task: TaskRun, unit: int, *more: tuple[int, int]) -> Iter
 
 
 def grants_for(run: Run, task: TaskRun, unit: int) -> list[Grant]:
-    """Return the approvals that an attempt of the task's unit of work `unit` may use.
+    """Return the approvals that people have given for the task's item or voter number `unit`, or for the whole run.
 
-    Each approval is granted both in the approver's name and in the approver's role.
+    Each approval is listed once for the approver as a person, and once for the approver's role.
     """
     return [grant for sequel in _sequels(run, task, unit, RUN_WIDE) for grant in sequel.grants]
 

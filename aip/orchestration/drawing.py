@@ -87,7 +87,7 @@ def label(names: Sequence[str]) -> str:
     """Return a common label for several task names: `fetch` for fetch_0, fetch_1 and so on."""
     if len(names) == 1:
         return names[0]
-    first, last = min(names), max(names)  # All names share the prefix that these two share.
+    first, last = min(names), max(names)  # The common prefix of these two is that of all the names.
     length = next((index for index, char in enumerate(first) if char != last[index : index + 1]), len(first))
     return first[:length].rstrip("_-.0123456789") or names[0]
 
@@ -175,7 +175,7 @@ def _numbered(colours: Mapping[str, Hashable]) -> dict[str, int]:
 
 
 def points_of(needs: Edges) -> int:
-    """Return the total number of points that the graph's lines would have."""
+    """Return the number of points needed to draw the graph: each edge has one point in every column that it touches."""
     column = levels(needs)
     return sum(column[name] - column[need] + 1 for name, wanted in needs.items() for need in wanted)
 

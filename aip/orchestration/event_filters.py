@@ -5,9 +5,9 @@ text of the original request. Such a *follow-up* therefore has its own name, suc
 `message.message_changed`, and a trigger accepts it only if `events` lists that name. With `follow_ups: take`, the default of
 `aip/v1`, a trigger also accepts these unlisted follow-ups:
 
-    sender    with `follow_ups: take`
+    sender    follow-ups that are accepted
     slack     notices, such as that of a new member; never an edit or a deletion
-    github    all actions; but no edit or deletion of a post if the trigger has a `prompt`, since a model would obey it again
+    github    all, except a post's edit or deletion if the trigger has a `prompt`, since a model would act on the post again
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Filter(Protocol):
 class Fault(NamedTuple):
     message: str
     hint: str
-    is_mistake: bool  # False if the name may just be newer than AIP's lists.
+    is_mistake: bool  # True for a certain mistake; False if the event may just be newer than AIP's lists.
 
 
 def why_unwanted(trigger: Filter, event: Mapping[str, Any]) -> str:
@@ -80,7 +80,7 @@ def why_unwanted(trigger: Filter, event: Mapping[str, Any]) -> str:
         subtype, place = post.get("subtype") or None, str(post.get("channel_type"))
         if subtype in SLACK_POSTS:
             names = [f"message.{part}" for part in (SLACK_SUBSCRIPTIONS.get(place, place), subtype) if part]
-        # Require the exact name: users take `message.*` to mean posts in all kinds of channels, not edits or notices.
+        # Match edits and notices only by their exact name, since users expect `message.*` to match only new posts.
         elif f"message.{subtype}" in patterns:
             return ""
         else:
@@ -119,7 +119,7 @@ def fault_of(sender: str, pattern: str) -> Fault | None:
     if pattern.startswith((UNLISTED, *OPEN_ENDED[sender])):
         return None
     names = names_of(sender)
-    # As in `why_unwanted`, only a pattern with a dot is matched against the second part of a GitHub or Slack event name.
+    # GitHub and Slack events are named TYPE.DETAIL. As in `why_unwanted`, a pattern without a dot matches only the TYPE.
     is_detailed = sender != "stripe" and "." in pattern
     if any(
         fnmatchcase(name, pattern) for name in names if is_detailed or sender == "stripe" or "." not in name

@@ -32,10 +32,12 @@ def name_of(template: str, event: Mapping[str, Any]) -> str:
         try:
             value = part if isinstance(part, str) else part.evaluate({"event": event})
         except AIPError as error:
-            raise InvalidPayload(f"this event cannot be named: {error.message}") from None
+            raise InvalidPayload(
+                f"the webhook event cannot be named by the trigger's `delivers`: {error.message}"
+            ) from None
         if not isinstance(part, str) and (type(value) not in (str, int) or value == ""):
             raise InvalidPayload(
-                f"this event cannot be named: {part.text.strip()} is not a text or whole number"
+                f"the webhook event cannot be named by `delivers`: {part.text.strip()} is not a text or whole number"
             )
         name += str(value)
     return name

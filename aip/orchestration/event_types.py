@@ -115,7 +115,7 @@ _TABLES = {
     treasury.received_credit:created,failed,succeeded treasury.received_debit:created
     """,
 }
-# Event names with these prefixes are not checked: the sender's users choose the rest, and Stripe's thin events are not listed.
+# Event names with these prefixes are not checked: users invent such names, or (for Stripe's `v1.` and `v2.`) AIP has no list.
 OPEN_ENDED = {"github": ("repository_dispatch.",), "slack": ("/",), "stripe": ("v1.", "v2.")}
 
 

@@ -57,7 +57,7 @@ from .cel_functions import ADDED, FAULTS, rewritten
 if TYPE_CHECKING:
     from cel import Program
 
-# The cost estimate walks each value in Python, which is this many times slower than the CEL library.
+# The steps charged for measuring the size of one input value. This is done in Python, which is slower than the CEL library.
 MEASURE_STEPS = 10
 EXPRESSIONS_CACHED_MAX = 16_384  # Enough for one large plan; an entry takes about 2 KB.
 
@@ -74,7 +74,7 @@ _TEST_FIRST = "test whether it is there first: has(…) ? … : …"
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """The literal part of a path that an expression reads. `tested` is true if the path is inside `has(…)`."""
+    """A path that an expression reads, such as `tasks.a.output`, up to any computed index. `tested` means inside `has(…)`."""
 
     path: FieldPath
     at: int
@@ -109,7 +109,7 @@ class Expression:
     ) -> None:
         """`roots` lists the top-level names that the expression may read: by default those of a plan, or any if None.
 
-        With `is_condition`, numbers and nulls follow the rules for conditions on arguments (`cel_functions.py`).
+        With `is_condition`, numbers are exact decimals and `has` treats null as missing (`cel_functions.py`).
         """
         self._is_condition = is_condition
         self.text = text
@@ -216,7 +216,7 @@ class Expression:
             raise ExpressionFailed(fault, self.text) from None
         for reference in self.references:
             if not reference.tested and isinstance(error, KeyError):
-                # If this reference is the missing one, `_look_up` raises a more precise error that names its path.
+                # Look up each path again only for its error: `_look_up` raises one that names the missing path.
                 self._look_up(scope, reference)
         text, hint = str(error).strip("'\""), ""
         match error:
@@ -318,7 +318,7 @@ def _project(scope: Mapping[str, Any], path: FieldPath, seen: dict[str, Any]) ->
         source = source[name]
         inner = seen.setdefault(name, {})
         if inner is source:
-            return  # A shorter path has copied the whole value already.
+            return  # A prefix of `path` was copied before, and includes this value.
         seen = inner
     if isinstance(source, Mapping) and path[-1] in source:
         seen[path[-1]] = source[path[-1]]

@@ -29,7 +29,7 @@ def edges(plan: Plan) -> dict[str, tuple[str, ...]]:
 
 
 def cycle(needs: Edges) -> list[str]:
-    """Return one dependency cycle, or [] if there is none. Each task is needed by the next, and the first is repeated last."""
+    """Return one dependency cycle, such as [a, b, a] (each task depends on the one before it), or [] if there is none."""
     if _is_ordered(needs):
         return []
     sorter = graphlib.TopologicalSorter(needs)

@@ -46,7 +46,7 @@ class Role(StrEnum):
     WORK = "work"
     UNDO = "undo"  # The task is a `compensate` call.
     CLOSE = "close"  # The task is declared under `finally`.
-    BIDS = "bids"  # Collects the bids for an auctioned task.
+    BIDS = "bids"  # The task collects the agents' bids for another task, which is auctioned.
     APPROVAL = "approval"  # Asks a person for an approval that a policy requires.
 
 
@@ -128,7 +128,7 @@ class Method(StrEnum):
     MAJORITY = "majority"
     WEIGHTED = "weighted"
     RANKED = "ranked"
-    AUCTION = "auction"  # Set by AIP for the bids of `assign: {mode: market}`; a plan cannot choose it.
+    AUCTION = "auction"  # The lowest bid wins. Only AIP sets this, for tasks with `assign: {mode: market}`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,7 +246,7 @@ class TaskSpec:
     market: Market | None = None
     plan: str | None = None  # The file of another plan, relative to this one: the task runs that plan.
     may: tuple[str, ...] = ()  # The capabilities that agents may call for this task; empty means all.
-    rates: str | None = None  # The name of another task, whose agents this task grades for their reputation.
+    rates: str | None = None  # An earlier task whose agents this task grades, which affects their reputation.
 
     @property
     def voter_count(self) -> int:
@@ -304,7 +304,7 @@ class RulesSpec:
     position: Position
     file: str
     inline: Any
-    # The line of each part of `inline`, by its path in a rules file.
+    # Maps the path of each value in `inline` (keys and list indices, as in a rules file) to its line number in the plan.
     lines: Mapping[tuple[str | int, ...], int]
 
 
@@ -323,11 +323,11 @@ class Plan:
     defaults: Defaults = Defaults()
     together: bool = False  # If true, the plan's own agents run on one node.
     description: str = ""
-    # Each schedule with its inputs. `Schedule.plan` is a file name here.
+    # (schedule, inputs for its runs) pairs. In these, `Schedule.plan` is the name of the plan file to run.
     schedules: tuple[tuple[Schedule, Mapping[str, Any]], ...] = ()
     triggers: tuple[dict[str, Any], ...] = ()
     trigger_positions: Mapping[str, Position] = field(default_factory=dict)
-    is_explicit: bool = False  # True for `apiVersion: aip/v2`.
+    is_explicit: bool = False  # True if the plan has `apiVersion: aip/v2`, whose defaults are stricter.
     refuses_ungoverned: bool = False
     # The tools of agent frameworks that are safe to repeat after a crash or an error (`repeat_framework_tools`).
     repeated_tools: tuple[str, ...] | None = None

@@ -1,4 +1,4 @@
-"""The platform's ledger: all budgets except those of single runs, and the totals for the spending report. Pure.
+"""The platform's ledger: it tracks the spending report's totals, and all budgets except those of single runs. Pure.
 
     limit                        counts the spending of                    resets (UTC)
     usd_micro                    an API key or a guarded program           never
@@ -7,9 +7,9 @@
     triggers.NAME.per_day.tokens one trigger, in all runs of a plan        daily
 
 A *hold* reserves budget before a call. Each hold carries the limits that apply to it, so a budget is raised by sending a hold
-with a higher limit. A hold that exceeds any of its limits is refused. It counts in full until it is settled, and always in the
-period in which it was granted, so the start of a new period frees nothing twice. Spending totals are kept per period, and are
-dropped with the period. A hold updates only its own totals, so its cost does not grow with the number of people or days.
+with a higher limit. A hold that exceeds any of its limits is refused. A granted hold counts in full until it is settled, and
+always in the day or month in which it was granted. Spending totals are kept per period, and are dropped with the period. A hold
+updates only the totals that it counts against, so its running time does not grow with the number of people or days.
 
 A single run's own budget is recorded in that run's journal (`budget.py`). This ledger only receives reports of it (`Terms`).
 """
@@ -36,7 +36,7 @@ FORM = Form()
 CHANGE = 1
 USD = "usd_micro"
 NEARLY_PERCENT = 80
-# The maximum number of totals in one period. Each person has one per limit, of about 200 bytes.
+# The maximum number of spending totals in one day or month. Each person needs one per budget limit, of about 200 bytes.
 SUMS_MAX = 1_000_000
 
 
@@ -60,7 +60,7 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, tag="h"):
     account: Account
     amounts: dict[str, int]
     person: str = ""  # The person's `pseudonym`.
-    former: str = ""  # The person's `former_pseudonym`.
+    former: str = ""  # The hash that older ledgers used for this person (`former_pseudonym`).
 
 
 class Settle(msgspec.Struct, frozen=True, array_like=True, tag="s"):
@@ -69,11 +69,11 @@ class Settle(msgspec.Struct, frozen=True, array_like=True, tag="s"):
 
 
 class Forget(msgspec.Struct, frozen=True, array_like=True, tag="f"):
-    account: str  # The name of an account, or the id of a run that has ended.
+    account: str  # The budget account to remove from the ledger, or the id of an ended run to remove.
 
 
 class Used(msgspec.Struct, frozen=True, array_like=True, tag="c"):
-    """A cost for the spending report, whether or not a budget applies. `name` is `cell+number`, which reveals duplicates."""
+    """A cost for the spending report, whether or not a budget applies. `name` is a unique id, used to detect duplicates."""
 
     name: str
     tenant: str
@@ -85,8 +85,8 @@ class Used(msgspec.Struct, frozen=True, array_like=True, tag="c"):
 class Terms(msgspec.Struct, frozen=True, array_like=True, tag="t"):
     """A run's budget status.
 
-    `account` has its limits, `spent` its spending on nearly exhausted limits, and `refused` the limits that blocked its last
-    call.
+    `account` has the run's limits. `spent` has the amounts spent against the limits that are nearly used up. `refused` names
+    the limits that blocked the run's last call.
     """
 
     account: Account
@@ -104,16 +104,16 @@ Change = Hold | Settle | Forget | Used | Terms | Refused
 
 class Period(msgspec.Struct, array_like=True):
     spent: dict[str, int] = {}  # The amount spent, by `Meter.name`.
-    # For each run's limit (`Meter.mark`): maps each person who is near the limit to whether their last call was refused.
+    # Maps a run's budget limit (`Meter.mark`) to {person: whether they have exhausted it}, for people who are near that limit.
     low: dict[str, dict[str, bool]] = {}
     runs: dict[str, int] = {}  # The money that each run has spent on this day.
-    # The money spent on this day by runs that had limits by period and have ended.
+    # The money that each ended run spent on this day, by run id. Only runs with daily or monthly limits are listed.
     ended: dict[str, int] = {}
     counted: dict[str, int] = {}  # The sequence number of the last cost report (`Used`) from each cell.
 
 
 class Meter(NamedTuple):
-    """A limit as it applies to one person and time."""
+    """One budget limit of an account, as it applies to one person and, if the limit renews, to one day or month."""
 
     account: Account
     limit: str
@@ -173,8 +173,8 @@ def is_low(spent: int, limit: int) -> bool:
 def meters(account: Account, person: str, at_s: float, quota: int = AMOUNT_MAX) -> Iterator[Meter]:
     """Yield a `Meter` for each of the account's limits that applies to `person`, a hashed identity ("" selects all limits).
 
-    If a project pays for the account, also yield its daily `quota`. A trigger's own limits apply only to that trigger, and
-    replace the per-person limits of the same unit.
+    If a project pays for the account, also yield a `Meter` for the project's daily limit `quota`. If `person` is a trigger with
+    limits of its own, those replace the per-person limits of the same unit.
     """
     trigger_limits = [
         limit
@@ -211,13 +211,13 @@ class PlatformLedger:
     def __init__(self) -> None:
         # The accounts of API keys and of outside programs that use the guard.
         self.accounts: dict[str, Account] = {}
-        # The total spending of each entry of `accounts`, by budget unit.
+        # Maps the name of each account in `self.accounts` to its total spending, by budget unit.
         self._totals: dict[str, dict[str, int]] = {}
         self._periods: dict[int, Period] = {}  # The periods, keyed by their end time.
         self.runs: dict[str, Terms] = {}
         self.holds: dict[str, tuple[Hold, float]] = {}
         self.spending = Spending()
-        # Maps (period end, `Meter.name`) to the amount that each open hold reserves, by the hold's id.
+        # The open reservations against each budget limit: {(period end, `Meter.name`): {reservation id: amount}}.
         self._holders: dict[tuple[int, str], dict[str, int]] = {}
         self._reserved = Counter[tuple[int, str]]()
         # The (period end, name) of each spending total that has grown since `take_grown` last ran.
@@ -391,7 +391,10 @@ class PlatformLedger:
                 self._mark(meter, None)
 
     def _mark(self, meter: Meter, is_refused: bool | None) -> None:
-        """Record whether a run's limit is low or exhausted. If `is_refused` is None, an earlier refusal stays recorded."""
+        """Record whether the budget limit `meter` of a run is nearly or fully used up.
+
+        `is_refused` says whether the limit has just blocked a call. None keeps the previous value.
+        """
         if meter.account.run:
             low, spent = self._period(meter.ends_s).low, self.spent(meter)
             people = low.setdefault(meter.mark, {})
@@ -403,7 +406,7 @@ class PlatformLedger:
                 del low[meter.mark]
 
     def budgets(self, now: float, tenant: str | None = None) -> Iterator[BudgetStatus]:
-        """Yield the status of each unfinished run's periodic limits, and of any of its own limits that are running low."""
+        """Yield the status of each unfinished run's budgets: all daily and monthly ones, and others if nearly used up."""
         for terms in self.runs.values():
             for meter in meters(terms.account, "", now) if tenant in (None, terms.account.tenant) else ():
                 if meter.ends_s or meter.limit in terms.spent:

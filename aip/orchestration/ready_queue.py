@@ -1,6 +1,6 @@
 """The queue of ready tasks, and the rule for when a task is ready. Tasks on the critical path start first.
 
-Release. `when` decides as the dependencies of a task end; a cancelled dependency counts as failed:
+A task's `when` setting says how its dependencies must end for it to start. A cancelled dependency counts as failed:
 
     when            starts                                          is skipped
     all_ok          when all have succeeded                         as soon as one has not succeeded
@@ -14,8 +14,8 @@ could not be repeated.
 Order. Ready tasks start by priority (low, normal, high), then by *upward rank*: a task's own weight plus the largest rank among
 the tasks that depend on it, which is the length of the longest path from the task to an end of the plan. This is list scheduling
 as in HEFT (Topcuoglu, Hariri, Wu, "Performance-effective and low-complexity task scheduling for heterogeneous computing", IEEE
-TPDS 13(3), 2002). For equal workers it never takes more than twice the optimum (Graham 1969), and mostly less than a tenth more.
-There are no waves: a task is ready the moment its own dependencies have ended.
+TPDS 13(3), 2002). On identical workers, a run takes at most twice the optimal time (Graham 1969), and usually within 10 % of it.
+Tasks do not run in stages: a task is ready the moment its own dependencies have ended.
 
 Weights are seconds. Without measurements every task weighs 1, so the rank counts tasks.
 """

@@ -16,7 +16,7 @@ that identifies an attempt in flight. A task begins a new *generation* each time
 Guarantees
 - Every unit that has to run gets at least one attempt. A unit that has a result never starts again within the same
   generation.
-- Fencing: a report counts only under the lease of an attempt in flight. Late, repeated and abandoned ones change nothing.
+- Fencing: an attempt's result counts only while its lease is valid. Late, repeated and abandoned results change nothing.
 - A task ends only once per generation. A task whose dependency has failed does not start, unless its `when` allows that.
 - At most `limits.concurrency` attempts are in flight, and nothing starts that the budget has no room for.
 - A crash of the platform uses up no retry: the lease is void, but the attempt keeps its number, its idempotency key and its
@@ -24,21 +24,21 @@ Guarantees
 - Equal journals give equal states; no user code, clock or random draw takes part in a replay.
 
 Not guaranteed
-- That an attempt runs only once: receivers recognise repeats by the idempotency key, effects by their own record.
+- That an attempt runs only once: agents detect a repeat by its idempotency key, and effects have their own records.
 - That an attempt's timeout counts from the agent's turn: it counts from the dispatch, including the time in a mailbox.
 - That a run which recovered from a failure succeeds: one failed task makes the run FAILED, even if a task after it ran by `when:
   always`.
 
     input                 consequence
     AgentFound            the attempt's outcome is journaled with the address of its agent
-    Succeeded             the unit is done; if the result breaks the task's `output`, it has failed
+    Succeeded             the unit is done, or fails if its result violates the task's `output` settings
     Failed                the unit waits for its retry (retry.py), for budget, for a person's approval or for the end of its
                           sleep, or has failed permanently
     Progress              is shown to people, and resets the attempt's heartbeat timeout
     Waiting               stops the timeout of an attempt while the run that it has started waits
     Tick                  handles whatever is due (see the next table)
     Decide                the gate's task succeeds, or fails with gate.denied; only its approvers may decide
-    Resolved              the units that have waited for this effect's outcome continue
+    Resolved              an effect's unknown outcome is now known, so the units that waited for it continue
     Pause / Resume        stops / resumes starting new attempts; attempts in flight continue
     Cancel                attempts in flight are cancelled, and ignored after `CANCEL_GRACE_S`; the run ends as CANCELLED
     Kill                  the same without the grace period; the run ends as KILLED
@@ -51,7 +51,7 @@ Not guaranteed
 
     what is due           consequence
     an attempt's timeout  it fails with undelivered.deadline
-    its heartbeat         it has reported no progress for too long: it fails with undelivered.agent_lost
+    its heartbeat         the attempt has reported no progress for too long, and fails with undelivered.agent_lost
     a vote's deadline     voters that have not answered have no vote
     a task's deadline     its attempts are abandoned, and the task fails
     the plan's deadline   the run ends as FAILED; the deadline does not apply to compensations and `finally`
@@ -129,9 +129,9 @@ from .run_tasks import Attempt, TaskRun
 from .run_values import Load, Scopes, check_result
 
 PROGRESS_CHARS_MAX = 500  # The maximum length of a progress text, which is meant as one line on a screen.
-# The minimum and maximum delay before retrying a clean-up that a kill order blocks.
+# The minimum and maximum seconds between tries to clean up cancelled work while a kill order on its agent is in force.
 LIFT_LOOK_S = (5.0, 3_600.0)
-GATES_NAMED_MAX = 20  # The maximum number of gates that are named in the reason why a run is held.
+GATES_NAMED_MAX = 20  # The maximum number of pending approvals that the status of a waiting run lists.
 _STARTING = (RunState.RUNNING, RunState.HELD, RunState.COMPENSATING, RunState.CLOSING)
 
 
@@ -150,9 +150,9 @@ class RunMachine:
         is_durable: IsDurable | None = None,
         restore: Restore = NO_RESTORE,
     ) -> None:
-        """`weights` holds each task's expected seconds, for the order of starts. `reputation` holds the weights of voters.
+        """`weights` maps tasks to their expected seconds, to decide which start first. `reputation` maps voters to weights.
 
-        Without `is_durable` no task gets a clean-up.
+        `is_durable` says whether a capability is durable. If it is None, cancelled work is never cleaned up.
         """
         self.plan = plan
         self.run = Run(plan)
@@ -169,7 +169,7 @@ class RunMachine:
 
     @property
     def is_restored(self) -> bool:
-        """Whether the run is held because it was restored from a backup (`aip/runtime/guard/restore_note.py`)."""
+        """Whether the run was restored from a backup, and waits for a person to let it continue (`guard/restore_note.py`)."""
         run = self.run
         return self.restore.holds(max(run.accepted_at_s, run.released_at_s)) and not (
             run.has_ended or self.plan.serves
@@ -239,7 +239,7 @@ class RunMachine:
     def _handle_restored(self, input: msg.Input) -> None:
         if not isinstance(input, msg.Release | msg.Cancel | msg.Kill):
             raise self.restore.error()
-        # Record the cancellation or kill before the release, so that a partial write cannot leave the run merely released.
+        # Record a Cancel or Kill before `RunReleased`. Otherwise a crash between the two writes would let the run continue.
         if not isinstance(input, msg.Release):
             _HANDLERS[type(input)](self, input)
         now_s = self.restore.released_at_s(self._step.now_s)
@@ -448,7 +448,7 @@ class RunMachine:
             cleaned = (other.task.cleans for other in self.run.in_flight.values())
             work = next((item for item in cleaned if item and item.attempt == act.attempt), None)
             if work is not None and not not_yet_added(self.run, self.run.tasks[work.task], act.source):
-                return  # A clean-up is replaying a call that has already added these tasks.
+                return  # A cancelled call is being replayed to clean up, and had already added these tasks.
             raise Fenced(f"{act.attempt} is no longer in flight, so it cannot add tasks to run {self.run.id}")
         if self.run.ending is not None or self.run.phase is not Role.WORK:
             raise UsageError(f"run {self.run.id} is ending, so no tasks can be added to it")
@@ -571,8 +571,8 @@ class RunMachine:
         task = self._task(act.task)
         if task.spec.role is not Role.WORK:
             raise UsageError(
-                f"{act.task} is an auxiliary task, not a task of the plan's work",
-                hint="retry from the task that it belongs to",
+                f"cannot retry from {act.task}: it is an auxiliary task, such as an approval or a compensation",
+                hint="retry from the task under `tasks:` that it belongs to",
             )
         if not task.state.terminal:
             raise UsageError(
@@ -583,7 +583,7 @@ class RunMachine:
         only_failed = act.only_failed and self.run.can_keep_items(act.task)
         if act.keep and (reason := self.run.why_not_continued(act.task, only_failed)):
             raise UsageError(
-                f"the retry cannot keep the records, so it cannot skip completed steps and effects: {reason}"
+                f"the retry cannot keep the records of completed steps and effects, so it would repeat them: {reason}"
             )
         again = self.run.again_from(act.task)
         numbers = {other.number for other in again}
@@ -591,7 +591,7 @@ class RunMachine:
             if attempt.task.number in numbers:
                 self._step.command(msg.CancelAttempt(attempt.id, attempt.lease, "retried by a person"))
         held = set(self.run.refs)
-        # Clear progress by name now, since the retry event renames tasks that agents added.
+        # Remove progress entries first: they are keyed by task name, and `RunRetried` renames tasks that agents added.
         for other in again:
             self.progress.pop(other.name, None)
         continued = () if act.fresh else self.run.diverged_from(act.task)
@@ -804,7 +804,7 @@ class RunMachine:
                 occasion=f"{self.run.id}/{task.name}/{item}/{task.generation}",
             )
             problem = vote.problem(result, rule)
-        except AIPError as unreadable:  # An answer that cannot be loaded is neither a vote nor an abstention.
+        except AIPError as unreadable:  # If any voter's answer cannot be loaded, the item's vote fails.
             problem = unreadable
         error = None if problem is None else located_item(task, item, to_record(problem))
         self._step.emit(ev.VoteTallied(self._step.now_s, task.name, result, item, error))

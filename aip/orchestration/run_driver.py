@@ -36,7 +36,7 @@ from .plan import Plan
 from .run import IsDurable, RunMachine
 from .vote import NO_REPUTATION
 
-# A service's journal gets a snapshot after this many records. Recovery then reads at most twice as many, in milliseconds.
+# The number of records between two snapshots of a service's journal. Recovery reads at most twice this many, which is fast.
 SERVICE_RECORDS = 1_000
 ROOM_AGAIN_S = 0.5
 
@@ -87,7 +87,7 @@ class RunDriver:
         self.attempts: dict[int, asyncio.Task[None]] = {}  # The running attempts, by lease.
         self.inbox: list[msg.Input] = []
         self.due_s = inf  # The time of the machine's next wake-up.
-        # If true, submitted inputs are dropped instead of being handled.
+        # True once the run has finished or is being unloaded from memory. Further inputs are dropped.
         self.over = False
         self.closed = False  # The process is ending; its successor continues from the journal.
         self._timer: asyncio.TimerHandle | None = None
@@ -122,7 +122,7 @@ class RunDriver:
         is_durable: IsDurable | None = None,
         restore: Restore = NO_RESTORE,
     ) -> msg.Step | None:
-        """Rebuild the machine from the journal. Return the step to `apply` next, or None if the run is not accepted yet."""
+        """Rebuild the run's state machine from the journal. Return the step to `apply` next, or None if the journal is empty."""
         records = ev.recorded(self.journal.journal) if self._history is None else self._history.events
         events = [event for _, event in records]
         if not events:
@@ -246,7 +246,7 @@ class RunDriver:
         self.machine.is_draining = True
 
     def cut(self) -> None:
-        """Abort the attempts in progress without recording an outcome. The next process sends them again."""
+        """Abort the running attempts without recording an outcome. They are sent again when the run is recovered."""
         if not self.closed:
             self.hold()
             self.flush()

@@ -87,7 +87,7 @@ def end_phase(step: RunStep) -> None:
 
 
 def _clean_ups(step: RunStep) -> tuple[tuple[str, int], ...]:
-    """Return (task name, unit number) for each piece of durable work that the end of the run has interrupted."""
+    """Return (task name, item or voter index) for each call of a durable capability that the run's end has interrupted."""
     run, is_durable = step.run, step.is_durable
     if is_durable is None or run.ending is None:
         return ()

@@ -13,8 +13,8 @@ the number of items) is stored in the event.
     of attempts AttemptStarted AttemptSucceeded AttemptFailed AttemptFenced
 
 A *unit* is one piece of a task's work, such as an item of a `for_each` (`run_tasks`). `MapExpanded` holds a number of items,
-and `TaskReady` a number of units. An attempt is identified by its *lease*, a number that only grows within a run. A report that
-carries an outdated lease is ignored.
+and `TaskReady` a number of units. An attempt is identified by its *lease*, a number that only grows within a run. A result that
+arrives with an outdated lease is ignored.
 
 Large payloads are not journaled. A result above `Limits.inline_bytes_max` is stored as an `ArtifactRef`, and a gate's question
 is cut to that size. Arguments are stored only as a hash, since they can be computed again from recorded outputs.
@@ -59,7 +59,7 @@ class RunAccepted(Event, frozen=True, array_like=True, tag="run_accepted"):
 
 
 class RunMoved(Event, frozen=True, array_like=True, tag="run_moved"):
-    """The run became running, paused or held. `reason` is a text for display."""
+    """The run's state changed to RUNNING, PAUSED or HELD (waiting for approvals). `reason` is a text for display."""
 
     state: RunState
     by: str
@@ -107,21 +107,21 @@ class RunFinished(Event, frozen=True, array_like=True, tag="run_finished"):
 class RunRetried(Event, frozen=True, array_like=True, tag="run_retried"):
     """A person retries the run from `task`: that task and all its dependants are reset and run again.
 
-    With `only_failed`, the task is ready at once, and its finished items keep their results. No MapExpanded event follows, on
-    purpose. An older AIP that does not know `only_failed` expects that event, so it rejects the journal instead of running all
-    items again.
+    With `only_failed`, the task is ready at once, and its finished `for_each` items keep their results. The usual `MapExpanded`
+    event is then left out on purpose: an older AIP, which ignores `only_failed`, misses that event and rejects the journal
+    instead of running all items again.
     """
 
     task: str
     by: str
     only_failed: bool = False
-    # The retried tasks that keep their idempotency keys, approvals and answers. A task is listed if the person requested that,
-    # or if it failed because its replay diverged from its recorded steps.
+    # The retried tasks that keep their idempotency keys, approvals and answers. A task is listed if the person asked to keep
+    # them, or if it failed because its agent, when replayed, did not repeat the steps that it had recorded.
     continued: tuple[str, ...] = ()
 
 
 class RunReleased(Event, frozen=True, array_like=True, tag="run_released"):
-    """The hold after a restore has ended. The deadlines of the run and its tasks, votes and gates are extended by `held_s`."""
+    """A person let the run continue after a restore from a backup. All of the run's deadlines move by `held_s` seconds."""
 
     held_s: float
     by: str
@@ -154,16 +154,16 @@ class BudgetReserved(Event, frozen=True, array_like=True, tag="budget_reserved")
 
 
 class CallsCharged(Event, frozen=True, array_like=True, tag="calls_charged"):
-    """Calls have spent these amounts. The calls were made by `task`, or were outside calls to a service if `task` is empty.
+    """Calls have spent the budget amounts in `spent`. `task` made the calls; it is empty for outside calls to a service.
 
-    If `since_s` is set, this event is the sum of all such events since that time (`ServiceHistory`).
+    If `since_s` is set, this event replaces all `CallsCharged` events since that time, and holds their sum (`ServiceHistory`).
     """
 
     spent: dict[str, int]
     since_s: float | None = None
     task: str = ""
     reservation: str = ""
-    in_report: bool = False  # True if a running attempt will include these amounts again in its final report.
+    in_report: bool = False  # True if the attempt's result will list these amounts again; they count once.
 
 
 class TaskReady(Event, frozen=True, array_like=True, tag="task_ready"):
@@ -195,7 +195,7 @@ class GateDecided(Event, frozen=True, array_like=True, tag="gate_decided"):
     # The role that entitled the person to decide, such as role:editor. Empty if the gate names the person.
     role: str = ""
     answer: bytes | None = (
-        # An answer to a question (MessagePack), or an approver's corrections and the running totals shown (JSON).
+        # An answer to a question (MessagePack), or an approver's edits to the arguments and the policy totals they saw (JSON).
         None
     )
 
@@ -247,8 +247,8 @@ class ApprovalAsked(Event, frozen=True, array_like=True, tag="approval_asked"):
     asked: Asked
     replica: int
     arguments_sha256: bytes
-    agent: str = ""  # The address of the agent, if the registry chose it and its work is durable.
-    # The wake-up time of another branch of the same work, if that branch is sleeping.
+    agent: str = ""  # The agent's address, if the registry chose the agent and the work must resume there.
+    # If a concurrent branch of the agent's call is in `ctx.sleep`, the time at which that sleep ends.
     wakes_at_s: float | None = None
 
 
@@ -289,7 +289,7 @@ class AttemptFailed(Event, frozen=True, array_like=True, tag="attempt_failed"):
 
 
 class AttemptFenced(Event, frozen=True, array_like=True, tag="attempt_fenced"):
-    """The attempt was in flight when the run's process crashed or was stopped. Its lease is void, and it does not count."""
+    """The attempt was in flight when the run's process crashed or was stopped. Its result is ignored, and it uses up no retry."""
 
     lease: int
 
@@ -325,8 +325,8 @@ AnyEvent = (
 )
 
 # The journal format has seven versions. Each adds something that an earlier AIP cannot read. Version 2: `CallsCharged`. 3:
-# `BudgetReserved`. 4: `ServiceUpdated`. 5: work that waits for several gates. 6: clean-up tasks. 7: `RunReleased`, and the
-# running totals shown to an approver.
+# `BudgetReserved`. 4: `ServiceUpdated`. 5: work that waits for several approvals at once. 6: tasks that clean up cancelled
+# work. 7: `RunReleased`, and the policy totals (such as daily spending) shown to an approver.
 FORM = Form((Lift(),) * 6)
 RECORD = 1  # The journal record kind that holds an event.
 DAY_S = 86_400.0  # Days are counted in UTC.
@@ -387,7 +387,7 @@ class ServiceHistory:
     """
 
     def __init__(self) -> None:
-        # (journal index, event) pairs. A merged event has the index of its last record.
+        # (journal index, event) pairs. An event that sums up several charges has the index of the last charge.
         self.events: list[tuple[int, AnyEvent]] = []
 
     def add(self, index: int, event: AnyEvent) -> None:

@@ -89,20 +89,21 @@ def ask_people(
 ) -> None:
     """End the attempt without using up a retry, and make its work wait for a decision on the requests in `needed`.
 
-    If `error` also carries a wake-up time, the work continues at that time at the latest.
+    If `error` shows that the agent is also sleeping, the work resumes when the sleep ends, even without a decision.
     """
     task, now_s = attempt.task, step.now_s
     wakes = min(filter(None, (wakes_at_s(record, now_s) for record in records(error))), default=None)
     if "waits" in error.details or any(
         request.schema is not None or request.pieces for request in needed.values()
     ):
-        error = msgspec.structs.replace(error, details={})  # The `ApprovalAsked` event stores these details.
+        # Do not journal the requests twice: `ApprovalAsked` has them.
+        error = msgspec.structs.replace(error, details={})
     agent = attempt.found if wakes or any(request.goes_on for request in needed.values()) else ""
     step.emit(ev.AttemptFailed(now_s, attempt.lease, error, now_s, False, step.run.countable(spent)))
     repeat = attempt.replica, attempt.arguments_sha256, agent, wakes
     for gate, asked in needed.items():
         if gate in step.run.tasks:
-            # The gate's first event already stores the question and the arguments.
+            # This request is a repeat. Omit its question and arguments, which the first `ApprovalAsked` event has stored.
             asked = msgspec.structs.replace(asked, question="", pieces=(), takes=None)
         step.emit(ev.ApprovalAsked(now_s, task.name, attempt.unit, gate, asked, *repeat))
     step.alarms.set(wakes, task, attempt.unit)

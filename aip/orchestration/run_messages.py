@@ -89,15 +89,16 @@ class Decide(msgspec.Struct, frozen=True):
     note: str = ""
     roles: frozenset[str] = frozenset()
     answer: Any = None
-    council: str = ""  # The gate's council. Only the run's own process sets it, never a person.
+    # The council (a group of voters) that decided, if any. Only the run's own process sets it.
+    council: str = ""
     arguments: Any = None  # The call's arguments, as corrected by the approver.
-    totals: dict[str, int] = {}  # The running totals of approval rules that the approver was shown, by rule.
+    totals: dict[str, int] = {}  # The policy totals, such as daily spending, that the approver saw, by rule.
 
 
 class Cancel(msgspec.Struct, frozen=True):
     by: str
     reason: str = ""
-    # True if the run is a service that has begun durable work on messages and not finished it.
+    # True if the run is a service whose agents have unfinished durable calls, which must be cancelled too.
     has_messages: bool = False
 
 
@@ -184,7 +185,7 @@ Input = (
 
 
 class Dispatch(msgspec.Struct, frozen=True):
-    """Send one envelope. The report must carry `attempt` and `lease` back."""
+    """A command to send an attempt's message to an agent. The result must be submitted with the same `attempt` and `lease`."""
 
     attempt: str
     lease: int
@@ -199,12 +200,13 @@ class Dispatch(msgspec.Struct, frozen=True):
     deadline_s: float | None  # A point in time: the earliest deadline of attempt, task and plan.
     timeout_s: float | None
     budget_account: str
-    budget: dict[str, int]  # The remaining amount of the task's own budget reservation.
+    budget: dict[str, int]  # What remains of the task's own `budget`, by unit, such as tokens.
     labels: Mapping[str, str] = {}  # The plan's and task's labels, which policies see on the envelope.
     approved: Grants = NO_GRANTS
     answers: Mapping[str, Any] = {}  # Answers to the agents' earlier questions (`runtime/guard/question.py`).
     found: str = ""  # For work that resumes after a wait, the agent that the registry chose before the wait.
-    cancels: tuple[str, str] | None = None  # For a clean-up, the task and attempt whose work it cancels.
+    # If this message cancels earlier work, that work's (task, attempt id).
+    cancels: tuple[str, str] | None = None
 
 
 class StartRun(msgspec.Struct, frozen=True):
@@ -223,7 +225,7 @@ class StartRun(msgspec.Struct, frozen=True):
     arguments: Any
     idempotency_key: str
     deadline_s: float | None
-    # The child run spends from this account, which caps it at its parent's remaining budget.
+    # The budget account that the child run spends from, so that it cannot exceed the parent run's remaining budget.
     budget_account: str
     budget: dict[str, int]
     labels: Mapping[str, str] = {}
@@ -255,7 +257,7 @@ class SetTimer(msgspec.Struct, frozen=True):
 
 
 class Finish(msgspec.Struct, frozen=True):
-    """The run has ended. If `value` is an artifact reference, store `data` as that artifact before reporting the end."""
+    """The run has ended. `value` is its encoded outputs; if it is an `ArtifactRef`, first store `data` as that artifact."""
 
     state: RunState
     outputs: dict[str, Any] | None
@@ -283,7 +285,7 @@ class Refusal(msgspec.Struct, frozen=True):
 
 
 class Step(msgspec.Struct):
-    """The result of one step: append `events` to the journal, perform `commands` in order, then answer `refusals`."""
+    """The result of one step. The caller journals `events`, performs `commands` in order, then sends the errors in `refusals`."""
 
     events: list[AnyEvent] = []
     commands: list[Command] = []

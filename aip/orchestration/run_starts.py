@@ -102,12 +102,12 @@ def _replica_for(run: Run, task: TaskRun, unit: int, agent: str | None) -> int:
         # Reuse the previous attempt's replica: it may still be working, and only it has the record of the effects begun.
         return before.replica
     if (last := run.replicas_last.get((task.number, unit))) is not None and last < spec.replicas_max:
-        return last  # A retry also uses the same replica, since another replica would repeat the effects.
+        return last  # Retry on the same replica, since only it knows which effects were already performed.
     if task.spec.vote is not None:
         voters, voter = task.spec.vote.voters, task.spec.voter_of(unit)
         siblings = voters.count(agent)
         if siblings > 1 or task.spec.for_each is None:
-            # If an agent votes several times on an item, each vote uses a different replica.
+            # Choose the replica by position, so that an agent that votes several times on an item uses different replicas.
             return (task.spec.item_of(unit) * siblings + voters[:voter].count(agent)) % spec.replicas_max
     loads = run.replica_loads.get(agent)
     return 0 if loads is None else loads.least_busy(spec.replicas_max)

@@ -6,16 +6,16 @@ decides. Equal journals give equal states (`Run.snapshot`).
 
     event               moves a task
     TaskReady           PENDING -> READY
-    MapExpanded         PENDING -> READY; without items: -> RUNNING, since nothing is left to start
+    MapExpanded         PENDING -> READY; -> RUNNING if the `for_each` list is empty
     TaskSkipped         PENDING -> SKIPPED
     GateOpened          READY -> WAITING
     AttemptStarted      READY -> RUNNING
-    AttemptFailed …     RUNNING -> READY if no other unit runs and some unit is left to start
+    AttemptFailed …     RUNNING -> READY if the task has no other attempt running, and work left to start
     TaskEnded           -> SUCCEEDED, FAILED or CANCELLED
     RunRetried          any -> PENDING; if finished items keep their results: -> READY
 
 A run begins with the tasks of its plan. TasksAdded (`added_tasks.py`), ApprovalAsked, CompensationBegan and ClosingBegan append
-tasks to its order. A retry by a person removes those of the last two events again.
+tasks to the list `Run.order`. A retry by a person removes the compensation and `finally` tasks again.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Repeat(NamedTuple):
     # The names of the gates that the work waits for; empty if it is repeated after a crash.
     gates: tuple[str, ...] = ()
     is_asleep: bool = False
-    # The agent that the registry chose. The work must resume there, since it has the recorded steps.
+    # The address of the agent that the registry chose. The work must resume at that agent, which has recorded its steps.
     found: str = ""
 
 
@@ -95,7 +95,7 @@ class Run:
         # The time from which the plan's deadline counts: the run's acceptance, or the last retry by a person.
         self.counted_from_s = 0.0
         self.released_at_s = (
-            0.0  # The time of the last release or retry by a person, which ends the hold after a restore.
+            0.0  # When a person last retried the run, or let it continue after a restore from a backup.
         )
         self.finished_at_s: float | None = None
         self.submitted_by = ""
@@ -113,7 +113,7 @@ class Run:
         self.in_flight: dict[int, Attempt] = {}  # The attempts in flight, by lease.
         # The ledger uses recorded facts only: the tasks' reservations, and the spending that attempts reported at their end.
         self.ledger = Ledger()
-        # The id of a reservation of zero, under which the ledger counts the spending of tasks without their own budget.
+        # The id of an empty ledger reservation. Tasks without a budget of their own charge their spending to it.
         self.unreserved = ""
         self.unreserved_spent: dict[str, int] = {}
         self.spent: dict[str, int] = {}
@@ -131,9 +131,8 @@ class Run:
         self.approvals: dict[int, Approval] = {}  # The requests, by the task number of their gate.
         # Maps (task number, unit number), or `RUN_WIDE`, to the task numbers of the gates opened for that work.
         self.unit_gates: dict[tuple[int, int], list[int]] = {}
-        self.open_gates: dict[
-            int, dict[int, int]
-        ] = {}  # For each task, its open gates' numbers and their `Asked.size_chars`.
+        # Maps a task's number to {number of an open approval gate: size of its request in characters}.
+        self.open_gates: dict[int, dict[int, int]] = {}
         self.added_count = 0  # Tasks that agents have added, including withdrawn ones.
         self.promised_credits = 0  # The credits owed to auction winners whose attempts are in flight.
         self.delayed_count = 0  # The number of tasks or items that wait to start another attempt.
@@ -179,14 +178,14 @@ class Run:
             first = min(failed, key=lambda task: (task.finished_at_s, task.number))
             return RunState.FAILED, first.error
         if any(task.state is TaskState.CANCELLED for task in order):
-            # The task was cancelled earlier, and no later retry included it.
+            # The run was cancelled and then retried, but the retry left some cancelled tasks out.
             return RunState.CANCELLED, None
         return RunState.SUCCEEDED, None
 
     def _with_failed_compensations(self, error: ErrorRecord | None) -> ErrorRecord | None:
         """Return the error, with the tasks that could not be undone added to its details as `not_undone`."""
         left = [
-            # A clean-up task lacks this suffix, and keeps its name.
+            # Name the task that was to be undone. Tasks that clean up cancelled work have no such suffix.
             task.name.removesuffix(COMPENSATION_SUFFIX)
             for task in self.order
             if task.spec.role is Role.UNDO and task.state is not TaskState.SUCCEEDED
@@ -406,7 +405,7 @@ class Run:
         )
 
     def why_not_continued(self, name: str, only_failed: bool) -> str:
-        """Return why a retry cannot keep a task's idempotency keys and records, or "" if it can."""
+        """Return why a retry of the task `name` cannot keep its idempotency keys and its completed steps, or "" if it can."""
         task = self.tasks[name]
         if task in _downstream_with_added(self._undone()):
             return f"a compensation has undone {name}, or a task that it depends on"
@@ -436,7 +435,7 @@ class Run:
         self._remove_last_phases()
         self.generation += 1
         numbers = {task.number for task in again}
-        # Drop the entries of retried tasks, and of ended tasks, whose work has already been cleaned up.
+        # Forget the unfinished work of tasks that start over, and of ended tasks, for which nothing is left to cancel.
         self.unfinished = {
             key: work
             for key, work in self.unfinished.items()
@@ -467,11 +466,11 @@ class Run:
         self.state = RunState.PAUSED if self.state is RunState.PAUSED else RunState.RUNNING
 
     def _remove_last_phases(self) -> None:
-        """Remove the compensation and `finally` tasks, which are at the end of `self.order`."""
+        """Remove the run's compensation and `finally` tasks, and the approval gates that they have opened."""
         while self.order and (self.order[-1].adder or self.order[-1]).spec.role in (Role.UNDO, Role.CLOSE):
             task = self.order.pop()
             self._close_gate(task)
-            # The task is an approval that a clean-up task requested.
+            # If the removed task is an approval gate, remove its request too.
             if approval := self.approvals.pop(task.number, None):
                 for unit in self._units_served(approval):
                     self.unit_gates[unit].remove(task.number)
@@ -538,9 +537,9 @@ class Run:
                 task.dependants.append(dependant)
 
     def _withdraw(self, task: TaskRun) -> None:
-        """Remove an added task from the graph, because the task that added it runs again.
+        """Remove a task that another task added to the run from the dependency graph, because that other task is being retried.
 
-        The task stays in `order`, but its name can be reused.
+        `task` stays in the list `self.order` as skipped. It is renamed, so that its name can be reused.
         """
         assert task.adder is not None
         for need in task.needs:
@@ -564,7 +563,7 @@ class Run:
             self._corrupt("an approval was asked for a unit that does not wait", event)
         if self.asked_by(event.gate) is None:
             gate = self._append(approval_task(asking.spec, event.gate, event.asked), 1, event)
-            # Register the gate as added by the asking task, so that retrying that task withdraws the gate.
+            # Make the task that needs the approval the owner of this gate task, so that a retry of the owner removes the gate.
             gate.adder = asking
             asking.added.append(gate)
             approval = self.approvals[gate.number] = Approval(event.asked, asking.number, event.unit)
@@ -585,7 +584,7 @@ class Run:
                 and event.asked.schema is None
                 and not event.wakes_at_s
             ):
-                # The work has not begun: the call itself awaits approval.
+                # The call itself awaits approval, so the agent has not begun any work that a cancellation must clean up.
                 del self.unfinished[asking.number, event.unit]
             else:
                 self.unfinished[asking.number, event.unit] = last._replace(found=event.agent or last.found)
@@ -638,7 +637,7 @@ class Run:
         task = self.tasks[event.task]
         task.error = event.error
         if task.state is TaskState.PENDING and event.state is TaskState.FAILED:
-            # Its dependencies had ended, but its `if` or `for_each` could not be evaluated.
+            # The task's `if` or `for_each` could not be evaluated. PENDING cannot become FAILED, so go through READY.
             self._move_task(task, TaskState.READY, event)
         self._end(task, event.state, event)
 
@@ -713,7 +712,7 @@ class Run:
         self.repeats.pop((task.number, event.unit), None)
         task.unit_ended(event.unit)
         if task.units.ended and task.state is TaskState.READY:
-            # No unit of work is left to start. The task must be RUNNING so that its votes can be counted.
+            # All of the task's work has ended while it is READY. Votes are counted only for a RUNNING task, so move it there.
             self._move_task(task, TaskState.RUNNING, event)
 
     def _attempt_started(self, event: ev.AttemptStarted) -> None:
@@ -863,7 +862,7 @@ def _task_snapshot(task: TaskRun) -> dict[str, Any]:
 
 
 def _downstream_with_added(starts: Iterable[TaskRun]) -> list[TaskRun]:
-    """Return the given tasks, their dependants and all tasks that any of them added, transitively, in the run's order."""
+    """Return the tasks in `starts`, their dependants and all tasks that any of these added, transitively, by task number."""
     tasks = downstream(starts)
     while True:
         numbers = {task.number for task in tasks}

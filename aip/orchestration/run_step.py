@@ -31,7 +31,7 @@ IsDurable = Callable[[str | None, str], bool]
 
 
 class RunStep:
-    """Collects the events and commands of a machine's current step.
+    """Collects the events and commands that a `RunMachine` produces while it handles one batch of inputs (a *step*).
 
     Each machine has one instance. Its queues and alarms persist between steps, and are rebuilt from the state after a crash.
     """
@@ -56,7 +56,8 @@ class RunStep:
         # Tasks whose new state has not been acted on yet.
         self.changed: deque[TaskRun] = deque()
         self.gates: list[TaskRun] = []  # Gates that are ready to open.
-        self.unneeded: set[ArtifactRef] = set()  # Artifacts to release, unless the step reuses them.
+        # Artifacts to release after this step, if still unreferenced.
+        self.unneeded: set[ArtifactRef] = set()
         self.now_s = 0.0
         self.result = msg.Step()
         self._effort_max = 0

@@ -11,13 +11,12 @@ item.
     DELAYED             ACTIVE, FAILED
     DONE, FAILED        final within a generation; an `only_failed` retry carries finished units into the next one
 
-Besides the tasks that the plan has, a run has tasks that follow from them: the bids for a task with `assign: {mode: market}`, the
-compensation of a task that has succeeded, the clean-up of a unit that was cut off, and a person's approval of one attempt. They
-are executed like any other task, with attempts, retries and records. Their names are the task's with a suffix that contains a
-dot, which no name in a plan can contain.
+Besides the plan's tasks, a run has generated tasks. They collect bids (`assign: {mode: market}`), undo a succeeded task, clean
+up an interrupted unit, or ask a person for an approval. They are executed like any other task, with attempts and retries. Each
+is named after the plan's task that it serves, plus a suffix with a dot, which no name in a plan can contain.
 
 Memory. A unit takes one byte for its phase, four for its count of attempts, and one slot for its result; nothing else is kept for
-an item that is neither in flight nor waiting for a retry. A `for_each` over 100,000 items takes about 1.3 MB, and its results.
+an item that is neither in flight nor waiting for a retry. A `for_each` over 100,000 items takes about 1.3 MB, plus its results.
 """
 
 from __future__ import annotations
@@ -423,7 +422,7 @@ class TaskRun:
         if tally is None or not isinstance(tally.decision, str):
             return None
         if bids.spec.vote.unit != CREDITS:
-            # Award 0 credits: in an auction in dollars, the winning agent charges its own price to the budget.
+            # The auction is in dollars, which the winning agent charges to the budget itself. So the price here is 0.
             return Award(tally.decision, 0)
         if tally.price is not None:
             return Award(tally.decision, tally.price)
@@ -509,7 +508,7 @@ class Attempt:
         self.number = event.attempt
         self.replica = event.replica
         self.started_at_s = event.at_s
-        # This is not journaled, since the attempt itself does not survive a crash.
+        # The time of the attempt's last progress report. It is not journaled, since the attempt does not survive a crash.
         self.progress_at_s = event.at_s
         # The time since which the attempt's child run has been waiting for approvals or sleeping. This is not journaled.
         self.waits_since_s: float | None = None
@@ -526,7 +525,7 @@ class Attempt:
         return None if heartbeat_s is None else self.progress_at_s + heartbeat_s
 
 
-# Tasks that follow from those of the plan
+# Tasks that AIP generates: bids, compensations, clean-ups and approvals
 
 
 def with_bids(tasks: Mapping[str, TaskSpec]) -> list[TaskSpec]:

@@ -1,12 +1,11 @@
-"""`agents:`, `models:` and `tools:` of a plan. Each entry becomes an `AgentSpec`: everything that a task can call is an agent.
+"""Parses a plan's `agents:`, `models:` and `tools:`. Each entry becomes an `AgentSpec`, since a task can only call agents.
 
     agents.NAME    the author's own class or function; or, with `use: mcp://…`, one tool server
-    models.NAME    an endpoint that answers for a language model, or `PROVIDER:NAME`, as the agent `models.NAME`
-    tools.NAME     an outside MCP server, as the agent `tools.NAME`, in a process of its own
+    models.NAME    a language model, given by its endpoint or as `PROVIDER:NAME`; it becomes the agent `models.NAME`
+    tools.NAME     an outside MCP server; it becomes the agent `tools.NAME`, in a process of its own
 
-The classes of models and tool servers are AIP's own, and so is the code that their processes start from: no code of the plan's
-author shares a process with a key. Prices are USD per million tokens in the file, and micro-dollars per million tokens in the
-config.
+Models and tool servers run only AIP's own code, so the plan author's code never shares a process with their API keys. Prices
+are USD per million tokens in the file, and micro-dollars per million tokens in the config.
 
 Tool servers are not trusted. A server decides by itself which tools it offers, and may offer others tomorrow, so the plan has to
 say which ones may be called (`allow`) and which of them change the outside world (`effects`). The plan also says which calls a
@@ -19,7 +18,7 @@ person has to approve (`approval`), and what a server gets of this machine (`env
 
 An address that a shell, a proxy or a person could read in more than one way is refused: write it out under `tools:` instead.
 
-`use: a2a://agents.example.com/PATH` is an outside agent that speaks A2A. It is reached by https, on this machine by http.
+`use: a2a://agents.example.com/PATH` is an outside agent that speaks A2A. It is called by https (http on localhost).
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ AT_CONTROL_KEYS = (
     "effects",
     "login",
     "sampling",
-)  # A tool server with any of these keys runs as a single instance.
+)  # A tool server whose settings have any of these keys can be called only from the control node.
 OUTSIDE = frozenset({TOOL_SERVER, REMOTE_AGENT})  # These agents pass their arguments on to third-party code.
 TOOL_TIMEOUT_S = 30.0  # A tool that is silent for longer is more often stuck than busy.
 ANY_TOOL = "*"
@@ -360,7 +359,7 @@ def _agent_config(found: Section) -> Mapping[str, Any]:
         return config
     from ...models.profiles.names import with_defaults
 
-    # Defaults are filled in here, not in the agent's process, because project rules and policies must see the address and key.
+    # Fill in defaults now, not in the agent's process: rules and policies must see the model's URL and which API key it uses.
     return with_defaults(config)
 
 
@@ -605,7 +604,8 @@ def _approval(found: Section) -> dict[str, Any]:
     when = found.text("when")
     if when is not None:
         try:
-            Expression(when, roots=None)  # The tool's arguments are known only when its server runs.
+            # Check only the syntax: argument names are unknown until the server runs.
+            Expression(when, roots=None)
         except ExpressionInvalid as error:
             hint = "write it without ${{ }}, such as usd > 50" if "${{" in when else error.hint
             reader.problem(error.code, found["when"], f"{found.path('when')}: {error.message}", hint)
@@ -695,9 +695,9 @@ def _refuse_effects_not_allowed(found: Section, allow: list[str]) -> None:
 
 
 def servers_without_owner(plan: Plan) -> list[AgentSpec]:
-    """Return a service's tool servers that do not say whether people share a session (`session` or a personal `login`).
+    """Return the plan's tool servers that set neither `session` nor `login: personal`, so that users might share a connection.
 
-    A plan with tasks serves only one person, so its result is empty.
+    Only a service has several users, so the result is empty for a plan with tasks.
     """
     return [
         agent

@@ -312,7 +312,7 @@ class _Check:
                 yield _problem("check.output", place, message, hint)
 
     def _seen(self, name: str, field: str) -> Any:
-        """Return the schema of `tasks.NAME.FIELD` as a self-contained document."""
+        """Return the JSON Schema of the value `tasks.<name>.<field>`, including its `$defs`, or True if it is unknown."""
         task = self._plan.tasks.get(name) or self._plan.closing.get(name)
         if task is None or field not in ("output", "outputs"):
             return True
@@ -375,7 +375,7 @@ def _unquote_hint(document: Any, path: tuple[str | int, ...], message: str) -> s
 
 
 def unused_keys(plan: Plan) -> list[Problem]:
-    """Return warnings about missing or ineffective keys. These are not errors, since the plans of stored runs may have them."""
+    """Return warnings about plan keys that are missing or have no effect. They are not errors, so stored plans stay valid."""
     return list(islice(_unused_keys(plan), PROBLEMS_MAX))
 
 
@@ -469,7 +469,7 @@ def _unseen_failure(need: TaskSpec, seen: set[str], tasks: Mapping[str, TaskSpec
                 return name
             if current.when is not When.NONE_FAILED and name not in visited:
                 visited.add(name)
-                stack.append(tasks[name])  # If that dependency is skipped, its dependant is skipped too.
+                stack.append(tasks[name])  # Search on: skipping this dependency would skip `current` too.
     return ""
 
 
@@ -486,7 +486,7 @@ def _is_covered(name: str, task: TaskSpec, tasks: Mapping[str, TaskSpec]) -> boo
             if before.when is When.ALL_OK:
                 stack += before.needs
             elif before.when is When.NONE_FAILED and name in before.needs:
-                # `name` could still be skipped, but in that case `before` gets the warning instead of `task`.
+                # `before` runs only if `name` did not fail. If `name` may be skipped, warning about that is left to `before`.
                 return True
         visited.add(current)
     return False

@@ -62,9 +62,9 @@ def input_spec(reader: Reader, name: str, node: Node, place: tuple[int, int]) ->
 
 
 def value_schema(reader: Reader, node: Node, what: str) -> dict[str, Any] | None:
-    """Parse a result's schema, or return None if it has problems.
+    """Parse the JSON Schema of a task's result, or return None if it has problems.
 
-    Unlike an input's, it may combine schemas, and has no `default`.
+    Unlike the schema of an input, it may use combining keywords such as `anyOf`, and may not have a `default`.
     """
     before = len(reader.problems)
     if not isinstance(node.value, bool):
@@ -155,7 +155,9 @@ def resolve_inputs(plan: Plan, given: Mapping[str, Any], base: Path | None = Non
             f"-i {name}={str(plan.inputs[name].schema.get('type', 'value')).upper()}" for name in missing
         )
         verb = "is" if len(missing) == 1 else "are"
-        raise UsageError(f"{', '.join(missing)} {verb} not given", hint=f"add {wanted}", input=missing[0])
+        raise UsageError(
+            f"missing input: {', '.join(missing)} {verb} not given", hint=f"add {wanted}", input=missing[0]
+        )
     return {
         name: _value(spec, given.get(name, deepcopy(spec.default)), name in given, base)
         for name, spec in plan.inputs.items()
@@ -197,7 +199,7 @@ def _with_absolute_paths(value: Any, schema: Any, base: Path) -> Any:
 def _parsed(spec: InputSpec, text: str, kind: str) -> Any:
     """Parse a string from the command line as a value of the input's type."""
     text = text.rstrip("\r\n")  # Text that was read from a file ends with a newline.
-    with contextlib.suppress(ValueError):  # The error below names the input and its type.
+    with contextlib.suppress(ValueError):  # Text that cannot be parsed ends in a clearer `UsageError`.
         match kind:
             case "integer" if _INTEGER.match(text):
                 return int(text)

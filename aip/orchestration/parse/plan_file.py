@@ -53,7 +53,8 @@ _NAME_HINT = (
 )
 _AGENT_HINT = "use lower case letters, digits and - _ ., beginning with a letter"
 _PART_HINT = "use lower case letters, digits and - _, beginning with a letter, at most 55"
-_PARTS = {"models": model, "tools": tool_server}  # Sections whose entries are agents named SECTION.NAME.
+# The parser for each plan section whose entries become agents.
+_PARTS = {"models": model, "tools": tool_server}
 _NOT_ADDED = {  # Keys that only tasks of the plan itself can have.
     "plan": "a run can only run plans that were submitted with it",
     "compensate": "added tasks are not undone: add a task that does it",
@@ -74,7 +75,7 @@ def parse(text: bytes, file: str, limits: Limits = DEFAULT_LIMITS) -> Plan:
     plan = _plan(reader, root, digest)
     if reader.problems:
         raise invalid(pointed(reader.problems, source))
-    # The third argument estimates the plan's memory. `root.nodes` includes the nodes that aliases repeat.
+    # Cache the plan with its estimated size in bytes. `root.nodes` also counts the copies that YAML aliases make.
     _parsed.put(key, plan, 10 * len(text) + 200 * root.nodes)
     return plan
 
@@ -99,7 +100,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     _refuse_unused_price(reader, found, limits, agents.values())
     written = found["limits"].value if "limits" in found else None
     if models_of(agents.values()) and not (isinstance(written, dict) and "concurrency" in written):
-        # Each model limits its own concurrent calls, so the plan's default limit can safely rise to one attempt per replica.
+        # Raise the default concurrency to the total number of replicas. This is safe: each model limits its own calls.
         replicas = sum(agent.replicas_max for agent in agents.values())
         limits = replace(limits, concurrency=max(limits.concurrency, min(replicas, v.CONCURRENCY_MAX)))
     together = "together" in found and _together(reader, found["together"], agents.values())
@@ -293,7 +294,7 @@ def _limits(reader: Reader, node: Node) -> PlanLimits:
 def _budget(reader: Reader, node: Node) -> dict[str, int]:
     """Parse `limits.budget` into a flat map of limits, with keys such as `tokens` or `per_day.tokens`.
 
-    If `per_day` has a plain number instead of a map, it is read as the name of a budget unit.
+    A plain number under a key such as `per_day` is not a daily limit, but the limit of a custom unit with that name.
     """
     what, given = "limits.budget", node.value if isinstance(node.value, dict) else {}
     scopes = {
@@ -321,7 +322,7 @@ def _budget(reader: Reader, node: Node) -> dict[str, int]:
 
 
 def _slot_price(found: Section) -> dict[str, int]:
-    """Parse `slot_price` into a bid in micro-dollars for each kind of node."""
+    """Parse `slot_price`: the most that the run pays per hour to host one agent, in micro-dollars, by kind of node."""
     node, what = found["slot_price"], found.path("slot_price")
     hint = "write the kind of node and USD for a slot and hour, such as {gpu: 0.40}"
     entries = found.reader.entries(node, what, v.NODE_FORM, hint)
@@ -338,7 +339,7 @@ def _slot_price(found: Section) -> dict[str, int]:
 def _refuse_unused_price(
     reader: Reader, found: Section, limits: PlanLimits, agents: Iterable[AgentSpec]
 ) -> None:
-    """Report a bid for a kind of node that no agent of the plan uses."""
+    """Report a `limits.slot_price` that names a kind of node on which no agent of the plan runs."""
     kinds = sorted({agent.node for agent in agents if agent.node})
     for kind in limits.slot_price:
         if kind not in kinds:

@@ -29,9 +29,9 @@ class Upgraded(NamedTuple):
 
 
 def upgraded(data: bytes, file: str, rules: str | list[Any] | None = None) -> Upgraded:
-    """Return the plan rewritten as `aip/v2`. Raises `PlanInvalid`, or `UsageError` if its layout cannot be edited safely.
+    """Rewrite the plan file `data` as `aip/v2`. Raises `PlanInvalid`, or `UsageError` if its layout cannot be edited safely.
 
-    If the plan has no `rules` key, one is added with the value of the `rules` argument.
+    If `rules` is given and the plan has no `rules:` key, that key is added.
     """
     if (plan := parse(data, file)).is_explicit:
         return Upgraded(data, {})
@@ -77,7 +77,7 @@ def upgraded(data: bytes, file: str, rules: str | list[Any] | None = None) -> Up
 
 
 def _has_only(result: Upgraded, before: Node, file: str) -> bool:
-    """Return whether the new text differs from the old one only in the version and the added settings."""
+    """Return whether `result.text` parses to the old plan `before`, apart from `apiVersion` and `result.settings`."""
     expected = before.plain() | {"apiVersion": v.API_VERSION}
     for path, value in result.settings.items():
         *parents, key = path.split(".")

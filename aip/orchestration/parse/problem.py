@@ -45,9 +45,7 @@ def invalid(problems: Iterable[Problem]) -> PlanInvalid:
 
 
 def pointed(problems: Iterable[Problem], text: str) -> list[Problem]:
-    """If any problems are caused by a look-alike character, such as a typographic quote, return only those.
-
-    Otherwise return all.
+    """Return the problems caused by a look-alike character in `text`, such as a typographic quote, or all if there are none.
 
     Such a character causes further problems in later lines, which would hide the real mistake.
     """

@@ -9,7 +9,8 @@ from . import vocabulary as v
 from .document import Node
 from .reader import Section
 
-# Line numbers are recorded down to this nesting depth, which reaches the keys inside a rule's `total:` section.
+# The nesting depth down to which the line numbers of inline rules are kept for error messages. It covers a rule's `total:`
+# keys.
 LEVELS = 4
 HINT = "write rules: rules.yaml, or a list of rules"
 

@@ -22,7 +22,7 @@ from .reader import Section
 _OF_WORK = ("agent", "capability", "prompt", "with", "key", "attempts", "deadline", "budget")
 # Maps each sender-specific key to the senders that support it.
 _SENDERS = {"follow_ups": ("github", "slack"), "mode": ("stripe",)}
-# Each key's defaults in `aip/v1` and in `aip/v2`.
+# Maps each trigger setting to (its default in `aip/v1` plans, its default in `aip/v2` plans).
 _DEFAULTS = {"role": ("operator", "user"), "follow_ups": ("take", "drop"), "mode": ("both", "live")}
 
 
@@ -61,9 +61,8 @@ def unwritten_defaults(trigger: Mapping[str, Any], *, is_explicit: bool) -> dict
 def dead_filters(plan: Plan, *, refused: bool) -> Iterator[Problem]:
     """Yield a problem for each item of a trigger's `events` that matches no known event.
 
-    Yield only the errors if `refused` is true, and otherwise only the warnings. In `aip/v1`, an event name that may just be
-    newer than AIP's lists is only a warning. The parser does not make this check, because it must still accept the plans of
-    running services.
+    Yield only errors if `refused` is true, and otherwise only warnings. In `aip/v1`, a name that may be a new event unknown to
+    AIP is a warning. This check is separate from parsing, because the plans of services that already run must still parse.
     """
     for trigger in plan.triggers:
         at = plan.trigger_positions[trigger["name"]]
@@ -113,7 +112,7 @@ def _budget(trigger: Section, name: str) -> dict[str, int]:
 def _triggers(
     plan: Section, agents: Collection[str], base: Retry
 ) -> Iterator[tuple[dict[str, Any], Section]]:
-    """Yield (fields of the trigger's record, its section of the file) for each trigger. `base` is the plan's default `retry`."""
+    """Yield (its settings as a dict, its section of the file) for each trigger. `base` is the plan's default `retry`."""
     reader = plan.reader
     if "tasks" in plan:
         plan.problem("triggers", "plan.value", "only a service has triggers", "use `aip schedule create`")
@@ -145,7 +144,7 @@ def _triggers(
             section["with"], dict, section.path("with"), "a map"
         )
         fields: dict[str, Any] = {
-            # Every trigger is stored with an agent. A trigger with `delivers` names no agent, so it is stored with the first.
+            # A stored trigger must name an agent. One with `delivers` calls none, so the plan's first agent is a placeholder.
             "agent": next(iter(agents), "") if "delivers" in section else section.choice("agent", agents),
             "webhook": section.choice("webhook", v.WEBHOOKS),
             "secret": "secret" in section and reader.secret(section["secret"], section.path("secret")),
@@ -180,7 +179,7 @@ def _check_delivers(trigger: Section) -> None:
 
 
 def _has_attempts(plan: Section) -> bool:
-    """Return whether the plan sets `defaults.retry.attempts` explicitly. The built-in default applies only to tasks."""
+    """Return whether the plan sets `defaults.retry.attempts` explicitly. Triggers inherit that value only if it does."""
     value: Any = plan.entries
     for key in ("defaults", "retry", "attempts"):
         if not isinstance(value, dict) or key not in value:

@@ -284,10 +284,10 @@ KNOWN["closing_task"] = {
     for key, meaning in KNOWN["task"].items()
     if key not in ("gate", "budget", "compensate", "plan", "rates")
 }
-KNOWN["tool_config"] = {  # The agent's `use` already gives the command or URL.
+KNOWN["tool_config"] = {  # The keys of `tools:` entries, less those that `use: mcp://…` implies.
     key: meaning for key, meaning in KNOWN["tool"].items() if key not in ("command", "url")
 }
-KNOWN["a2a_config"] = {  # The agent's `use` already gives the URL.
+KNOWN["a2a_config"] = {  # There is no `url` key, since `use: a2a://…` gives the URL.
     "timeout": "The longest time of one call; 5m if left out.",
     **{key: KNOWN["tool"][key] for key in ("headers", "result_bytes_max")},
 }
@@ -336,14 +336,14 @@ STRATEGIES = ("one_for_one", "one_for_all", "rest_for_one")
 DECISIONS = ("approve", "deny")
 
 _FILE_NAME = r"[A-Za-z0-9_-][A-Za-z0-9_.-]{0,99}"
-# The file must be in or below the plan's folder, so that it is uploaded too.
+# The path of a sub-plan. It must be in or below the parent plan's folder, since only that folder is uploaded.
 PLAN_FILE_FORM = rf"^(\./)?({_FILE_NAME}/){{0,9}}{_FILE_NAME}\.ya?ml$"
 PLAN_NAME_FORM = r"^[a-z][a-z0-9_.-]{0,62}$"
 # The form of task, input and output names, which must be valid after a dot in an expression.
 NAME_FORM = r"^[A-Za-z][A-Za-z0-9_]{0,62}$"
 AGENT_FORM = r"^[a-z][a-z0-9_.-]{0,62}$"  # The type part of an address.
 USE_FORM = r"^[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)*:[A-Za-z_][A-Za-z0-9_]*$"
-# The digest is required, because a tag can be moved to another image. A tag beside it is only a comment.
+# A container image. Its digest is required, because a tag can be moved to another image. A tag is allowed, but has no effect.
 IMAGE_FORM = (
     r"^[a-z0-9][a-z0-9._-]{0,252}(:[0-9]{1,5})?(/[a-z0-9][a-z0-9._-]{0,127}){0,8}"
     r"(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,127})?@sha256:[0-9a-f]{64}$"
@@ -352,23 +352,23 @@ CAPABILITY_FORM = r"^[a-z][a-z0-9_]{0,62}(\.[a-z][a-z0-9_]{0,62}){0,3}$"
 APPROVER_FORM = r"^((user|role):[^\s:]{1,128}|council:[a-z][a-z0-9-]{0,23})$"
 PERSON_OR_ROLE_FORM = r"^(user|role):[^\s:=]{1,128}$"  # The same form as in `aip.Approval`.
 APPROVERS_MAX = 64  # The same limit as in `aip.Approval`.
-# The maximum number of limits in a budget that has daily or monthly limits. It is below the 16 units that a ledger can count,
-# since units without a limit are counted too.
+# The maximum number of entries in a budget that has daily or monthly limits. A ledger tracks at most 16 units (tokens, money
+# and so on), and some room must remain for units that are spent but not limited.
 LIMITS_MAX = 10
-# The maximum number of characters in `untrusted.approvers`, since each message carries that list as a label.
+# The maximum length in characters of a plan's `untrusted.approvers` list, which is copied into every message of the run.
 UNTRUSTED_CHARS_MAX = 180
 TRIGGER_ROLES = ("user", "viewer", "operator")
 FOLLOW_UPS = ("drop", "take")
 STRIPE_MODES = ("live", "test", "both")
 UNIT_FORM = r"^[a-z][a-z0-9_]{0,62}$"
 BESIDE_FORM = r"^\w[\w.-]{0,100}\.ya?ml$"
-# Model and tool names have no dots, so `tools.git.log` is unambiguous.
+# The form of model and tool server names. Dots are excluded, so `tools.git.log` can only mean the tool `log` of `git`.
 PART_FORM = r"^[a-z][a-z0-9_-]{0,54}$"
 PERSONAL = "personal"  # The `login` value that gives each person their own login to a tool server.
 REFERENCE_FORM = r"^secret:[A-Za-z_][A-Za-z0-9_]{0,127}$"  # The names are those that aip.secret accepts.
 # A secret reference with an optional word before it, as in `Bearer secret:NAME`.
 HIDDEN_FORM = r"^([A-Za-z][A-Za-z0-9_-]{0,31} )?secret:[A-Za-z_][A-Za-z0-9_]{0,127}$"
-# Passwords are not allowed, because the plan's text is stored in the journal.
+# The form of a model's URL. It may not contain a password, because the plan's text is stored in the journal.
 MODEL_URL_FORM = r"^https?://[^\s/@?#]+(/[^\s@?#]*)?$"
 MODEL_FORM = r"^[^\x00-\x1f]{1,200}$"
 TOOL_URL_FORM = r"^https?://[^\s/@]+(/[^\s@]*)?$"
@@ -408,8 +408,8 @@ WEIGHT_MAX = 10**9
 VOTERS_MAX = 1_000
 USD_MAX = AMOUNT_MAX // 1_000_000
 PRICE_USD_MAX = 10_000  # The maximum price per million tokens. A higher price is surely a mistake.
-SLOT_PRICE_USD_MAX = 10_000  # The maximum price per slot and hour. A higher price is surely a mistake.
-TRANSCRIPTS = "aip.transcripts"  # The label that holds a plan's `transcripts`: "off", or whole seconds.
+SLOT_PRICE_USD_MAX = 10_000  # The highest hourly price for hosting one agent. More is surely a mistake.
+TRANSCRIPTS = "aip.transcripts"  # The plan label for how long transcripts are kept: "off", or seconds.
 TOOL_PATTERN_FORM = r"^[A-Za-z0-9_.*-]{1,128}$"
 CHAT_APPROVALS = ("background", "blocking")
 APPROVERS_SEE = ("call", "steps")
@@ -429,7 +429,7 @@ MODEL_APIS = ("chat", "responses", "messages")
 EFFORT_FORM = r"^[a-z]{1,16}$"  # Any word is allowed, since vendors add effort levels with new models.
 SEED_MAX = 2**53 - 1
 FALLBACKS_MAX = 8
-# The maximum number of `serves` patterns for one model, since the plan check compares every pair.
+# The maximum number of model name patterns in one model's `serves` list, since all pairs of patterns are checked for overlap.
 SERVED_MAX = 32
 SERVED_FORM = r"^(?!.*\*\*)[A-Za-z0-9*][A-Za-z0-9*._:/@+-]{0,199}$"
 OUTPUT_LIMIT_FIELDS = ("max_tokens", "max_completion_tokens")
@@ -437,7 +437,7 @@ STRUCTURED_OUTPUTS = ("json_schema", "validate")
 # The maximum number of entries in a command, an environment, a set of headers or a tool list.
 WORDS_MAX = 256
 # These repeat the limits in aip.protocols.mcp, so that a plan that exceeds them is refused before any server starts.
-TOOL_START_S_MAX = 55.0  # Less than the time that a cell gives an agent to start.
+TOOL_START_S_MAX = 55.0  # A tool server must start sooner than the cell's own timeout for starting an agent.
 TOOL_RESULT_BYTES_MAX = 8 * 2**20  # This equals the largest message size.
 TOOL_CALLS_MAX = 256
 PROTOCOLS = ("auto", "2025-11-25", "2026-07-28")

@@ -42,7 +42,7 @@ from .methods import inert
 # Words that are stripped from the start and end of a value in the goal, unless the value is in quotes.
 EDGES = STOP_WORDS | PREPOSITIONS
 SEVERAL = frozenset({"each", "every", "all", "both", "them", "these", "those"})
-# A wildcard key in a step's `with`. Its value fills a parameter of the same type, like a value written in the goal.
+# A key in a step's `with` that names no parameter. Its value goes to whichever parameter has a matching type.
 ANY_TEXT = "?"
 
 
@@ -204,7 +204,7 @@ def data_in(pieces: list[Piece], capability: Capability) -> list[Any]:
             continue
         while run and run[0].lower() in EDGES:
             del run[0]
-        # No `lower()` here: a capitalised last word is a name, as in "plan A".
+        # Strip trailing stop words only if they are in lower case: the "A" of "plan A" is a name, not an article.
         while run and run[-1] in EDGES:
             del run[-1]
         if run:

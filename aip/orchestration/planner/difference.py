@@ -81,7 +81,7 @@ class Difference:
     agents: Sides
     inputs: Sides
     outputs: Sides
-    settings: tuple[str, ...]  # Changed keys of the whole plan: name, labels, limits.deadline, …
+    settings: tuple[str, ...]  # The plan-wide keys that changed, such as `name` or `limits.deadline`.
 
     def __bool__(self) -> bool:
         named = (self.tasks, self.agents, self.inputs, self.outputs)

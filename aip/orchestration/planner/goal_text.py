@@ -10,10 +10,10 @@ different words (`plan`, `plane`). In return it needs no dictionary and no model
 
 Parts. Without a dictionary, verbs cannot be told from nouns. So a goal is split into parts by these markers alone:
 
-    break       `then`, `and`, `or`, `but`, a comma, a semicolon, or the end of a sentence or line begins another part.
+    break       A new part begins after `then`, `and`, `or`, `but`, a comma, a semicolon, or the end of a sentence or line.
     sequence    `then`, a semicolon, or the end of a sentence or line also means *afterwards*. What follows is another
                 step and never data. One capability never covers several steps.
-    tail        The words from a preposition up to the next break are data. But `before signing` is a step, if some
+    tail        The words from a preposition up to the next break are data. But `before signing` is a new part, if some
                 capability has the word `sign`.
     name        A capitalised word within the goal is data, unless it begins a part and some capability has that word.
     lead        A leading `first`, `then`, `finally` or `please` does not name the action.
@@ -153,7 +153,7 @@ _LEAD = re.compile(r"([\w]+|[,;])\s*")
 class PieceKind(StrEnum):
     WORD = "word"
     QUOTED = "quoted"
-    INPUT = "input"  # The name of an input that was given, or its value.
+    INPUT = "input"  # The piece mentions one of the plan's inputs, by its name or by its value.
     BREAK = "break"
     END = "end"
 
@@ -225,7 +225,7 @@ def has_parts(phrase: str) -> bool:
 def actions(phrase: str, given: Mapping[str, Any], knows: Callable[[str], bool]) -> list[list[str]]:
     """Return, for each part of the phrase, the words that name its action. Parts that contain only data are left out.
 
-    `knows` returns whether some capability has a word.
+    `given` holds the plan's inputs. `knows(word)` returns whether the word occurs in the name or description of any capability.
     """
     parts: list[list[str]] = [[]]
     in_tail, before = False, ""

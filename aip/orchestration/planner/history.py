@@ -19,7 +19,7 @@ from typing import Any
 
 from ..plan import Plan, TaskSpec
 
-SHARE = 0.2  # The weight of the newest value: about the last ten values matter.
+SHARE = 0.2  # The newest value's weight in the exponential moving average, which spans about ten values.
 RUNS_MAX = 50  # The maximum number of runs that are read. Older runs would have negligible weight.
 
 WorkKey = tuple[str, str]  # The agent's `use` ("" if the registry chose the agent) and the capability.
@@ -47,7 +47,7 @@ class Estimate:
 
 @dataclass(slots=True)
 class Measured:
-    """The measurements of earlier runs."""
+    """Statistics from earlier runs: durations, costs, item counts, and how long people took to decide."""
 
     seconds: dict[WorkKey, Estimate] = field(default_factory=dict)
     costs: dict[WorkKey, dict[str, Estimate]] = field(default_factory=dict)

@@ -384,7 +384,7 @@ class Decomposer:
             self._refuse(problem)
             return None
         if feed.unused and step.kind is StepKind.FIND and has_parts(step.text):
-            # A plan for `greet Ada and Bob` must not greet Ada only.
+            # Refuse to drop values that the goal lists: a plan for `greet Ada and Bob` must not greet only Ada.
             self._refuse(f"{capability.name} takes one value, and not also {', '.join(feed.unused)}")
             return None
         if problem := _left_alone(step, feed, read, keys, draft):
@@ -452,9 +452,9 @@ def _left_alone(
 ) -> str:
     """Return an error message if `step` follows another step but reads no earlier result, and otherwise "".
 
-    A goal such as "A, then B" implies that B uses A's result, so independent tasks would only appear to meet it. If the step's
-    capability has no required parameters, `needs` is added to `keys` instead. A step that names its capability is not checked,
-    because its author has decided the order.
+    A goal such as "A, then B" implies that B uses A's result, so two unrelated tasks would not achieve it. If B has no required
+    parameters, there is no error: a dependency on A is added to the task's `keys`. A step that names its capability is not
+    checked, because the step's author has chosen the order.
     """
     if step.kind is not StepKind.FIND or draft.last is None or read or feed.read or "needs" in keys:
         return ""
@@ -467,7 +467,7 @@ def _left_alone(
 def _best_answer_first(
     candidates: Sequence[tuple[Capability, str, list[Any]]], gives: Any
 ) -> list[tuple[Capability, str, list[Any]]]:
-    """Sort capabilities: if the step asks for a schema, those whose results always match it come first."""
+    """Sort `candidates` so that capabilities whose results always match the schema `gives` come first."""
     if gives is None:
         return list(candidates)
     return sorted(candidates, key=lambda candidate: -compatibility(candidate[0].gives, gives))

@@ -12,12 +12,12 @@
           write: {capability: report.write}
         output: write
 
-    goal        patterns; `{slot}` stands for a part of the goal, up to the first occurrence of the text after it. Text in
-                quotes is one piece. Words are compared by their stems
+    goal        patterns for the goal's text. A `{slot}` matches all words up to the pattern's next literal text. Quoted
+                text is never split. Words are compared by their stems
     words       instead of `goal`: words that the goal must contain, in any order
     needs       capabilities that must exist
-    if          an expression over `inputs`: the given inputs, and the slots
-    steps       in order: a capability by name, a capability that is found by words, a smaller goal, or a gate
+    if          a condition for using the method. It reads the plan's inputs and the matched slots as `inputs`
+    steps       the steps in order. Each names a capability, describes one in words (`find`), or is a subgoal or a gate
 
 A method names what it needs, but no agents. The planner (`make`) finds the agent of each step and the values of its parameters.
 """
@@ -50,7 +50,7 @@ _EXPRESSION = re.compile(r"\$\{\{.*?\}\}(?!\})", re.DOTALL)
 
 
 class StepKind(StrEnum):
-    CAPABILITY = "capability"  # The step names a capability.
+    CAPABILITY = "capability"  # The step calls a capability that it specifies by its exact name.
     FIND = "find"  # The step describes a capability in words.
     GOAL = "goal"  # The step is a smaller goal, planned as its own tasks.
     GATE = "gate"  # The step asks a person.
@@ -181,7 +181,10 @@ def _matched(pattern: str, goal: str) -> dict[str, str] | None:
 def _find(
     literal: list[str], there: list[re.Match[str]], start: int, wanted: list[str], index: int
 ) -> int | None:
-    """Return the token index of `literal` in the goal, or None. A literal that ends the pattern must end the goal."""
+    """Return where the words `literal` first occur in the goal's tokens `there`, from `start` on, or None.
+
+    `literal` follows the slot at `index` of the pattern `wanted`. If it ends the pattern, it must also end the goal.
+    """
     places = range(start, len(there) - len(literal) + 1)
     if index + 1 + len(literal) == len(wanted):
         places = range(max(start, len(there) - len(literal)), len(there) - len(literal) + 1)
@@ -435,7 +438,7 @@ methods:
 def templates() -> tuple[Method, ...]:
     """Return the methods that are shipped with AIP. They name no capabilities, and take the actions from the words of the goal.
 
-    A review loop has two rounds that are written out, because a plan has no cycles: the second runs only if the first was not
-    approved.
+    The method that has work reviewed and revised spells out its two rounds, because a plan cannot loop. The second round runs
+    only if the first was not approved.
     """
     return tuple(parse_methods(TEMPLATES.encode(), "templates", shipped=True))

@@ -118,8 +118,8 @@ async def propose(
         raise UsageError(f"a goal must have 1 to {GOAL_CHARS_MAX} characters, not {len(goal)}")
     if not len(capabilities):
         raise NoMethod(
-            "no method for this goal",
-            hint="there are no capabilities to plan with: name agents with --agents",
+            "no method for this goal: the planner was given no capabilities",
+            hint="name agents with --agents, so that there are capabilities to plan with",
             goal=goal,
         )
     capabilities = _nearest(goal, capabilities)
@@ -234,7 +234,7 @@ def _opening(goal: str, capabilities: Capabilities, given: Mapping[str, Any]) ->
 
 
 def _again(answer: Any, checked: _CheckedProposal) -> Sequence[Message]:
-    """Return the messages that ask for a repair of the last proposal. Earlier problems are either solved or listed again."""
+    """Return the chat messages that show the model its last `answer` with the problems found, and ask it to fix them."""
     numbered = "\n".join(f"{number:>4} {line}" for number, line in enumerate(checked.text.splitlines(), 1))
     listing = f"\n\nYour answer as plan.yaml:\n{numbered}" if numbered else ""
     problems = "\n".join(f"- {problem}" for problem in checked.problems)

@@ -13,7 +13,7 @@ earlier runs. Anything that was never measured is assumed, and the result lists 
                      and at least the total time of its items divided by the number that can run at once
     lower bound      the least time that any schedule could take (`lower_bound`)
 
-Not simulated: failures of agents and the time of their retries, transport, and the start of processes.
+Not simulated: agent failures and retries, network delays, and the time that processes take to start.
 """
 
 from __future__ import annotations
@@ -159,7 +159,7 @@ class Model:
         try:
             return template.evaluate({"inputs": dict(self.inputs)})
         except AIPError:
-            return None  # An input is missing, so the caller falls back on the measurements.
+            return None  # The template may need an input that was not given to the simulation.
 
 
 def forecast(
@@ -323,7 +323,7 @@ class _Simulation:
         heappush(self._agenda, (at_s, next(self._numbers), input))
 
     def _work(self, dispatch: cmd.Dispatch) -> None:
-        """Schedule the result of an attempt, which starts once its replica is free. Agents from the registry are never busy."""
+        """Schedule an attempt's simulated result. The attempt waits for a free replica, unless its task names no agent."""
         task = self._tasks[dispatch.task]
         starts_s = self._now_s
         if dispatch.agent is not None:
@@ -425,9 +425,9 @@ def lower_bound(needs: Edges, work: Mapping[str, Work], slots: int, replicas: Ma
 
 
 def pieces(needs: Edges) -> list[list[str]]:
-    """Split the ordered tasks before and after each waist, which is a task that every other task precedes or follows.
+    """Split the tasks, in topological order, into groups that must run one after the other.
 
-    All tasks before a waist have ended when it starts, and none after it has started when it ends.
+    The cuts are at tasks that can run alongside no other task. Each such task forms its own group.
     """
     names = order(needs)
     place = {name: index for index, name in enumerate(names)}
@@ -439,13 +439,13 @@ def pieces(needs: Edges) -> list[list[str]]:
         for need in wanted:
             first_after[place[need]] = min(first_after[place[need]], at)
             last_before[at] = max(last_before[at], place[need])
-    # For each position, the minimum of `last_before` from there to the end.
+    # Every task from position i on has a dependency at position `reached_from[i]` or later.
     reached_from: list[float] = [inf] * (len(names) + 1)
     for index in reversed(range(len(names))):
         reached_from[index] = min(reached_from[index + 1], last_before[index])
     result: list[list[str]] = []
     piece: list[str] = []
-    leads_to = -1.0  # The maximum of `first_after` over the tasks so far.
+    leads_to = -1.0  # The latest position at which any task seen so far has its first dependant.
     for index, name in enumerate(names):
         if leads_to <= index <= reached_from[index + 1]:
             result += [piece, [name]]
@@ -465,7 +465,7 @@ def pigeonhole(units_s: Iterable[float], slots: int) -> float:
     longest = sorted(units_s, reverse=True)
     sums = list(accumulate(longest, initial=0.0))
     least = sums[-1] / slots
-    # With m = `slots` and `last` = k·m, some slot must run k + 1 of the jobs in `longest[: last + 1]`.
+    # For k = 0, 1, …: some slot must run k + 1 of the k·slots + 1 longest jobs. `last` is the index k·slots.
     for last in range(0, len(longest), slots):
         least = max(least, sums[last + 1] - sums[last - last // slots])
     return least
@@ -475,7 +475,7 @@ def _of_piece(
     piece: Sequence[str], needs: Edges, work: Mapping[str, Work], slots: int, replicas: Mapping[str, int]
 ) -> float:
     ends: dict[str, float] = {}
-    for name in piece:  # Tasks are in topological order, and dependencies in other pieces have ended.
+    for name in piece:  # Compute each task's earliest end. Dependencies outside `piece` have already ended.
         ends[name] = work[name].least_s + max((ends.get(need, 0.0) for need in needs[name]), default=0.0)
     by_agent: dict[str, list[float]] = {}
     for name in piece:

@@ -4,10 +4,10 @@
     a *value*: amount, id, recipient, code    it is equal (20 equals "20.0")          changed
     *free text*: query, reason, body          only spaces and case differ             changed if its facts differ, else reworded
 
-The *facts* of a text are its ids, numbers, addresses and capitalised names. A fact is *known* if it appears in the turn outside
-the model's own words: in a prompt, or in the result of a tool. A text's facts have changed if a known fact was replaced by
-another. Where free text alone identifies the subject of a call, as in a search, both texts must also have the same known ids.
-Texts without any known fact must have a word in common.
+The *facts* of a text are its ids, numbers, addresses and capitalised names. A fact is *known* if it appears in a prompt or a
+tool result of the turn. A text's facts differ if a known fact was replaced by another. Stricter rules apply if only the free
+text says what a call is about, as in a search: both texts must have the same known ids, and if they share no known fact, they
+must have a word in common.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ def _texts(value: Any) -> Iterator[str]:
 def _differences(name: str, old: Any, new: Any, known: Collection[str], is_aside: bool) -> Iterator[bool]:
     """Yield a bool for each difference between `old` and `new`: True if only the wording has changed.
 
-    `is_aside` is true if the call writes or has an id argument, so that free text alone does not identify its subject.
+    `is_aside` is true if the call writes or has an id argument. Its free text is then only a remark, and is compared leniently.
     """
     if isinstance(old, dict) and isinstance(new, dict):
         for key in old | new:

@@ -57,9 +57,9 @@ class Course(msgspec.Struct):
     blocked: list[str] = []
 
     def hear(self, said: Any) -> None:
-        """Add a model response's usage.
+        """Add the token usage and cost of the model response `said` to this turn's totals.
 
-        Also keep its text as the answer, since the parts of a streamed answer are not recorded.
+        Also keep the response's text as the turn's answer, since a streamed answer is not recorded elsewhere.
         """
         if isinstance(said, dict) and "usage" in said:
             self.usage = {unit: used + said["usage"].get(unit, 0) for unit, used in self.usage.items()}
@@ -135,7 +135,7 @@ class RecordedTurn:
         return course
 
     def read_by_model(self, step: Step) -> bytes | None:
-        """Recover the unrecorded result of a framework's tool from the next request to the model."""
+        """Return the result of the tool call `step`, which was not recorded, by finding it in the next request to the model."""
         call, ids, result = self.calls[step], set[str](), None
         after = next((later for later in self.models if later.begun.number > step.begun.number), None)
         for message in self.transcript.request(after).get("messages", ()) if after else ():

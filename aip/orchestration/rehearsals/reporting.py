@@ -5,7 +5,7 @@ difference is *within the noise*, and counts against no threshold, if all of the
 
     - The unchanged sample shows the difference too. Otherwise even a single turn counts.
     - Chance explains how often it occurs, by Fisher's exact test at the level `FALSE_ALARM`.
-    - At most half of the turns show it, or the sample is too small to judge it. A change in how often a read is made is exempt.
+    - At most half of the turns show it, since the sample is too small to judge more. Repeats of read-only calls are exempt.
 
 A blocked call and a failure of the agent's code are never noise, because the rest of such a turn could not be compared.
 """
@@ -33,12 +33,13 @@ from .turn_changes import HOW_OFTEN, MENDED, PAIRED, Difference, differences
 
 KINDS = ("blocked", "actions", "approvals", "refusals", "failures", "unrecorded", "wording", "answers")
 GROWTHS = {"cost": "usd_micro", "tokens": "tokens"}
-# Changes of wording and of answers have no default limit, since a live model's output varies.
+# By default, no turn may be skipped or changed. The last two `KINDS` (wording, answers) are exempt, since model output varies.
 DEFAULT_MAXIMA = dict.fromkeys(("skipped", *KINDS[:-2]), 0)
 FALSE_ALARM = 0.01
 NOISY_SHARE_MAX = 0.5
 
-Signature = tuple[str, str, str]  # Kind, subject and aspect.
+# The (kind, subject, aspect) of a `Difference`, by which equal ones are counted.
+Signature = tuple[str, str, str]
 Found = list[tuple[str, list[Difference]]]  # The differences of each transcript.
 Sides = list[tuple[RehearsalCase, RehearsalSide]]
 
@@ -60,7 +61,7 @@ def report(cases: Sequence[RehearsalCase], scorers: Mapping[str, Any] | None = N
         "control": control,
     }
     changes = _changes(_found(rehearsed, "rehearsed"), _found(control, "control"))
-    first: dict[str, str] = {}  # Reasons that differ only in numbers are counted under the first of them.
+    first: dict[str, str] = {}  # Maps a reason for skipping, without its numbers, to the first such reason.
     reasons = [case["skipped"] for case in cases if not case["rehearsed"]]
     skipped = Counter(first.setdefault(re.sub(r"\b\d[\d.,]*", "", why), why) for why in reasons)
     if hidden := sum("differences" in case for case, _ in rehearsed):
@@ -136,7 +137,7 @@ def _changes(rehearsed: Found, control: Found) -> dict[str, RehearsalChange]:
 def _is_noise(signature: Signature, count: int, turns: int, noise: int, controls: int) -> bool:
     kind, subject, aspect = signature
     if kind == "failures" and not subject.startswith(("llm.", "model.")):
-        # A failure that the model did not cause is never noise, even if only the sandbox caused it.
+        # Only a model's failures count as random variation. Others never do, even if the rehearsal's sandbox caused them.
         return False
     is_frequent = aspect != HOW_OFTEN and count > NOISY_SHARE_MAX * turns
     if kind in ("blocked", "wording", "answers") or not noise or is_frequent:
@@ -186,7 +187,7 @@ def _scores(
                         # Unwrap an `EvaluationReason`.
                         if (value := getattr(score, "value", score)) is not None:
                             if isinstance(value, str) or not math.isfinite(value):
-                                raise ValueError(f"{value!r} is not a number or a bool")
+                                raise ValueError(f"the score {value!r} is not a number or a bool")
                             values[f"{name}.{part}" if part else name, which].append(value)
             except Exception as error:  # noqa: BLE001  # A failing scorer must not abort the report.
                 errors[name] = f"{case['transcript']}: {type(error).__name__}: {error}"

@@ -28,10 +28,10 @@ class Difference(NamedTuple):
     kind: str
     subject: str
     phrase: str
-    # Subdivides `subject`. Differences with equal kind, subject and aspect are counted together in the test for random
-    # variation.
+    # What changed about `subject`, such as the names of a tool's changed arguments. Differences with equal kind, subject and
+    # aspect are counted together in the test for random variation.
     aspect: str = ""
-    is_of_argument: bool = False  # True for a detail of a changed call, such as `usd doubled`.
+    is_of_argument: bool = False  # True if this describes one argument of a changed call: "usd doubled".
 
 
 def differences(before: RehearsalSide, after: RehearsalSide, known: Collection[str]) -> Iterator[Difference]:
@@ -77,7 +77,7 @@ def _of_actions(
         assert alone is not None
         if not alone["writes"] and any(_distance(alone, other, known) == 0 for other in others):
             yield Difference("actions", name, f"made {'less' if old else 'more'} often", HOW_OFTEN)
-        # Ignore a new read-only call: either it ran live, or it is reported elsewhere as having no recorded answer.
+        # Report calls that disappeared, and new calls that write. A new read either ran live or is reported as `unrecorded`.
         elif old or alone["writes"]:
             yield Difference("actions", name, "no longer made" if old else "new", "gone" if old else "new")
 
@@ -85,7 +85,7 @@ def _of_actions(
 def _of_arguments(old: RehearsedCall, new: RehearsedCall, known: Collection[str]) -> Iterator[Difference]:
     name, writes = new["capability"], old["writes"] or new["writes"]
     diffs = changes(old["arguments"], new["arguments"], known, writes=writes)
-    # A read-only call that still got an answer, such as a knowledge search, does not count as a changed action.
+    # Changed arguments count only as rewording if the call is read-only and still got an answer, as a knowledge search does.
     is_answered = not writes and new["is_on_record"]
     changed = [] if is_answered else [diff for diff in diffs if not diff.is_wording]
     if changed:
