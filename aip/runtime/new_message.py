@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-IN_BACKGROUND = (
-    " in the background"  # The suffix that marks background work in the list of a chat turn's effects.
-)
+IN_BACKGROUND = " in the background"  # Marks a background job's name among the effects of a chat turn.
 
 
 class Timer(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -50,7 +48,7 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
     recipient: str
     payload: bytes
     capability: str = ""
-    key: str = ""  # The idempotency key, with the sender's name.
+    key: str = ""  # The idempotency key, made unique to the sender.
     tenant: str = ""
     credential: str = ""
     run: str = ""
@@ -58,7 +56,8 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
     # The id to give the message. It is set if the work has already begun as a direct call, and is that call's idempotency key.
     id: str = ""
     conversation: str = ""
-    work: str = ""  # The idempotency key of a call that is handed to the broker. `payload` has its arguments.
+    # Set if a call continues as a durable message: that call's idempotency key. `payload` has its arguments.
+    work: str = ""
     timer: Timer | None = None
     # The sender's session, whose data labels also apply to the recipient (`guard/sessions.py`).
     session: str = ""

@@ -246,7 +246,7 @@ class Delivery:
         try:
             while (notification := self._outbox.head(receiver)) is not None:
                 if (pause_s := notification.due_at - self._clock()) > 0:
-                    # Sleep in bounded steps, since the receiver may be replaced in the meantime.
+                    # Cap the sleep, since a different notification may become the receiver's next one in the meantime.
                     await asyncio.sleep(min(pause_s, LOOK_S if notification.left else BACKOFF.max_s))
                 else:
                     await self._deliver(notification)

@@ -33,8 +33,8 @@ COSTLY = frozenset({"model.cut_off", "model.garbage"})
 # The label that makes an attempt check first whether the outage is over (`turns/probe.py`). The constants below it are keys of
 # error details.
 PROBE = "aip.probe"
-CALLEE = "callee"  # The address and capability of the innermost failed call.
-# This detail is set if a retry would rerun agent code that the error passed through. Its value is the last such agent's type.
+CALLEE = "callee"  # The error detail with the address and capability of the innermost failed call.
+# The error detail that is set if a retry would rerun the code of agents that the error passed through: the last one's type.
 RESTARTS = "restarts"
 PROBED = "is_probe"
 
@@ -46,7 +46,7 @@ def outside_cause(error: AIPError | ErrorRecord) -> Cause | None:
         return None
     if code in _OUTAGES or (code.startswith(PlatformUnavailable.code) and error.retryable):
         return "outage"
-    if code == AgentLost.code and "returned" in details:  # The call had not started.
+    if code == AgentLost.code and "returned" in details:  # An exiting cell sent the call back unstarted.
         return "outage"
     if code == "model.quota" or (
         code == "model.rejected" and (details.get("status") in (401, 403) or details.get("is_of_key"))
@@ -65,5 +65,5 @@ def note_callee(error: AIPError, target: str, capability: str) -> None:
 
 
 def _is_shared(account: str) -> bool:
-    """Return whether an account is shared by a whole run, or by all calls of a project."""
+    """Return whether a budget account pays for a whole run or for all calls of a project, rather than for one piece of work."""
     return bool(account) and account.count("/") <= account.startswith(PROJECT_PAYS)

@@ -35,10 +35,10 @@ class Transport(Protocol):
 class Activated(msgspec.Struct, frozen=True, array_like=True):
     """A checkpoint shard's answer to `activate`: a new incarnation with its last state, or the cell that holds the agent.
 
-    `held_by` is that cell, and `epoch` is the membership epoch in which it got the agent; an older membership cannot show
-    whether it is alive. After an upgrade, `successor` is the agent that replaces this one, and nothing is granted.
-    `predecessor` is the older version of this agent that is still running in `held_by`. `written_by` is the older type that
-    wrote the state.
+    `held_by` is that cell. `epoch` is the version of the list of live cells under which it got the agent; an older list cannot
+    show whether it is alive. After an upgrade, `successor` is the agent that replaces this one, and no incarnation is granted.
+    `predecessor` is the older version of this agent that is still running in `held_by`. `written_by` is the older agent type
+    that wrote the state.
     """
 
     incarnation: int = 0
@@ -219,10 +219,10 @@ class DataLabels(Protocol):
         """Return a counter that grows whenever any session gets a new label. It is 0 while there are no labels."""
 
     def keep_labels(self, envelope: Envelope) -> None:
-        """Store the data labels of this message's work with its sender's state."""
+        """Attach the data labels that apply to `envelope` to the checkpoint of the agent that sends it."""
 
     def restore_labels(self, envelope: Envelope) -> None:
-        """Apply the data labels stored with the sender's state to this message's work."""
+        """Apply the data labels of the sending agent's checkpoint to the run or conversation of `envelope`."""
 
     def data_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
         """Add the labels `more` durably and visibly to all processes, then return all labels of the message's run."""

@@ -66,7 +66,9 @@ class Approval:
             )
         expires_s = None if expires is None else seconds_of(expires, "Approval(expires=…)")
         if expires_s == 0:
-            raise UsageError("Approval(expires=…) leaves no time to decide", hint='such as "24h"')
+            raise UsageError(
+                "Approval(expires=0) leaves no time to decide", hint='use a duration such as "24h"'
+            )
         values = approvers, when, question, expires_s, bool(exclude_requester)
         for name, value in zip(self.__slots__, values, strict=True):
             object.__setattr__(self, name, value)
@@ -105,7 +107,7 @@ def timer_of(
     if not isinstance(key, str):
         raise UsageError(f"send: the key {key!r} is not a string")
     if at is not None and after is not None:
-        raise UsageError("send: both `at` and `after` are given", hint="give one of them")
+        raise UsageError("send: conflict: both `at` and `after` are given", hint="give only one of them")
     timer: dict[str, Any] = {}
     if at is not None:
         at_s = at.timestamp() if isinstance(at, datetime) and at.utcoffset() is not None else at
@@ -165,11 +167,11 @@ class Terms:
     durable: bool = False
     effect: bool = False
     approval: Approval | None = None
-    # The JSON Schema of arguments that are validated in another process. Rules take the defaults from it.
+    # The arguments' JSON Schema, if another process validates them. Policy rules read the arguments' defaults from it.
     schema: Any = field(default=None, compare=False, repr=False)
-    # The description for approvers, if the capability is defined elsewhere.
+    # The capability's description as shown to approvers, if it has no method here to take the docstring from.
     doc: str = field(default="", compare=False, repr=False)
-    # Whether the agent itself runs the call as an effect, as a tool server does.
+    # Whether the agent's own code makes the call happen at most once, as a tool server does, although `effect` is not set.
     acts_once: bool = field(default=False, compare=False, repr=False)
 
     @property
@@ -204,8 +206,8 @@ class Function(NamedTuple):
         # inside the framework.
         False
     )
-    # Whether the tool acts only through guarded calls with stable idempotency keys. It is then neither an effect nor a data
-    # source.
+    # Whether the tool acts only by making other guarded calls, with stable idempotency keys. The tool itself then counts
+    # neither as an effect nor as a source of outside data.
     only_delegates: bool = False
 
 

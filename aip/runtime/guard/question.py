@@ -104,16 +104,16 @@ def question_id(question: Question, before: int, agent: str, cause: Envelope) ->
 
     `before` is the number of times that this turn has already asked the question.
     """
-    # Ignore the idempotency key of a client's direct call: it is optional, and unchanged when the call is repeated.
+    # A client's direct call may repeat with or without an idempotency key, so the id includes only the keys of agents' calls.
     key = cause.idempotency_key if cause.chain else ""
     about = (asker(agent, cause.run), cause.capability, cause.payload, key, before, question)
     return hashlib.sha256(_encode(about)).hexdigest()[:ID_CHARS]
 
 
 def asker(agent: str, run: str) -> str:
-    """Return a name for an agent that is the same for all its replicas, versions, incarnations and spawned agents."""
+    """Return a stable name for `agent`, which does not depend on its replica, version, incarnation or spawn suffix."""
     key = agent.partition("/")[2]
-    # When a run's attempt is replayed, agents are addressed as NAME/any. Removing `/any` gives the same name as in the run.
+    # A replay of a run's attempt addresses agents as NAME/any. Strip `/any`, so that question ids match the original run's.
     return name_of(key, run) or f"{base_type(agent)}/{_SPAWNED.sub('', key)}".removesuffix("/any")
 
 
@@ -152,7 +152,7 @@ def form(schema: Mapping[str, Any]) -> dict[str, Any]:
         return _field("the answer", schema, schema)
     properties = top.get("properties")
     if not isinstance(properties, Mapping) or not properties:
-        raise UsageError("a question for an object needs its fields", hint="list them in `properties`")
+        raise UsageError("the question's object schema has no fields", hint="list them in `properties`")
     fields = {str(name): _field(str(name), field, schema) for name, field in properties.items()}
     keywords = {keyword: top[keyword] for keyword in (*_SHOWN, "required") if keyword in top}
     return {"type": "object", "properties": fields, **keywords}
@@ -173,7 +173,8 @@ def _field(name: str, schema: Any, root: Any) -> dict[str, Any]:
     declared = schema if isinstance(schema, Mapping) else {}
     target = resolved(schema, root)
     branches = target.get("anyOf") if isinstance(target, Mapping) and "type" not in target else None
-    if isinstance(branches, list):  # An optional field, such as `int | None`, can simply be omitted.
+    # Treat `X | None` as `X`: a form needs no null, since a field can be left out.
+    if isinstance(branches, list):
         rest = [branch for branch in branches if branch != {"type": "null"}]
         if len(rest) == 1 and len(branches) == 2:
             target = resolved(rest[0], root)

@@ -44,7 +44,7 @@ class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
     is_drill: bool = False
 
     def holds(self, changed_at_s: float) -> bool:
-        """Return whether unfinished work that was accepted or last released at this time is on hold."""
+        """Return whether unfinished work is on hold after the restore, given when it was accepted or last taken off hold."""
         return bool(self.held_before_s) and changed_at_s <= self.held_before_s
 
     def holds_run(self, run: Mapping[str, Any]) -> bool:
@@ -61,7 +61,7 @@ class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
         return max(now_s, self.held_before_s + AFTER_S)
 
     def error(self) -> WorkRestored:
-        """Return the error that is shown for held work, and raised when another action is tried on it."""
+        """Return the error for work that is on hold after the restore. Listings show it, and actions on that work raise it."""
         return WorkRestored(f"{WARNING} {self._taken}: this may have been done or cancelled since.")
 
     @property

@@ -1,13 +1,13 @@
-"""Computes sessions: the keys under which data labels are stored (`aip/governance/session_labels.py`).
+"""Computes sessions. A session names the pieces of work that share their data labels (`aip/governance/session_labels.py`).
 
     work                                     its session
     a run with tasks                         the run
-    a person's call to a service             one per called agent and key; for the key `any`, also one per person
-    a person's call to an agent of no run    that agent, in every version of its code
+    a person's call to a service             one per called agent and agent key; for the key `any`, also one per person
+    a person's call to an agent in no run    that agent, across all versions of its code
     any work that the above causes           the same session, through any number of agents (`Envelope.conversation`)
 
-Labels of a service's run itself, such as those that a shared agent got when it started, apply to all conversations of the
-service. A session whose name begins with a run's id ends when that run ends.
+Data labels stored for a service's whole run, such as those that a shared agent got when it started, apply to all conversations
+of the service. A session whose name begins with a run's id ends when that run ends.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from .conversations import conversation_owner
 from .credential import person_of
 
 UNTRUSTED = "untrusted"  # The label of text that an outsider may have written.
-# The label on an agent's tell that a service forwards. Without it the tell would look like a person's call.
+# The envelope label of an agent's one-way message that a service forwards. Without it, the message looks like a person's call.
 RELAYED = "aip.relayed"
-# The label on a chat turn that lists the `turn_mark` of each earlier turn that is not on its branch.
+# An envelope label for a chat turn. It lists the earlier turns on other branches of the conversation, each by its `turn_mark`.
 REPLACED = "aip.replaced"
 _CLIENT = "client/"
 AGENTS_MAX = 10_000  # The size of the cache of agents' session names.
@@ -43,18 +43,18 @@ def sessions_of(envelope: Envelope) -> Sessions:
     if run:
         return Sessions((conversation,), (run,)) if conversation not in ("", run) else Sessions((run,))
     first = envelope.chain[0] if envelope.chain else envelope.sender
-    if first.startswith(_CLIENT):  # One client, such as a gateway, may act for many people.
+    if first.startswith(_CLIENT):  # A gateway is one client for many people, so add the person to the name.
         return Sessions((conversation or f"{first} {person_of(envelope.credential)}".rstrip(),))
     agent = agent_session(first)
-    # Older releases stored data labels under the full address, `first`, so read that session too.
+    # Older releases stored data labels under the agent's versioned address (`first`), so read the labels stored there too.
     return Sessions((conversation, agent) if conversation else (agent,), (first,))
 
 
 def served_session(call: Envelope, run: str) -> str:
-    """Return the session of a call that a service forwards."""
+    """Return the name under which data labels are stored for a call that the service `run` forwards to one of its agents."""
     if call.conversation or call.run or not call.sender.startswith(_CLIENT):
         return sessions_of(call).own[0]
-    if conversation_owner(call.recipient):  # The history of a chat outlasts the run.
+    if conversation_owner(call.recipient):  # A person's chat outlasts the run, so omit the run's id.
         return unversioned(call.recipient)
     key = call.recipient.partition("/")[2]
     person = person_of(call.credential) if key == ANY else ""
@@ -67,13 +67,13 @@ def is_served_apart(agent: str) -> bool:
 
 
 def state_session(agent: str) -> str:
-    """Return the session that holds the labels of the conversation stored in an agent's checkpoint."""
+    """Return the name under which the data labels of an agent's checkpointed state, such as a chat history, are stored."""
     run, _, name = agent.partition("/")[2].partition(".")
     return f"{run}/{name}" if RUN.match(run) else unversioned(agent)
 
 
 def turn_mark(message: str) -> str:
-    """Return a short name for a chat turn within its conversation: the random suffix of its message id."""
+    """Return a short id for a chat turn, unique within its conversation: the random suffix of the message id `message`."""
     return message[-8:]
 
 

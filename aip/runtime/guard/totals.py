@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 MILLIONTHS = 10**6
 TOTAL_MAX = 9 * 10**12  # The largest total that a rule can have.
-KEY_CHARS = 12  # How much of a total's key a grant keeps: enough to tell one call's totals apart.
+# An approval identifies each running total by this many characters of the total's key, enough to tell one call's totals apart.
+KEY_CHARS = 12
 
 
 def figure(millionths: int) -> str:
@@ -42,7 +43,7 @@ def in_millionths(number: float) -> int:
 
 
 def seen_totals(totals: Any) -> dict[str, int]:
-    """Validate the totals that an approver saw, and return them in millionths by rule. Raises `UsageError`."""
+    """Validate the running totals that an approver saw, and return {policy rule: total in millionths}. Raises `UsageError`."""
     try:
         seen = {entry["rule"]: entry["total"] for entry in totals}
         if all(
@@ -54,14 +55,14 @@ def seen_totals(totals: Any) -> dict[str, int]:
         pass
     raise UsageError(
         f"invalid totals: {totals!r:.80}",
-        hint='pass the `totals` of the row, such as [{"rule": "rules.daily", "total": 700}]',
+        hint='pass the `totals` of the listed approval, such as [{"rule": "rules.daily", "total": 700}]',
     )
 
 
 def grown(asked: Asked, seen: Mapping[str, int]) -> dict[str, int]:
-    """Return the approved totals by rule. `seen` has the totals that the approver saw; none counts as less than in the request.
+    """Return {rule: approved running total}: the higher of the total in the request `asked` and the one in `seen`.
 
-    A total is omitted if the request already limits the approval to it (`is_binding`) and the approver saw no higher value.
+    `seen` has the totals that the approver saw. A total is omitted if it caps the approval (`is_binding`) and did not grow.
     """
     return {
         counted.rule: max(seen[counted.rule], counted.total)
@@ -71,7 +72,7 @@ def grown(asked: Asked, seen: Mapping[str, int]) -> dict[str, int]:
 
 
 def total_grants(asked: Asked, seen: Mapping[str, int]) -> list[Grant]:
-    """Return a grant for each approved total.
+    """Return one `Grant` (a stored permission) for each running total of a policy rule that the approval covers.
 
     A grant stores the total minus the call's own amount, since the approver may correct that amount.
     """
@@ -86,7 +87,7 @@ def total_grants(asked: Asked, seen: Mapping[str, int]) -> list[Grant]:
 
 
 def approved_total(grants: Grants, digests: Iterable[str], counted: RuleTotal) -> int | None:
-    """Return the limit for this total from the first of these approvals that sets one, or None if none does."""
+    """Return the approved limit of the running total `counted`, from the first approval in `digests` that sets one; else None."""
     start = f"{TOTAL}{counted.key[:KEY_CHARS]}:"
     for digest in digests:
         for grant in grants:

@@ -1,24 +1,24 @@
 """The state machine that ends a wait for a person or an event, for both tasks and messages.
 
-    ending = decide(id, asked, Decision(approve=True, by="user:ada"), due_at_s, now_s)    # Or the refusal.
-    sequel = follows(asked, ending)    # Whether the work goes on, and with which grants and answers.
+    ending = decide(id, asked, Decision(approve=True, by="user:ada"), due_at_s, now_s)    # Raises if the decision is refused.
+    sequel = follows(asked, ending)    # Whether the work goes on, and with which permissions and answers.
 
 `TRANSITIONS` lists the verdicts that each kind of wait accepts, and what then happens to the work. A wait ends only once: a
 decision that is repeated, late, or made by the wrong person changes nothing. A plan's gate is an approval without a call, and
 its `default` applies when it expires.
 
 A wait is stored with its work: in the journal of its run (`aip/orchestration/decision.py`), or of its message
-(`aip/messaging/approvals.py`). So one write both records the ending and releases the work, and that journal orders it against
-expiry and cancellation. A common store would need a commit across two processes for each of these.
+(`aip/messaging/approvals.py`). So one write both ends the wait and releases the work, and the journal's order shows whether an
+expiry or a cancellation came first. A separate store for all waits would need a commit across two processes each time.
 
-Programs rely on these differences between the two:
+Programs rely on these differences between a wait in a task and a wait in a message:
 
                                    in a task                       in a message
-    without `expires`              it waits for ever               it expires after seven days
+    a wait without `expires`       lasts for ever                  expires after seven days
     work that a denial ends        fails with `gate.denied`        is `refused`, or `expired`
-    a repeated decision by id      is a `UsageError`               is `NotFound`
-    a question is answered by      anybody who may decide gates    the message's sender
-    an answer that does not fit    is refused                      is asked for again by the agent
+    a repeated decision by id      raises `UsageError`             raises `NotFound`
+    a question is answered by      anybody who may approve gates   the message's sender
+    an invalid answer              is refused                      makes the agent ask again
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Verdict(Enum):
 class Next(Enum):
     """What happens to the waiting work after a verdict."""
 
-    GRANTED = auto()  # The work is retried with the approver's grants.
+    GRANTED = auto()  # The work is retried with the permissions that the approver gave.
     ANSWERED = auto()  # The work is retried with the answer, which is None if the person declined.
     DENIED = auto()  # Durable work is retried with the denial among its answers. Other work ends.
     REPEATED = auto()  # The work is retried unchanged, and discovers the outcome itself.
@@ -70,7 +70,7 @@ TRANSITIONS: Mapping[str, Mapping[Verdict, Next]] = {
     "login": _OF_QUESTION,
     "event": {Verdict.DELIVER: Next.REPEATED, Verdict.EXPIRE: Next.REPEATED},
     "doubt": {Verdict.RESOLVE: Next.REPEATED, Verdict.EXPIRE: Next.ENDED},
-    # These kinds describe a whole run or many messages, and take no verdict. Other commands end them.
+    # The kinds of wait below concern a whole run or many messages, and cannot be approved or denied. Other commands end them.
     "budget": {},
     "failed": {},
     "stalled": {},
@@ -97,8 +97,10 @@ class Decision:
     comment: str = ""
     answer: Any = None
     arguments: Any = None
-    council: str = ""  # The council whose signatures were verified. Only the platform sets this.
-    totals: Mapping[str, int] = field(default_factory=dict)  # The totals that the person was shown, by rule.
+    # The council (a group of voting projects) whose signed decision this is. Only the platform sets this.
+    council: str = ""
+    # Each rule's running total, as the person saw it.
+    totals: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,9 +171,11 @@ def verdict_of(id: str, kind: str, decision: Decision, event: str = "") -> Verdi
     )
     verdict = yes if decision.approve else no
     if verdict is Verdict.ANSWER and decision.answer is None:
-        raise UsageError(f"{id} asks for an answer", hint="give it with --answer, or decline with --deny")
+        raise UsageError(
+            f"{id} asks for an answer, but got none", hint="give it with --answer, or decline with --deny"
+        )
     if verdict is not Verdict.ANSWER and decision.answer is not None:
-        raise UsageError(f"{id} takes no answer with this decision", hint="leave out the answer")
+        raise UsageError(f"an answer was given, but this decision on {id} takes none", hint="leave it out")
     if decision.arguments is not None and Verdict.CORRECT not in takes:
         raise not_correctable()
     return verdict
@@ -190,7 +194,8 @@ def check_decidable(id: str, kind: str, event: str = "") -> None:
         raise not_a_decision(id)
     what, hint = _OTHER_ENDS[kind]
     raise UsageError(
-        f"{id[:120]} {what} neither approved nor denied", hint=hint.format(id=id[:120], event=event[:200])
+        f"cannot decide: {id[:120]} {what} neither approved nor denied",
+        hint=hint.format(id=id[:120], event=event[:200]),
     )
 
 

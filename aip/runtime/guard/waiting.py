@@ -1,12 +1,12 @@
 """Lists the work that waits for a person or an event: defines the kinds of waits, their rows, and pagination.
 
-    kind       id                     is ended by                             if nothing ends the wait
-    approval   RUN/TASK               an approval, a correction, a denial     it is denied on expiry (messages: seven days)
+    kind       form of its id         is ended by                             if nothing ends the wait
+    approval   RUN/TASK               approving, editing or denying the call  it is denied on expiry (messages: seven days)
                MESSAGE/DIGEST
     question   RUN/TASK               an answer, a refusal to answer          a message expires after seven days
     login      MESSAGE/QUESTION       (a login is listed as a question)
     event      RUN/TASK, MESSAGE/…    its delivery                            the work gets `EventTimeout` at its deadline
-    doubt      e-…                    `resolve`, at the checkpoint shard      it waits indefinitely
+    doubt      e-…                    a person stating the effect's outcome   it waits indefinitely
     budget     RUN                    `resume`, with a larger budget          it ends with the budget's period
     failed     failed:CAUSE:AGENT     a retry, a dismissal                    it is deleted after 30 days
     stalled    stalled:CAUSE:AGENT    the end of its cause                    the work fails after seven days
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from ...results.runs import RunRow
 
 KINDS = tuple(TRANSITIONS)
-# The kinds that a list shows by default.
+# The kinds of wait that are listed unless the query names others.
 USUAL = ("approval", "question", "login", "doubt", "budget", "restored")
 OPERATORS = ("role:operator",)
 PAGE_MAX = 10_000
@@ -204,7 +204,7 @@ def shown(asked: Asked) -> dict[str, Any]:
 def row_of(id: str, kind: str, known: Mapping[str, Any]) -> ApprovalRow:
     """Build a row from the fields in `known`, with defaults for the rest."""
     question, agent = known["question"], known.get("agent", "")
-    if agent:  # Cut the shortened arguments from the question; the row has them in full.
+    if agent:  # Cut the call and its arguments from the question's text; the row has fields for both.
         question = question.partition(f" {agent.partition('/')[0]}.{known['capability']} with ")[0]
     return {
         "id": id,

@@ -129,7 +129,7 @@ class Cell:
         extension: Extension | None = None,
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
-        """`wake` is called with the address of an agent whose pool has no cell while messages wait for it."""
+        """Create the cell. It calls `wake(address)` when messages wait for an agent whose pool has no running cell."""
         self.name = name
         self.generation = generation
         self.locator = locator
@@ -416,7 +416,7 @@ class Cell:
         """Build an envelope for a sender that is not an agent: a run, a client or a gateway."""
         limit_s = self.limits.call_timeout_s if timeout_s is None else timeout_s
         if not capability:
-            raise InvalidPayload("invalid request: it names no capability")
+            raise InvalidPayload("invalid request: it names no capability to call")
         return Envelope(
             id=self.new_id(),
             kind=kind,
@@ -539,7 +539,7 @@ class Cell:
             return envelope
 
         turn.envelope = postponed(turn.envelope)
-        if turn.reported is not turn.envelope:  # This turn is the agent's call to itself.
+        if turn.reported is not turn.envelope:  # The agent has called itself, so extend the calling turn too.
             self.postpone(turn.envelope.causation, since, until)
         elif not turn.activation.reentrant:
             queue = turn.activation.mailbox.queue

@@ -3,9 +3,9 @@
 The orchestrator takes all processes through these steps, and polls them until each step is done everywhere:
 
     step      runs and the broker                    cells
-    FINISH    only record attempts' outcomes         refuse calls of clients; agents finish their work and may call each other
+    FINISH    start nothing, but record outcomes     refuse calls from clients; agents finish their work and may call each other
     CUT       abandon the running attempts           cancel the remaining turns, and answer waiting messages with an error
-    STOP                                             run `on_stop`, which may call other agents; AIP's own agents come last
+    STOP                                             run `on_stop`, which may call other agents; built-in agents stop last
     FLUSH     sync their journals                    send their last answers
 
 An abandoned attempt is sent again at the next start and does not count as a try, as after a crash. Runs and the broker take the
@@ -52,9 +52,9 @@ class Step(IntEnum):
 
 
 class Role(IntEnum):
-    SENDER = 1  # A run or the broker.
+    SENDER = 1  # A process that sends work to agents: a run or the broker.
     AGENTS = 2  # A cell that runs users' agents.
-    OWN_AGENTS = 3  # A cell with models, tools or memories.
+    OWN_AGENTS = 3  # A cell that runs AIP's built-in agents: models, tools or memories.
 
 
 class Work(msgspec.Struct, frozen=True, array_like=True):
@@ -92,7 +92,7 @@ class Drain:
         await self._until_done(dict.fromkeys(Role, Step.CUT), CUT_S)
         # Skip processes that are frozen or on a lost node, or every further step would wait for them in vain.
         self._given_up = silent & self._silent
-        await self._round(finish, ANSWER_S)  # Accept messages again, so that `on_stop` can call other agents.
+        await self._round(finish, ANSWER_S)  # Go back to FINISH, so that `on_stop` can call other agents.
         await self._until_done({**finish, Role.AGENTS: Step.STOP}, STOP_S)
         not_stopped = await self._until_done(dict.fromkeys(Role, Step.STOP), ANSWER_S)
         await self._round(dict.fromkeys(Role, Step.FLUSH), ANSWER_S)

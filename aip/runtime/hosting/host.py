@@ -66,8 +66,8 @@ HAND_OVER_WAIT_S = 10.0  # How long to wait for a hand-over. After that, the old
 PREDECESSOR_WAIT_S = 300.0
 PREDECESSOR_RETRY_S = 0.2
 IMPORT_S_MAX = 600.0  # Some libraries take minutes to import from a cold network disk.
-# The platform's internal clients, whose calls a drain still admits. The broker stops sending on its own. The sales client
-# relays paid calls between projects, and a running turn may be waiting for such a call.
+# The platform's internal clients, whose calls are still accepted during a drain. The broker stops sending on its own. The
+# client named `sales` relays paid calls between projects, and a running turn may be waiting for such a call.
 INNER_CLIENTS = (BROKER, f"{CLIENT}-sales-")
 COUNTED_PER_S = 500  # The maximum number of mailboxes counted per second, for health checks and metrics.
 # Yield to the loop after this many turns. Turns that never await would otherwise block it until the watchdog kills the cell.
@@ -110,12 +110,12 @@ class Host:
         self.took = Durations()  # Turn durations.
         # Agent type -> its canary's start time and turn statistics.
         self.on_trial: dict[str, tuple[float, Tally]] = {}
-        self.ended = 0  # The number of started activations that have ended.
+        self.ended = 0  # The number of agents that have started and later stopped in this cell, for metrics.
         # Maps each agent that has moved here but not started to the last sequence number from each of its senders. This detects
         # messages that arrive out of order (O1).
         self._heard: dict[str, dict[str, int]] = {}
         self._mail: dict[str, int] = {}  # The cached result of `waiting_mail`.
-        self._mail_until = 0.0  # The time at which that cached result expires.
+        self._mail_until = 0.0  # The time at which the cache `_mail` expires.
         self._behind: set[str] = set()  # Agents that received messages while they were busy.
         self.next_deadline = inf  # No running turn has an earlier deadline than this.
         self.closing = False  # Whether the cell has stopped activating agents.
@@ -143,7 +143,7 @@ class Host:
         activation = self.agents.get(recipient)
         if activation is None:
             if self.closing:
-                return False  # The sender keeps the message until the membership names the agent's next cell.
+                return False  # The sender retries once the agent is assigned to another cell.
             kind = self.types.get(type_of(recipient))
             if kind is None:
                 error = NotFound(f"no agent type {type_of(recipient)!r} in this cell")
@@ -162,7 +162,7 @@ class Host:
         return delivery is not Delivery.FULL
 
     def _cycle(self, envelope: Envelope) -> list[str]:
-        """Return the cycle of agents that this call would deadlock, or [] if the recipient is reentrant (O4)."""
+        """Return the agents in the call cycle that `envelope` would close; [] if a reentrant recipient cannot deadlock (O4)."""
         kind = self.types.get(type_of(envelope.recipient))
         if kind is None or (kind.cls is not None and kind.cls.reentrant):
             return []
@@ -379,7 +379,7 @@ class Host:
         elif (activation := self.agents.get(recipient)) is not None:
             activation.mailbox.discard(call_id)
         elif (owner := self._cell.locator.locate(recipient)) is not None and owner != self._cell.name:
-            # The message was forwarded to that cell.
+            # The agent has moved, and its queued messages with it, so forward the cancellation to its new cell.
             self._router.send(owner, Cancel(call_id, recipient, reason))
 
     def enforce(self, now: float, has_new_orders: bool = True) -> None:
@@ -398,7 +398,7 @@ class Host:
             elif 0 < deadline < self.next_deadline:
                 self.next_deadline = deadline
         if self._behind:
-            self.waiting_mail()  # This also prunes `_behind`.
+            self.waiting_mail()  # As a side effect, this drops agents with empty mailboxes from `_behind`.
         for address in list(self._held):
             self._held.discard(address)
             activation = self.agents.get(address)
@@ -465,7 +465,7 @@ class Host:
             await self._epochs.reached(granted.epoch, HAND_OVER_WAIT_S)
             if cell.locator.epoch < granted.epoch:
                 raise PlatformUnavailable(
-                    f"{cell.name} is waiting for a membership that shows which cell holds {address}"
+                    f"cannot start {address} yet: {cell.name} has an outdated list of live cells"
                 )
             if granted.predecessor:
                 await self._wait_for_predecessor(granted.predecessor, granted.held_by, until)
@@ -488,7 +488,7 @@ class Host:
         turn = CellTurn(cell, activation, _lifecycle_message(activation, cell.name, cause))
         if granted.state is not None:
             turn.restored = codec.decode(granted.state)
-            # A sandbox extracts the replay bookkeeping from its state itself.
+            # Strip the data that durable work adds to a checkpoint. A sandboxed agent does that itself, inside its sandbox.
             if not getattr(instance, "_is_sandboxed", False):
                 from ..durable.state_marks import restored
 
@@ -517,7 +517,7 @@ class Host:
             try:
                 activation.kind.load()
             finally:
-                # Blocking code reuses this thread, and may run its own loop.
+                # Unset the loop, since this thread is reused for blocking code, which may run a loop of its own.
                 asyncio.set_event_loop(None)
 
         turn = CellTurn(self._cell, activation, _lifecycle_message(activation, self._cell.name, None))
@@ -616,7 +616,7 @@ class Host:
             await asyncio.sleep(PREDECESSOR_RETRY_S)
             return
         answer = await cell.checkpoints.activate(predecessor, cell.name, cell.locator.epoch, True)
-        # A grant means that the upgrade was just rolled back. Release the older version, so that it can run again.
+        # An older version gets an incarnation only if the upgrade was just rolled back. Release it, so that it can run again.
         if answer.incarnation:
             await cell.checkpoints.release(predecessor, answer.incarnation)
 
@@ -788,7 +788,7 @@ class Host:
                 self._router.route(envelope, later)
 
     def moved(self, gone: list[str]) -> None:
-        """Apply a new membership: stop the agents that have moved to other cells, and stop waiting for lost cells."""
+        """Handle a new list of live cells: stop the agents now assigned elsewhere, and stop waiting for the cells in `gone`."""
         cell = self._cell
         for activation in list(self.agents.values()):
             owner = cell.locator.locate(activation.address)
@@ -853,8 +853,8 @@ def _lifecycle_message(activation: Activation, cell: str, cause: Envelope | None
         origin=cell,
         run=activation.run,
         budget=cause.budget if cause else "",
-        # An agent that all conversations of a service share starts in no conversation, so its data labels apply to the whole
-        # run.
+        # If all conversations of a service share this agent, start it in none of them. Data labels that it gets while starting
+        # then apply to the service's whole run.
         conversation=cause.conversation if cause and is_served_apart(activation.address) else "",
         labels=(*setting, (PLAN_RULES, activation.plan_rules)) if activation.plan_rules else setting,
         tenant=cause.tenant if cause else project_of(activation.address),

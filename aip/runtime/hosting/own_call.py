@@ -1,7 +1,7 @@
 """Runs an agent's calls to itself within a turn, such as its model's tool calls.
 
-If such a call went through the mailbox, it would deadlock with the turn that made it. So it passes the same checks as any
-message, and then runs as a separate turn alongside its caller:
+If such a call went through the mailbox, it would deadlock with the turn that made it. So it skips the mailbox, but passes the
+same checks as any message, and then runs as a separate turn alongside its caller:
 
     envelope ──► guard ──► audit log ──► a turn with its own idempotency key, cost, time limit and kill orders ──► trace
 
@@ -36,7 +36,7 @@ HELD_LOOK_S = 0.1  # How often a call held back by a kill order is re-checked, a
 
 
 class OwnTurn(CellTurn):
-    """The turn of an agent's call to itself. A given `action` runs instead of a capability, in the caller's context."""
+    """The turn of an agent's call to itself. It runs a capability or, if given, the function `action` in the caller's context."""
 
     __slots__ = ("_action", "_caller", "_function", "_has_acted", "_inner_effects", "_needs")
 
@@ -132,7 +132,7 @@ class OwnTurn(CellTurn):
 
     async def _act(self) -> bytes:
         assert self._action is not None
-        if self._function.only_delegates:  # The function's inner effect is checked separately.
+        if self._function.only_delegates:  # The tool only makes guarded calls, which get their own checks.
             self._has_acted = True
             return self.reply(await self._action())
         if AGAIN in self.idempotency_key and unlisted(

@@ -113,24 +113,27 @@ class ContextChanges:
     ) -> None:
         self._party, self._lasting = party, lasting
         self.outside = OutsideChanges([])
-        # Snapshots of the context that contain only changes whose records are known to be written.
+        # Context snapshots that include no change by a call whose record may still be missing from the journal.
         self._settled: list[Any] = []
-        self._replaced: list[Any] = []  # The values that the restored places held before, as typed trees.
-        # The original items of each restored list, for `with_first_items`.
+        # The context values that restoring records has overwritten, in encoded form.
+        self._replaced: list[Any] = []
+        # Each restored list's items before the restore, by the list's id. Old records refer to them (`with_first_items`).
         self._first_items: dict[int, list[Any]] = {}
         self._open: dict[Call, None] = {}
-        # The calls that would rerun after a crash, by name. For a call that has ended, the value is its final
-        # `Progress.position` plus 1.
+        # The calls that would rerun after a crash, since their records are not yet journaled, by name. The value is the running
+        # `Call` or, once it has ended, its final `Progress.position` plus 1.
         self._unwritten: dict[str, Call | int] = {}
         self._shown: dict[str, str] = {}  # The display name of each call, for error messages.
         self._number = 0  # The number of the latest record.
-        self._latest: dict[Place, tuple[int, Any]] = {}  # The number of the record that last set each place.
+        # For each context location: the number of the record that last set it, and the object that contains it.
+        self._latest: dict[Place, tuple[int, Any]] = {}
         self._made: dict[Place, Any] = {}  # The places changed by calls that ran in this attempt.
         self._repeated = RepeatedChanges()
         self._added: set[Place] = set()  # Attributes that calls have added, which a new context lacks.
         self._behind_now = behind
-        self._behind = 0  # The highest number of replaying calls seen since that number was last 0.
-        self._looked: tuple[list[Any], list[Any]] = [], []  # The roots of watched calls, and their snapshots.
+        self._behind = 0  # The peak number of calls replaying at once; 0 again when none is replaying.
+        # The objects watched for repeated changes, and their snapshots.
+        self._looked: tuple[list[Any], list[Any]] = [], []
 
     def begin(
         self,
@@ -176,7 +179,7 @@ class ContextChanges:
         self._unwritten.pop(call.name, None)
 
     def end(self, call: Call, is_kept: bool = False) -> dict[str, Any] | None:
-        """Return the record of a call's changes to the context, or None if it made none.
+        """End `call`, and return a record of its changes to the application's context object; None if it made none.
 
         Set `is_kept` if the record carries the changes over to the next turn of a chat.
         """
@@ -186,7 +189,7 @@ class ContextChanges:
         if is_kept:
             changed = self.outside.without(changed, memo, self._lasting)
         if not changed:
-            self.written(call)  # The call changed nothing, so no other record can contain its changes.
+            self.written(call)  # It changed nothing, so later records need not list it as concurrent.
             return None
         unfold(call.before)
         self._number += 1
@@ -197,7 +200,7 @@ class ContextChanges:
         self._added.update(
             (id(owner), key) for path, owner, key, _ in changed if not has_place(call.before, path, key)
         )
-        # If other calls are running, one of them may have added an attribute.
+        # Only if no unrelated call is running can we be sure that an attribute was not just added by another call.
         is_alone = not set(self._open) - set(call.lineage())
         paths, around = _known_paths(call.before, changed, memo), {outer.name for outer in call.lineage()}
         beside = (entry for entry in self._unwritten.items() if entry[0] not in around)
@@ -234,7 +237,7 @@ class ContextChanges:
         }
 
     def _warn_if_lasting(self, owner: Any, place: str, roots: Sequence[Any]) -> None:
-        """Warn if recorded data is reachable by other code. The search is slow, so it runs once per place and process."""
+        """Warn if `owner` outlasts the turn, and so may get other people's data. The slow check runs once per `place`."""
         if (checked := (place, *map(type, roots))) not in _CHECKED and len(_CHECKED) < CHECKED_MAX:
             _CHECKED.add(checked)
             if id(owner) in self._lasting():
@@ -291,7 +294,7 @@ class ContextChanges:
         self._check()
 
     def _given(self, changes: list[dict[str, Any]], roots: Sequence[Any]) -> GivenData:
-        """Return the data needed to restore the `changes` whose records omit what the context already held.
+        """Return the pre-existing context data that the records of `changes` left out, and that is needed to restore them.
 
         It comes from the values that these changes overwrite or, if those do not suffice, from all values overwritten so far.
         """
@@ -320,15 +323,15 @@ class ContextChanges:
     # Calls that run again -------------------------------------------------------------------------------------------
 
     def _watched(self) -> list[Call]:
-        """Return the running calls that may be repeating a change from an earlier attempt.
+        """Return the running calls that rerun, and so may be making a context change that they made in an earlier attempt.
 
-        Another call's record may also contain that change, or overwrite it.
+        A concurrent call's restored record may already contain that change, or may overwrite it.
         """
         if self._behind > 1:
             return list(self._open)
         named = [call for call in self._open if call.name in self._repeated.named]
         for call in () if self._behind else named:
-            # No record is left to replay, so a call that waits is waiting for a new step.
+            # Nothing is left to replay, so a waiting call has reached a step that no earlier attempt finished.
             call.is_ahead |= call.progress.is_waiting
         return [call for call in named if not call.is_ahead]
 
@@ -341,10 +344,10 @@ class ContextChanges:
             self._watch(self._look())
 
     def _look(self) -> dict[int, Any]:
-        """Note the changes that rerun calls may have repeated since `_watch`. Return the new snapshots, by object id."""
+        """Register context changes since `_watch` as possible repeats by rerun calls. Return the new snapshots, by object id."""
         (roots, before), memo = self._looked, dict[int, Any]()
         if watched := roots and self._watched():
-            # Untracked code, such as the reader of a stream, may run while its call is waiting.
+            # If every call is waiting, suspect all watched calls: a stream's reader may have made the change for its call.
             running = {call for call in self._open if call.progress.may_run} or watched
             positions = {call.name: call.progress.position for call in watched if call in running}
             for path, owner, key, _ in differences(before, snapshots(roots, memo)) if positions else ():
@@ -361,7 +364,10 @@ class ContextChanges:
 
 
 def _known_paths(before: list[Any], changes: list[Found], memo: dict[int, Any]) -> dict[int, list[Any]]:
-    """Return the paths by which a record may refer to objects, omitting objects that were both moved and changed."""
+    """Map object ids to paths in the snapshot `before`, so that a record can refer to an object instead of copying it.
+
+    An object that was moved is omitted if it also has changes that `changes` do not list.
+    """
     paths, places = paths_in(before), {(id(owner), key) for _, owner, key, _ in changes}
     for *_, value in changes:
         if id(value) in paths:
@@ -379,7 +385,7 @@ def _recorded(
     change: dict[str, Any] = {"object": _CHANGED.token(owner), "shown": shown_place(path, key)}
     try:
         change["path"] = tree_of(path)
-        # Record only a digest, since the removed key may name another person.
+        # For a key removed from a dict, record only the key's digest, since the key may name another person.
         if value is GONE and isinstance(owner, dict):
             return change | {
                 "shown": shown_place(path, WHOLE),
@@ -390,7 +396,7 @@ def _recorded(
         if _is_field(owner, key):
             change["fits"] = record_fit.fits(value, record_fit.fields_of(type(owner))[key].annotation)
         elif is_original and form_of(type(owner)) == "object":
-            change["had"] = True  # The attribute comes from the code that builds the context.
+            change["had"] = True  # The attribute existed before any call ran, so a replay must find it too.
         if value is GONE:
             change["gone"] = True
         # Record an alias, so that both names refer to one object after a replay.
@@ -406,7 +412,7 @@ def _recorded(
 def digest_at(change: dict[str, Any], roots: Sequence[Any], removed: RemovedKeys) -> str | None:
     """Return the digest of the current value at the context location that `change` names.
 
-    Return None if the location is missing, or if its container is the very object that the recorded call changed.
+    Return None if the location is missing, or if its container has survived in memory and so already has the change.
     """
     try:
         owner = _at(roots, value_of(change["path"]))
@@ -435,7 +441,7 @@ def can_fill(change: dict[str, Any], changes: list[dict[str, Any]], roots: Seque
 def _places(changes: list[dict[str, Any]], roots: Sequence[Any]) -> Iterator[tuple[Any, Any]]:
     removed = RemovedKeys()
     for change in changes:
-        # `_planned` reports a missing place.
+        # Skip a location that is missing from the context: `_planned` raises the error for it.
         with suppress(AttributeError, LookupError, TypeError, ValueError):
             yield (owner := _at(roots, value_of(change["path"]))), _key_of(change, owner, removed)
 
@@ -452,7 +458,7 @@ def _key_of(change: dict[str, Any], owner: Any, removed: RemovedKeys) -> Any:
 def _value_at(owner: Any, key: Any) -> Any:
     if key is WHOLE:
         return owner
-    with suppress(AttributeError, TypeError, ValueError):  # An empty closure cell raises `ValueError`.
+    with suppress(AttributeError, TypeError, ValueError):
         return owner.get(key, GONE) if isinstance(owner, dict) else getattr(owner, key)
     return GONE
 
@@ -541,7 +547,7 @@ def _lost(what: str, place: str, why: str, cure: str = _DATA) -> StepsDiverged:
 
 
 class _ChangedObjects:
-    """The objects that calls in this process have changed, each with the token that identifies it in records."""
+    """The context objects that calls in this process have changed. Each has a random token, by which records refer to it."""
 
     def __init__(self) -> None:
         self._objects: OrderedDict[int, tuple[Any, list[str]]] = OrderedDict()
@@ -581,5 +587,5 @@ class _ChangedObjects:
 
 
 _CHANGED = _ChangedObjects()
-# The running calls of this process, each with its person and chat.
+# Maps each running tool, node or callback in this process to a string that names its person and chat.
 _RUNNING: WeakKeyDictionary[Call, str] = WeakKeyDictionary()

@@ -35,7 +35,7 @@ def note_changes(
     roots: Sequence[Any],
     contexts: Sequence[Any],
 ) -> None:
-    """Report a call's changes that are outside the context's fields, or in a field that several people share."""
+    """Report changes by the call `what` that a replay would lose: to data outside `contexts`, or to data that people share."""
     places = [f"the global variable {name}" for name in variables]
     for change in record["changes"] if record else ():
         root = roots[value_of(change["path"])[0]] if "path" in change else None

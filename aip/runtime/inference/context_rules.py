@@ -87,7 +87,7 @@ class WatchedCall:
         names = self._variables.changed() if self._variables else []
         if guesses.is_collecting():
             note_changes(self._what, self._code, changed, names, self._roots, self._contexts.started)
-        if changed:  # An object that several people share counts as a global variable.
+        if changed:  # Objects that several people share are not restored, so report them like globals.
             names += [change["shown"] for change in changed["changes"] if "is_shared" in change]
         self._note_globals(dict.fromkeys(names, self._what.rpartition(" ")[2]))
         return {"context": changed, "globals": record_of(self._globals)}

@@ -136,7 +136,7 @@ def _as_it_was(value: Any, copy: Any, memo: dict[int, Any], is_known: bool = Tru
 
 
 def _is_equal(value: Any, copy: Any) -> bool:
-    # Compare after a round trip, since `marshal` turns an array into bytes.
+    # `copy` went through `marshal`, which turns an array into bytes, so put `value` through it too before comparing.
     with suppress(ValueError, RecursionError):
         return bool(value is copy or marshal.loads(marshal.dumps(value)) == copy)  # noqa: S302
     return False
@@ -163,7 +163,7 @@ def mark_of(value: Any) -> Any:
         try:
             cursor = sqlite3.Cursor(connection)  # A new cursor bypasses the author's `row_factory`.
             return None if cursor.execute("PRAGMA database_list").fetchone()[2] else connection.total_changes
-        # The connection is closed or belongs to another thread, or the value is a row.
+        # The connection is closed or belongs to another thread, or `value` is another sqlite3 object, such as a `Row`.
         except (sqlite3.Error, TypeError):
             return None
     try:

@@ -1,10 +1,11 @@
 """Assigns idempotency keys within one turn to effects that have no explicit key.
 
-    the first effect of a name      has the key of the turn
-    each further one                has that key and its number: KEY#2, KEY#3, …
-    an identical effect             reuses the key if the first failed or is in doubt; after a success, see `repeats.py`
-    a different effect              is in doubt while an earlier effect of that name is in doubt (E3)
+    effect                          its key
+    the first with a given name     the key of the turn
+    each further one of that name   that key plus a sequence number: KEY#2, KEY#3, …
+    one equal to an earlier effect  that effect's key if it failed or is in doubt; after a success, see `repeats.py`
 
+While an effect is in doubt, any different effect of the same name is reported as in doubt too (E3).
 The numbers follow the order in which the effects start, within their scope (`durable/turn_keys.py`).
 """
 
@@ -29,8 +30,8 @@ from ..transcripts.transcript import StepsDiverged
 from ..transcripts.typed_values import BY, ITEM, VALUE
 from .fingerprints import fingerprint, numbers_of, parts_of
 
-# The maximum number of times that an equal effect is taken for a retry although no error was raised. Beyond it, the loop
-# probably means to perform the effect again.
+# The maximum number of times that an effect equal to a finished one counts as its retry although nothing has failed. Beyond
+# that, the loop probably means to perform the effect again.
 GUESSED_RETRIES_MAX = 100
 
 _log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
@@ -44,11 +45,12 @@ class _Effect:
     parts: Any  # The code and the values of the effect's function.
     state: str = "begun"  # One of begun, done, failed and doubt.
     callers: Callers | None = None  # The callers of the latest request for this effect.
-    history: History = field(default_factory=History)  # The turn's history at that request.
+    # The turn's failure and wait counts at the latest request.
+    history: History = field(default_factory=History)
     guessed_retries: int = 0  # How many equal effects got this result although no error was raised.
-    # The integer variables and container lengths in each caller's frame at that request.
+    # The integer variables and container lengths in each caller's frame, as of the latest request for this effect.
     numbers: dict[FrameType, dict[str, int]] = field(default_factory=dict)
-    # The frame whose source shows that this effect is a deliberate repeat.
+    # If this effect deliberately repeats an equal one: the stack frame whose source code showed that it is no retry.
     repeated_in: FrameType | None = None
 
 
@@ -84,8 +86,9 @@ class NumberedEffects:
 
     def __init__(self, keys: TurnKeys) -> None:
         self._keys = keys
-        self._effects: dict[tuple[str, str], _Effects] = {}  # Keyed by scope and name.
-        # Counts, by effect name and code digest, the stored results that were returned for a different effect function.
+        # The turn's effects, by (key scope, effect name).
+        self._effects: dict[tuple[str, str], _Effects] = {}
+        # By effect name and code digest: how often that function's stored result was returned to a different function.
         self._lent: Counter[tuple[str, bytes]] = Counter()
 
     async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
@@ -129,8 +132,8 @@ class NumberedEffects:
             if refusal is not None and self._keys.branches is not None:
                 self._keys.branches.refuse(effect.key, refusal)
             if self._keys.code is None and not idempotent:
-                # Refuse while an earlier effect of this name is in doubt. Durable work checks that later, unless it replays the
-                # effect.
+                # Refuse while an earlier effect of this name is in doubt. Durable work skips this check here, and makes it
+                # later if the effect turns out not to be recorded.
                 await before.unsettled.check(perform)
             alike.append(effect)
         elif effect.state == "done":
@@ -152,7 +155,7 @@ class NumberedEffects:
                 if not has_ended:
                     before.unsettled.keys[effect.key] = None
             raise
-        finally:  # The function may have changed its own values, such as a list of receipts.
+        finally:  # Fingerprint the function again, since running it may have changed its closure's values.
             before.by_fingerprint.setdefault(fingerprint(action, with_attributes=True), []).append(effect)
         effect.state = "done"
         return result
@@ -184,7 +187,7 @@ class NumberedEffects:
 
         assert done.callers is not None
         between = self._keys.history.since(done.history)
-        # The two effects come from tasks that were started together. Only durable work detects this for nested tasks too.
+        # Effects of sibling tasks, as in `asyncio.gather`, are no retries. Only durable work detects nested siblings too.
         if callers.is_beside(done.callers):
             return "unknown" if between.failures and self._keys.branches is None else "again", None
         verdict, frame = judge(
@@ -207,14 +210,14 @@ class NumberedEffects:
         from .values import values_of
 
         code_id, values = fingerprint(action), values_of(action, self._callers().lines)
-        # Omit the loop variables, which differ in a retry loop even though the effect is the same.
+        # Omit the loop variables: in a retry loop they change, although the effect stays the same.
         value_digests = values.held.replace(values.items, b"")
         mark = {BY: code_id, ITEM: [values.items, value_digests]} if values.is_in_loop else {BY: code_id}
 
         def begin() -> Any:
             if self._lent[name, code_id] > 0:
                 raise StepsDiverged(
-                    f"the order of effects changed: an earlier attempt has done effect {name!r} with these values elsewhere",
+                    f"the order of effects changed: an earlier attempt has done effect {name!r} at another position",
                     hint="give each effect its own key=, or mark the capability durable=True",
                     outcome_unknown=False,
                 )

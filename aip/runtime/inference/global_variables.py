@@ -3,10 +3,8 @@
 All work in a process shares its global variables. Recording their values would store other people's data, and restoring them
 would overwrite other people's changes. So a call's record holds only the variable names and an id of the process.
 
-    the call is replayed               the plan has `repeat_framework_tools`        the plan does not
-    in the same process                goes on                                      goes on
-    elsewhere; that setting lists it   goes on, with a warning in the log           goes on, with that warning
-    elsewhere; it is not listed        stops                                        goes on, with that warning
+A replay in the same process continues normally. A replay in another process logs a warning and continues, unless the plan has
+the setting `repeat_framework_tools` and that setting does not list the call. In that case the work stops.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ _LOADED = os.urandom(8).hex()
 
 
 def this_process() -> str:
-    return f"{_LOADED}-{os.getpid()}"  # Add the pid, since a forked process has the same `_LOADED`.
+    return f"{_LOADED}-{os.getpid()}"  # A fork inherits the random `_LOADED`, so the pid is needed too.
 
 
 class WatchedVariables:

@@ -1,9 +1,9 @@
-"""Carries changes to the context of an agent built with `agent_of` over from one turn of a conversation to the next.
+"""Carries changes to the application's context from one turn of a conversation to the next, for agents built with `agent_of`.
 
-A kept change applies to the value that the application's context function returned at the time. That function may load the
-value from storage, so it can differ in the next turn.
+A change is stored along with the original value, which the application's context function returned at the time. That function
+may load the value from storage, so it can return something else in the next turn.
 
-    the function now returns   then the change
+    the function now returns   the stored change
     the original value         is made again
     the changed value          is dropped, since the application has saved it
     any other                  is dropped, and the turn stops: either value may be the right one
@@ -31,7 +31,8 @@ def resume(changes: ContextChanges, context: Any, state: dict[str, Any], turn: s
     if "changes" in before:
         before = before if is_retry else _still_due(before, context, state, turn)
         changes.restore(before, [context], "an earlier turn of this conversation")
-    for name, tree in before.get("kept", {}).items():  # The earlier turns ran under the rules of `aip/v2`.
+    # "kept" exists only if the earlier turns ran under `aip/v2`.
+    for name, tree in before.get("kept", {}).items():
         put(context, name, value_of(tree)[0])
 
     def keep() -> None:

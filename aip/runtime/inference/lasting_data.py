@@ -1,9 +1,9 @@
 """Decides which data the records of `aip/v1` omit because it may belong to other people (`turns/given_data.py`).
 
 When a call changes a value in the context, its record omits the data that the value already held, if the application keeps that
-data beyond the turn (`turns/lasting_objects.py`). Data that lives only as long as the turn is recorded in full. A replay
-therefore does not need that data, and a program may build its context differently in each attempt. Data that the same person's
-calls added is also recorded in full.
+data beyond the turn (`turns/lasting_objects.py`). Data that lives only as long as the turn is recorded in full, so a replay
+need not find it in the new context, and a program may build its context differently in each attempt. Data that the same
+person's calls added is also recorded in full.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from ..turns.context_data import is_single
 from ..turns.given_data import digest_of_tree
 from .context_snapshots import GONE, Earlier, Place, differences, earlier_value, paths_in, snapshots, unfold
 
-# The maximum number of digests kept per place. Older values count as supplied by the application.
+# How many values that calls have set are remembered per context location. Older ones count as the application's own data.
 TRAIL_DIGESTS_MAX = 256
 
-Found = tuple[list[Any], Any, Any, Any]  # A change, as `differences` yields it.
+Found = tuple[list[Any], Any, Any, Any]  # A change: (container's path, container, key, new value).
 
 
 class Trail(NamedTuple):
@@ -37,13 +37,13 @@ def given_trees(
     trails_of: Callable[[Any], dict[Any, Trail]],
     lasting: Callable[[], set[int]],
 ) -> list[Any]:
-    """Return, in encoded form, the data that the changed values held earlier and that outlasts the turn.
+    """Return, encoded, the earlier contents of the changed values that outlast the turn, which records must omit.
 
     Each earlier value is read from the first snapshot in `before` that contains its container.
     """
     unfold(before)
     paths_of, lasting = functools.cache(lambda root: paths_in([before[root]])), functools.cache(lasting)
-    # Every new `Trail` shares this list, since a call may move data from one location to another.
+    # Collect the application's data in one list for all changed locations, since a call may move data between them.
     given: list[Any] = []
     sources: dict[int, list[Any]] = {}
     for _, owner, key, value in changes:
@@ -69,9 +69,10 @@ class OutsideChanges:
     def __init__(self, roots: Sequence[Any]) -> None:
         self._roots = roots
         self._idle: list[Any] | None = snapshots(roots, {})
-        # Changed places, with their owners, that are not yet classified.
+        # Maps changed context locations to their containers, until it is checked whether those outlast the turn.
         self._unsorted: dict[Place, Any] = {}
-        self._places: dict[Place, Any] = {}  # The changed places whose owners outlast the turn.
+        # The changed context locations whose containers outlast the turn.
+        self._places: dict[Place, Any] = {}
 
     def pause(self, memo: dict[int, Any]) -> None:
         if self._idle is not None:
@@ -85,7 +86,7 @@ class OutsideChanges:
     def without(
         self, changes: list[Found], memo: dict[int, Any], lasting: Callable[[], set[int]]
     ) -> list[Found]:
-        """Return `changes`, except those that contain data which other work has stored in an object that outlasts the turn."""
+        """Filter out the `changes` that involve a long-lived object which was modified while none of this turn's calls ran."""
         if changes and self._idle is not None:
             self.pause(memo)
             self.resume(memo)

@@ -4,10 +4,10 @@ A tool that contains a wait, or that a crash interrupted, reruns from its start 
 concurrent call may contain the same value. That record also stores how far each concurrent call had progressed
 (`Progress.position`).
 
-    if the rerun call first made its change    the concurrent call's record must be restored
-    before the concurrent call ended           after the repeated change, since the recorded value includes that change
-    after the concurrent call ended            before the repeated change
-    at the position stored in that record      in an unknown order: either order may be wrong
+    when the rerun call first made its change  when the concurrent call's record must be restored
+    before the concurrent call ended           after the change is repeated, since the recorded value includes that change
+    after the concurrent call ended            before the change is repeated
+    at the position stored in that record      unknown: either order may be wrong
 
 Snapshots do not show which call has made a change, so the order must be right for each call that may have made it.
 """
@@ -28,7 +28,7 @@ class Repeated:
     """A change to the context that a rerun call has made. `positions` maps each call that may have made it to its progress."""
 
     shown: str
-    owner: Any  # Keeps the object alive, so that the id in its place is not reused.
+    owner: Any  # The changed container. This reference keeps it alive, so that its `id()` is not reused.
     positions: dict[str, int]
     is_overwritten: bool = False
 
@@ -39,14 +39,17 @@ class RepeatedChanges:
     def __init__(self) -> None:
         self.named: set[str] = set()  # The calls that the restored records list as concurrent.
         self._changes: defaultdict[Place, list[Repeated]] = defaultdict(list)
-        # Maps each context location to the progress that its records state for each concurrent call, by call name.
+        # For each context location: {call name: how far that concurrent call had got when the location was recorded}.
         self._reached: dict[Place, dict[str, float]] = {}
 
     def add(self, place: Place, change: Repeated) -> None:
         self._changes[place].append(change)
 
     def recorded(self, place: Place, beside: Mapping[str, int] | list[str]) -> None:
-        """Register a record of this place. Older records have only the names of the concurrent calls, without positions."""
+        """Note that a restored record sets the context location `place`.
+
+        `beside` maps the record's concurrent calls to their progress. In older records it is a list of their names.
+        """
         reached = self._reached.setdefault(place, {})
         for name in beside:
             position = math.inf if isinstance(beside, list) else beside[name]
@@ -64,7 +67,7 @@ class RepeatedChanges:
                 change.positions.pop(name, None)
 
     def fault(self, but: Container[str] = ()) -> tuple[str, str, str] | None:
-        """Return (call name, context location, reason) if a rerun call may have lost or doubled a change; otherwise None.
+        """Return (call name, context location, reason) if a rerun call may have lost a change or made it twice; else None.
 
         Skip the calls named in `but`, which cannot be judged yet.
         """

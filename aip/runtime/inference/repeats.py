@@ -10,15 +10,16 @@ The innermost frame that both effects share contains the code that led from the 
 failure can have caused the repetition. A `try` is a *retry block* if its success leaves the loop, or sets a variable that the
 loop tests. The second effect is then *performed*, *reuses* the first effect's result, or *stops* the work as ambiguous:
 
-    the code between the two effects has                           the second effect
-    no retry block                                                 is performed
-    a retry block; a step failed, or only a failure repeats it     reuses the result
-    a retry block in which only steps can fail; none failed        is performed
-    a retry block in which other code can fail                     stops the work
-    a step whose result can end the loop, and no wait              reuses the result
-    such a step, and a sleep of less than an hour                  stops the work
-    a retry block; a wait timed out or was cancelled               stops the work: it may be a recurring effect
-    a retry block that may not end its loop, and a longer sleep    stops the work: it may be a recurring effect
+    the code between the two effects has          at run time                       the second effect
+    no retry block                                                                  is performed
+    a retry block                                 a step failed                     reuses the result
+    a retry block that only a failure can repeat                                    reuses the result
+    a retry block in which only steps can fail    no step failed                    is performed
+    a retry block in which other code can fail                                      stops the work
+    a step whose result can end the loop          there was no wait                 reuses the result
+    a step whose result can end the loop          it slept for less than an hour    stops the work
+    a retry block                                 a wait timed out or was cancelled stops the work: it may be a recurring effect
+    a retry block that may not end its loop       it slept for an hour or more      stops the work: it may be a recurring effect
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ _RETRYING = re.compile(r"(?i)retry|attempt")  # Matches retry libraries, such as
 
 
 class Between(NamedTuple):
-    """Flags for the kinds of `History` events that occurred between two equal effects."""
+    """What happened between two equal effects: a failure, a short or long sleep, an event or question, or a timed-out wait."""
 
     failure: bool
     pause: bool
@@ -123,7 +124,7 @@ def _judge(
         is_handled = True
         is_within = is_inside and start(block) < start(there) < end(body[-1])
         if is_within and start(there) > start(here):
-            continue  # No exception handler runs between the two effects.
+            continue  # Both effects are in this `try` body, in order, so no handler ran between them.
         if any(start(handler) <= start(there) < end(handler) for handler in handlers) and start(
             there
         ) > start(here):
@@ -140,7 +141,7 @@ def _judge(
                 isinstance(node, ast.Continue) and node not in walk(handlers) for node in walk(outer)
             )
             if is_within and (there is not here or start(loops[-1]) > start(block)):
-                # Each pass through the `try` block performs several effects, and AIP cannot know which one is being retried.
+                # The `try` body performs several effects, so after a failure it is unclear which of them this effect retries.
                 if has_failed:
                     return "unknown"
             elif has_failed or is_certain:
@@ -154,7 +155,7 @@ def _judge(
             if any(map(_may_fail, rest)) or (is_inside and not any(name in _STEPS for name in awaited)):
                 verdicts.add("unknown")
         elif has_failed and (flags := {ast.unparse(node) for node in walk(handlers) if _sets(node, tested)}):
-            # A counter of errors may also end a batch, so it does not prove a retry.
+            # If the handler only counts errors, the loop may go on to its next item, so that does not prove a retry.
             verdicts.add("unknown" if flags & counted else "retry")
     if not loops:
         return "unknown" if verdicts else "again"
@@ -167,7 +168,7 @@ def _judge(
         verdicts = {"unknown" if between.pause else "retry"}
     if verdicts <= {"again"}:
         return "again"
-    # In nested loops, or with several equal effects in a round, AIP cannot know which one is repeated.
+    # A retry is certain only in a single loop that repeats the same `await`, with no long sleep in between.
     is_plain = len(loops) == 1 and there is here and not between.period
     return "retry" if verdicts == {"retry"} and is_plain else "unknown"
 
@@ -175,7 +176,7 @@ def _judge(
 def _by_progress(
     loop: ast.AST, tested: set[str], counted: frozenset[str], measured: frozenset[str], is_periodic: bool
 ) -> Verdict:
-    """Return whether the iteration after a failed step is a retry, judging by the loop's progress.
+    """Return "retry", "again" or "unknown" for the iteration of `loop` that follows a failed step, judging by its progress.
 
     It is a retry if the list that the `while` condition tests has not changed in length.
     """
@@ -247,10 +248,10 @@ def _may_fail(node: ast.AST) -> bool:
 
 
 def _goes_on_by_result(loop: ast.AST, counted: frozenset[str], after: ast.AST | None = None) -> bool:
-    """Return whether the result of an `await` decides when the loop ends.
+    """Return whether the result of an `await` decides when `loop` ends. Variables in `counted` are ignored.
 
-    With `after`, only awaits after that node count. Without it, only awaits of helper functions count, since a helper may have
-    caught the failure.
+    With `after`, only awaits after that node count. Without it, only awaits of the author's helper functions count, since a
+    helper may catch a step's failure and report it in its result.
     """
 
     def decides(awaited: ast.Await) -> bool:
@@ -260,7 +261,7 @@ def _goes_on_by_result(loop: ast.AST, counted: frozenset[str], after: ast.AST | 
 
     statements = [node for node in walk([loop]) if isinstance(node, ast.If | ast.While | ast.Assign)]
     tested = _tested([loop]) - counted
-    # A `continue` also decides the exit, if the loop body otherwise ends in `break` or `return`.
+    # If the loop body ends in `break` or `return`, then a conditional `continue` also decides whether the loop ends.
     skips = ast.Continue if isinstance(getattr(loop, "body", [loop])[-1], ast.Break | ast.Return) else ()
     for statement in statements:
         parts = list(walk([statement] if isinstance(statement, ast.Assign) else [statement.test]))

@@ -53,9 +53,9 @@ class Site:
     live: tuple[str, ...] = ()  # The variables read later, other than for logging or timing.
     # The call's arguments that contain a timestamp or a fresh id, by position or name, each with its other input variables.
     passed: tuple[tuple[int | str, tuple[str, ...]], ...] = ()
-    # The variables that the step's values come from, excluding the clock, fresh ids, and the `sinks` that the step fills.
+    # The step's input variables. Timestamps, fresh ids, and variables that the step appends to or increments are left out.
     inputs: tuple[str, ...] | None = None
-    # True if the step uses the clock or a fresh id, or appends to or increments a variable.
+    # True if `inputs` leaves something out: the step uses the clock or a fresh id, or appends to or increments a variable.
     has_others: bool = False
     sinks: tuple[str, ...] = ()
     is_fresh_used: bool = False  # True if other lines also use the step's timestamp or fresh id.

@@ -66,7 +66,7 @@ class StateCache:
         return entry.traces.get(name) if entry else None
 
     def growing_trace(self, name: str) -> Trace:
-        """Return the trace that collects the work's changes to this attribute, creating it if needed."""
+        """Return the `Trace` that collects this work's changes to the agent attribute `name`, creating it if needed."""
         trace = _TABLE.works.setdefault(self._key, _WorkEntry()).traces.setdefault(name, Trace())
         _TABLE.make_room()
         return trace

@@ -28,7 +28,7 @@ from .state_values import ABSENT, IMMUTABLE, is_data_class
 
 # Outside a replay, a larger array is kept only as its checksum.
 PICKLE_BYTES_MAX = 16 * 2**20
-CACHE_ITEMS_MAX = 1_024  # A larger cache is opaque, since comparing it at each step is slow.
+CACHE_ITEMS_MAX = 1_024  # A larger cache's contents are ignored: comparing them at each step is slow.
 _SCALARS = frozenset({type(None), bool, int, float})
 _QUEUE_PARTS = ("queue", "_queue", "unfinished_tasks", "_unfinished_tasks")
 
@@ -215,7 +215,7 @@ def restored(old: Picture, new: Picture) -> Any:
     parts = {key: restored(part, new.parts.get(key, _NOTHING)) for key, part in old.parts.items()}
     changed = {key: part for key, part in parts.items() if part is not new.parts.get(key, _NOTHING).value}
     added = [key for key in new.parts if key not in parts]
-    # A library's container may reject the change. That is harmless, since the work stops anyway.
+    # A library's container may refuse to be restored. That is harmless: the work is being stopped anyway.
     with contextlib.suppress(Exception):
         if isinstance(value, list | deque | set):
             value.clear()
@@ -236,7 +236,7 @@ def restored(old: Picture, new: Picture) -> Any:
 
 @dataclass(slots=True)
 class Trace:
-    """The changes that a piece of work has made to one attribute. A trace is kept only in memory."""
+    """An in-memory log of the changes that a task or message has made to one attribute of its agent."""
 
     # Maps each changed path to its digest before the latest change, and that change's position. The position is None for a
     # `finally` block that ran because the attempt was stopped.

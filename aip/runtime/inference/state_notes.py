@@ -32,7 +32,7 @@ class Seen(msgspec.Struct, frozen=True, array_like=True, tag="v"):
     at: Position
     values: dict[str, bytes]
     changed: tuple[str, ...] = ()
-    # The attributes that received non-data objects, which a replay must store there again.
+    # The attributes in which the code stored objects that cannot be recorded, such as locks. A replay must store them again.
     unrecorded: tuple[str, ...] = ()
     is_saving: bool = False  # True if the code segment ends in a checkpoint.
     is_late: bool = False  # True if this note supplies a large value that an earlier note omitted.
@@ -65,7 +65,7 @@ class Failed(msgspec.Struct, frozen=True, array_like=True, tag="f"):
 class Reset(msgspec.Struct, frozen=True, array_like=True, tag="r"):
     number: int
     memory: bytes
-    void: list[tuple[int, str]]  # The changes whose code segments run again.
+    void: list[tuple[int, str]]  # The changes that a retry makes again, as (record number, attribute).
     lost: list[tuple[int, str]]
     undone: list[int]
 
@@ -77,9 +77,9 @@ decode: Callable[[bytes], Note] = msgspec.msgpack.Decoder(Note).decode
 
 @dataclass(slots=True)
 class Read:
-    """One code segment's use of one attribute.
+    """One use of an agent attribute by a code segment, which is the code between two steps.
 
-    If the segment changed the attribute, `number` identifies the record of that change, and `memory` the agent instance.
+    If the segment changed the attribute, `number` is the record of that change, and `memory` the id of the agent instance.
     """
 
     attempt: int
@@ -114,7 +114,7 @@ class History:
                 for name, value in note.values.items():
                     reads = self.reads.setdefault(name, {})
                     read = reads.get(note.at)
-                    # A replay may end inside a code segment. The recorded change of that segment then stays valid.
+                    # A replay that ends inside a code segment records it again. Keep the first record while its change holds.
                     stands = read and read.number and (read.number, name) not in self._gone
                     if read is None or (read.attempt != note.attempt and not stands):
                         read = reads[note.at] = Read(note.attempt, value)
@@ -136,7 +136,7 @@ class History:
     def reset(
         self, memory: bytes, places: Container[float], has: Callable[[int, bytes, str], bool]
     ) -> tuple[Reset, list[Change]]:
-        """Mark as void the changes that this attempt will make again. Return a `Reset` record, and the changes to undo first.
+        """Invalidate the recorded changes that this attempt will make again. Return a `Reset`, and the changes to undo first.
 
         `memory` identifies the agent instance. `places` are the record indexes of the replayed step outcomes. `has(number,
         memory, name)` returns whether the agent's state includes the change that record `number` made to the attribute `name`.
@@ -155,7 +155,7 @@ class History:
             ]
             if not earlier:
                 changes = [change for change in changes if (change.number, change.name) not in void]
-            # Find the changes that still need undoing. A state restored after a restart may include a change but not its undo.
+            # Find the changes to undo. One that was undone before is back if a restart loaded a checkpoint older than the undo.
             left = [
                 change
                 for change in changes

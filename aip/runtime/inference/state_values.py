@@ -103,7 +103,7 @@ class Snapshot:
                 value = self.value()
                 for node in _nodes(value) if defaultdict in map(_if_class, self.others) else ():
                     if type(node) is defaultdict and node.default_factory not in typed_values.FACTORIES:
-                        # `from_record` restores the factory from the agent's current value.
+                        # A custom factory cannot be encoded. `from_record` takes it from the agent's current value.
                         node.default_factory = None
                 tree = typed_values.pack(value, is_plain_class)
                 if not _has_secret(tree):
@@ -166,13 +166,13 @@ def _has_secret(tree: Any) -> bool:
 
 
 def _other(index: int) -> None:
-    """A pickle placeholder that `_Unpickler` replaces with `Snapshot.others.__getitem__`."""
+    """Stand in a pickle for an object that is held by reference. `_Unpickler` resolves it to `Snapshot.others[index]`."""
 
 
 class _Pickler(pickle.Pickler):
     def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
-        self.fast = True  # Without a memo, equal values have equal bytes.
+        self.fast = True  # Turn off pickle's memo, so that equal values give equal bytes.
         self.others: list[Any] = []
         self.foreign: set[int] = set()
         self.has_service = False
@@ -316,7 +316,7 @@ def are_numbers(*values: Any) -> bool:
 
 def undoing(live: Any, old: Any, new: Any, key: object) -> Any:
     """The `Merge` function for undoing a change. Values that other turns have set since are preserved."""
-    # Other turns have added to a value that this change created.
+    # The change being undone created this value, but other turns have added to it since. Remove only this change's part.
     if new is ABSENT and type(live) is type(old):
         return (
             live - old
@@ -399,7 +399,8 @@ def _children(node: Any) -> Iterator[tuple[Any, Any]]:
 
 def _references(node: Any) -> list[tuple[Any, int]]:
     parts = content(node)
-    is_view = isinstance(parts, _Slots)  # The `_Slots` view holds one more reference.
+    # A `_Slots` dict adds a reference to each part, which must not be counted.
+    is_view = isinstance(parts, _Slots)
     return [(key, sys.getrefcount(parts[key]) - is_view) for key in [key for key, _ in _children(node)]]
 
 

@@ -10,13 +10,13 @@ unchanged since this work last used them (`state_notes.py`). A replay of the seg
 segment that is new, or that failed and was undone, the code gets the agent's real attributes. A change that a restart has lost
 is reapplied from the copy.
 
-A value that cannot be written, such as a secret, is copied from memory (`state_cache.py`). If a value cannot be copied, as with
-an array, the replay works on the agent's real value, and stops if it repeats a change there (`state_watch.py`).
+A value that must not be journaled, such as a secret, is copied from an in-memory cache (`state_cache.py`). If a value cannot be
+copied, as with an array, the replay works on the agent's real value, and stops if it repeats a change (`state_watch.py`).
 
 Only the capability's own tasks see copies. Step functions, other turns, threads and AIP itself see the real attributes.
 
-Source: Restate journals each read and write of an object's state, and replays the reads. Unlike agents, its objects handle no
-other message while they wait, and no local variable can refer into their state.
+Source: Restate, a durable execution engine, journals each read and write of an object's state, and replays the reads. Unlike
+agents, its objects handle no other message while they wait, and no local variable can refer into their state.
 """
 
 from __future__ import annotations
@@ -66,9 +66,9 @@ from .values import SECRET, has_methods
 
 # A value above this size is recorded only before a wait, a failure, or a checkpoint that changes it.
 SMALL_BYTES = 16 * 2**10
-# The limit on all recorded values of one piece of work, compressed. They are sent to a sandbox in one frame.
+# The size limit of all attribute values that one task or message records, compressed. A sandbox receives them in one message.
 NOTES_BYTES_MAX = 6 * 2**20
-CHANGES_MAX = 32  # The number of recent changes that a retry can undo.
+CHANGES_MAX = 32  # The maximum number of recent attribute changes that can be undone before a retry.
 LARGE_CHANGES_MAX = 2
 
 
@@ -106,7 +106,7 @@ class StateView:
         self._memory = state_marks.memory_of(agent)
         self._history = history = History(records.notes)
         if (mark := self._memory.mark_of(records.work)).number > history.number:
-            # Another turn's checkpoint saved this work's changes, but a crash lost their record. Write a replacement record.
+            # Another turn's checkpoint includes attribute changes by this work, whose record a crash lost. Write a substitute.
             names = dict.fromkeys(filter(self._is_kept, self._attributes), b"")
             history.apply(lost := Seen(mark.number, b"", 0, (mark.place, mark.steps), names, (*names,)))
             self._write(lost)
@@ -116,25 +116,26 @@ class StateView:
         self._last_noted = max((at for reads in history.reads.values() for at in reads), default=(0.0, -1))
         self._at: Position = (0.0, 0)
         self._is_over = False  # True once the replay has ended.
-        self._live = {*history.tested, *history.unrecorded}  # The attributes that are no longer replayed.
+        # Attributes that get real values instead of replayed copies.
+        self._live = {*history.tested, *history.unrecorded}
         self._unrecorded = {*history.unrecorded}
         self._cache = StateCache(self._memory, records.work)
         self._watch = Watch(agent, records.work, records.places)
         # The attributes in use that live outside the instance dict (`is_outside`).
         self._outside: dict[str, Snapshot] = {}
-        # The attributes outside the instance dict that are cheap to compare, and that the code may change through a variable.
+        # The slots, cached properties and class-level containers that are small enough to compare after every step.
         self._light_outside: set[str] = set()
         self._copies: dict[str, Any] = {}
         self._open: dict[str, Snapshot] = {}  # The attribute values at the start of the open code segment.
         self._left: dict[str, Snapshot] = {}  # The attribute values as the work last left them.
-        # The attributes for which a replay can reproduce the value that this work last left.
+        # The attributes whose latest value, as this work left it, follows from the records and need not be recorded again.
         self._on_record: set[str] = set()
         self._unwritten: list[tuple[Position, str, Snapshot]] = []
         self._changed: set[str] = set()
         self._changes: deque[tuple[int, bytes, Position, str, Snapshot, Snapshot]] = deque(maxlen=CHANGES_MAX)
-        # The functions that read each copy.
+        # For each attribute that is replayed on a copy: the functions that have read it.
         self._readers: defaultdict[str, set[CodeType]] = defaultdict(set)
-        # The assignments to copies in the open code segment.
+        # For each attribute that is replayed on a copy: the code locations that assigned to it since the last step.
         self._sets: dict[str, set[tuple[CodeType, int]]] = {}
         self._own: set[int] = set()
         self._unsure: list[tuple[str, Any, Snapshot]] = []
@@ -165,7 +166,7 @@ class StateView:
         if changes:
             memory.mark(self._records.work, Mark(note.number, -1))
         elif saved > history.saved:
-            # The checkpoint has changes that the work's records do not list as saved, so keep its marker for them indefinitely.
+            # Only the checkpoint's `Mark` shows that these changes were saved, so stop that mark from expiring.
             memory.mark(self._records.work, mark._replace(starts_left=0))
 
     def _take_back(self, change: Change) -> bool:
@@ -192,7 +193,7 @@ class StateView:
             changes = {at: read for at, read in reads.items() if read.number}
             is_restarted = any(read.memory != self._memory.id for read in changes.values())
             if is_restarted and SECRET.search(name) and not any(read.value for read in reads.values()):
-                # A restart has lost the secret's earlier values, so it cannot be replayed.
+                # Secrets are never journaled, so after a restart there is no earlier value to replay. Use the real value.
                 self._live.add(name)
                 self._unrecorded.add(name)
             if name in self._unrecorded | standing and name not in self._history.tested:
@@ -261,8 +262,8 @@ class StateView:
             return False
         is_last = self._at[0] >= self._last_place
         if read is None:
-            # If the code was edited since the last attempt, an added step may have shifted this position past the recorded
-            # positions.
+            # Code past the last recorded position runs for the first time, unless a code edit has added a step and so shifted
+            # the positions.
             is_new = self._at > self._last_noted and (is_last or not self._records.is_edited)
         # This code segment's checkpoint has not been saved yet.
         elif read.is_saving and self._at not in self._history.saved_at:
@@ -274,14 +275,14 @@ class StateView:
         else:
             is_new = read.is_void or (read.is_lost and not self._is_kept(name))
         if is_new:
-            # End the replay for all attributes that `on_start` may restore, so that no checkpoint mixes real values with
-            # copies.
+            # If this attribute may be part of a checkpoint, end the replay for all attributes, so that no checkpoint mixes real
+            # values with replayed copies.
             if self._is_kept(name):
                 self.end_replay()
             return False
         is_changed = any(other.number for other in reads.values())
         if is_last and self._records.is_retry and not is_changed:
-            return False  # Use the real value, which a person may have fixed before the retry.
+            return False  # Skip the recorded value: a person may have fixed the attribute before the retry.
         return is_changed or any(other.value for other in reads.values())
 
     def _reads_here(self) -> list[Read]:
@@ -339,7 +340,7 @@ class StateView:
             self.end_replay()
 
     def end_replay(self) -> None:
-        """Give the work the agent's own attributes from here on."""
+        """End the replay: from here on the work's code sees the agent's real attributes instead of copies."""
         self._is_over = True
         for name in list(self._copies):
             is_open = self._open.pop(name, None) is not None
@@ -362,7 +363,7 @@ class StateView:
         """
 
         def merge(live: Any, old: Any, new: Any, key: object) -> Any:
-            # Another turn has created the same list or counter.
+            # The lost change created this list or counter, and another turn has since created it too. Merge the two.
             if old is ABSENT and type(live) is type(new):
                 if content(new) is new:
                     return changed(live, emptied(new), new, merge)
@@ -408,7 +409,7 @@ class StateView:
         """End the current code segment, since the work's code is requesting a step."""
         for frame, _ in lines if self._copies else ():
             self._own.update(id(frame.f_locals.get(name)) for name in source.stored_names(frame.f_code))
-        if not self._stopped():  # After a stop, all `finally` blocks run as one code segment.
+        if not self._stopped():  # In a cancelled attempt, steps in `finally` blocks do not end the segment.
             self.flush()
             self._at = self._at[0], self._at[1] + 1
 
@@ -417,7 +418,7 @@ class StateView:
 
         Attributes used earlier are tracked again, since the code may change them through local variables.
         """
-        # A fractional `place` belongs to a step that a code edit inserted between the recorded steps.
+        # Advance only for a recorded step. A step that a code edit inserted has a fractional `place`, which is no position.
         if place and place == int(place) and not self._stopped():
             self.flush()
             self._at = place, 0
@@ -464,7 +465,7 @@ class StateView:
                 is_copied = (
                     before.foreign == after.foreign and not is_uncopied and name not in self._unrecorded
                 )
-                # Undo only changes to plain data. Other changes must stay, since the `finally` block may have released a lock.
+                # Undo only changes to plain data. Other changes, such as releasing a lock in a `finally` block, must stay.
                 if is_changed and is_copied:
                     self._change(name, after.value(), before.value())
                 continue
@@ -515,17 +516,17 @@ class StateView:
         return [] if self._stopped() == "waiting" else changes
 
     def _ends_use(self, name: str, before: Snapshot, after: Snapshot) -> bool:
-        """Stop tracking an attribute at the end of a code segment. Return whether its change cannot be replayed on a copy."""
+        """Stop tracking attribute `name` at a step. Return whether a replay must change its real value rather than a copy."""
         is_changed = not before.equals(after)
         is_shared = self._end_watch(
             name, before, is_changed and (name in self._unrecorded or not after.is_data)
         )
-        # A copy will not do if the code stored or removed an object that is not data, or if the value wraps a live client.
+        # A replay needs the real value if the code added or removed an object such as a lock, or if the value wraps a client.
         needs_agent = before.foreign != after.foreign or (after.has_service and not after.is_data)
         return is_shared or (is_changed and needs_agent and not self._is_kept(name))
 
     def _end_watch(self, name: str, before: Snapshot, is_followed: bool) -> bool:
-        # Undo the changes of a `finally` block that ran only because the work was suspended.
+        # Suspending the work runs its `finally` blocks early. Undo their changes, since they run again when the work ends.
         undoes = self._stopped() == "waiting" and not self._has_changed(name)
         return self._watch.end(name, before, None if self._stopped() else self._at, is_followed, undoes)
 
@@ -536,7 +537,7 @@ class StateView:
     def _value(self, name: str, snapshot: Snapshot, is_changed: bool) -> bytes:
         kind = type(self._attributes.get(name))
         if not is_changed and name not in self._changed and is_plain_class(kind) and has_methods(kind):
-            # Treat an object with methods as a client, and do not record it unless code outside a step has changed it.
+            # An object with methods is probably a client, so record it only once the work's own code has changed it.
             return b""
         self._on_record.add(name)
         if len(snapshot.data) <= SMALL_BYTES and (data := self._recorded(name, snapshot)):
@@ -740,7 +741,8 @@ def _view_for(agent: object, name: str, is_set: bool = False) -> StateView | Non
             )
         return view if is_state else None
     if views.open is not None and asyncio._get_running_loop() is not None:
-        with contextlib.suppress(AIPError):  # The other work gets this error at its next step.
+        # The work that owns `views.open` gets this error at its next step.
+        with contextlib.suppress(AIPError):
             views.open.flush()
     return None
 

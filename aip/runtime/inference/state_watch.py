@@ -3,7 +3,7 @@
 An array, a library's container, a class-level list, or a list in which the work stores a lock cannot be recorded, so a replay
 works on the agent's real value. That is correct if the replay leaves the value unchanged, apart from these cases:
 
-    an opaque object replaces that of the earlier attempt               self.waiters[key] = asyncio.Event()
+    a new lock, event or client replaces the earlier attempt's          self.waiters[key] = asyncio.Event()
     the work sets a key again that was removed in the meantime          self.cache[key] = price
     the work redoes a change that its `finally` block had undone         self.busy[0] += 1
 
@@ -65,7 +65,8 @@ class Watch:
 
     def __init__(self, agent: object, work: str, places: Container[float]) -> None:
         self.refusal: StepsDiverged | None = None
-        self.light: set[str] = set()  # The attributes with a non-data container that is cheap to compare.
+        # The attributes that cannot be copied, but are small enough to compare after every step.
+        self.light: set[str] = set()
         self._agent, self._places = agent, places
         self._kind: type = type(agent)
         self._attributes: dict[str, Any] = vars(agent)
@@ -104,7 +105,7 @@ class Watch:
         """Start watching an attribute that a code segment begins to use."""
         self._pictures.pop(name, None)
         if not snapshot.is_data or name in self._replays:
-            # Undoing needs the full value.
+            # A change that a replay repeats must be undone, which needs the whole value and not just its checksum.
             kept_bytes_max = math.inf if name in self._replays else PICKLE_BYTES_MAX
             self._pictures[name] = picture = picture_of(self.value_of(name), kept_bytes_max)
             is_light = not picture.is_opaque and picture.weight <= LIGHT_WEIGHT_MAX
@@ -134,11 +135,11 @@ class Watch:
         elif changes or not has_same_objects:
             trace = self._cache_of(name).growing_trace(name)
             trace.add_objects(old, new)
-            # Do not trace a replay's own changes, or the next replay would accept them.
+            # Keep a replay's own changes out of the trace, or the next replay would take them for the first attempt's.
             trace.add([] if replay else changes, at)
         if replay:
             if replay.latest is not None and replay.latest.digest != old.digest:
-                # Another turn has changed the value since the last step, so check the replay's changes so far separately.
+                # Another turn has changed the value since the last step. Check the replay's changes so far, then start afresh.
                 self._judge(name, replay)
             replay.start, replay.latest = replay.start or old, new
         return is_shared

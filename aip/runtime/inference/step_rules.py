@@ -16,7 +16,7 @@ from ..transcripts.transcript import Origin, Values
 from .effects import NumberedEffects
 from .fingerprints import fingerprint, handled
 
-if TYPE_CHECKING:  # Imported lazily, since model loops do not need it.
+if TYPE_CHECKING:  # `values` is imported only when needed, since agents that only call models never use it.
     from .values import Edits
 
 
@@ -81,7 +81,7 @@ class InferredSteps:
         return self._edits.by(action) if self._edits and is_watched else contextlib.nullcontext()
 
     def wants_map(self, value: Any, origin: Origin, lines: Sequence[Line], is_declared: bool) -> bool:
-        """Return whether the code expects this result as plain values, which early releases returned for all steps."""
+        """Return whether the code expects the step result `value` as a dict, as early releases returned all objects."""
         from .source import reads_map
 
         if is_declared or not (origin.values and origin.values.held):

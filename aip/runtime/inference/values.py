@@ -29,7 +29,7 @@ from .source import Site, site_of
 
 # The maximum number of values hashed per variable of a step's function. A list's length is always included.
 HELD_WORDS_MAX = 2_000
-LIVE_WORDS_MAX = 100  # The same limit for the caller's other variables, which every step digests.
+LIVE_WORDS_MAX = 100  # The maximum number of values hashed per variable of the calling code, at every step.
 # The difference between an `await`'s bytecode offset while it runs and while it is suspended.
 AWAIT_BYTES = 4
 
@@ -41,7 +41,7 @@ class Edits:
     """Remembers the earlier digests of objects that step functions changed, since a replay does not run these functions."""
 
     def __init__(self) -> None:
-        # Keyed by an object's id and its digest after the change.
+        # Maps (object id, digest after a step changed the object) to the object's digest before that change.
         self._before: dict[tuple[int, bytes], bytes] = {}
 
     def digest(self, value: Any) -> bytes:
@@ -82,14 +82,14 @@ def values_of(
     live = _of([*((frame, site.live) for frame, site in sites), *arguments]) if sites else b""
     code = b"".join(_code_digest(frame.f_code) for frame, _ in lines[:CALLERS_MAX])
     if action is not None and not (sites and sites[0][1].names_step):
-        # Omit the code digest, since the innermost remaining frame does not request the step itself.
+        # The step is requested through a helper, so the calling code does not identify it. Omit the code's digest.
         code = b""
     if action is None:
         return Values(where(lines), code, live=live, is_in_loop=is_repeated)
     bound = [*parts_of(action)[1]]
     items = _of([(frame, site.items) for frame, site in sites])
     digests = {(edits or Edits()).digest(value) for value in bound if _may_identify_item(value)}
-    # The function may get the loop's item through its agent, or in another way that these digests miss.
+    # True if `digests` may not tell loop items apart, for example because the function reads its item from the agent.
     is_blind = not digests or (any(map(is_of_turn, bound)) and any(site.items for _, site in sites))
     held = sorted(digests | {items} if is_blind else digests)
     if len(held) > HELD_MAX:
@@ -124,7 +124,10 @@ def _parameters(frame: FrameType) -> tuple[str, ...]:
 
 
 def _stable(sites: Sequence[tuple[FrameType, Site]]) -> tuple[bytes, bool]:
-    """Return a digest of a step's input variables without timestamps and fresh ids, and whether other lines may use those."""
+    """Return (digest, flag). The digest covers a step's input variables, except timestamps and fresh ids.
+
+    The flag is true if code outside the step may also use those timestamps or ids.
+    """
     (frame, site), (caller, call) = sites[0], sites[:2][-1]
     named = dict(enumerate(_parameters(frame)))
     passed = {

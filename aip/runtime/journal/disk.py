@@ -29,7 +29,7 @@ _FLAGS = os.O_CLOEXEC | os.O_NOFOLLOW
 _CLOSED = -9
 _LOCK = "lock"
 _DRAFT = ".tmp"
-# The holder name during encryption. It releases a folder within seconds, so other writers wait for it.
+# The name in the lock file while a folder is being encrypted. That takes only seconds, so other writers wait for the lock.
 _SEALING = "sealing"
 SEALING_LOOK_S = 0.01
 
@@ -51,7 +51,7 @@ class DiskStorage:
         self._is_sealed = sealed_journal.is_wanted(folder)
         self._make_folder()
         self._file = -1
-        self._writing = threading.RLock()  # The folder stays locked until a thread has written its snapshot.
+        self._writing = threading.RLock()  # Makes `close` wait for a thread that is writing a snapshot.
         self._seal: SealedFile | None = None  # Encrypts the data appended to the open file.
         self._size_bytes = 0
         self._folder_fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -151,7 +151,7 @@ class DiskStorage:
         if sealed_home_of(self._folder) is None:
             return 0
         names = list(filter(_is_of_journal, self.names()))
-        # A killed writer left these drafts behind.
+        # Remove the temporary files that a killed writer left behind.
         for draft in [name for name in names if name.endswith(_DRAFT)]:
             self.remove(draft)
             names.remove(draft)
@@ -195,7 +195,7 @@ class DiskStorage:
                 os.close(file)
                 other = other or "a writer that is just starting"
                 raise JournalHeld(
-                    f"{self._folder} is held by {other}", folder=str(self._folder), holder=other
+                    f"journal {self._folder} is held by {other}", folder=str(self._folder), holder=other
                 )
             time.sleep(SEALING_LOOK_S)
         try:
@@ -218,7 +218,7 @@ def convert_journals(home: Home) -> int:
             storage = DiskStorage(folder, _SEALING)
         except JournalHeld:
             if not sealed_journal.is_wanted(folder):
-                # The directory is being decrypted and its key will be deleted, so a skipped journal would become unreadable.
+                # When decrypting, a busy journal cannot be skipped: it would be unreadable once the key is deleted.
                 raise
             continue
         count += storage.converted

@@ -169,14 +169,14 @@ class Journal:
         Data written in an earlier version of `form` is converted to the newest version when it is read.
         """
         if limits.segment_bytes_max < limits.record_bytes_max + RECORD_HEAD_BYTES:
-            raise UsageError("segment_bytes_max must leave room for one record of record_bytes_max")
+            raise UsageError("`segment_bytes_max` is too small for one record of `record_bytes_max` bytes")
         self._storage = storage
         self._limits = limits
         self._form = form
         self._state = "open"
         self._switching = threading.Lock()  # Held while syncing a segment, and while switching to the next.
-        self._turn_page = False  # Set by a snapshot, to make the appending thread start a new segment.
-        # True if the last segment has an older version, so it takes no more records.
+        self._turn_page = False  # A snapshot sets this flag to make the next append start a new segment file.
+        # True if the last segment file has an older format version, in which case new records go into a new segment.
         self._is_earlier = False
         self.term = 0  # The term written into new records.
         self._end = Chain(term=0, index=0, crc=crc32(name.encode()))
@@ -224,7 +224,10 @@ class Journal:
         base = self.snapshot_index if after is None else after
         oldest = next(iter(segments(self._storage.names())))
         if base < oldest - 1:
-            raise UsageError(f"the records before {oldest} are gone", hint="begin with the newest snapshot")
+            raise UsageError(
+                f"cannot replay: the records before index {oldest} are gone",
+                hint="begin with the newest snapshot",
+            )
         return self._replay(base, self._end.index)
 
     # Writing
@@ -274,7 +277,7 @@ class Journal:
             raise UsageError(
                 f"cannot take a snapshot at index {at.index}: the valid indexes are {self.snapshot_index} to {self._end.index}"
             )
-        # Sync first, since a snapshot that is ahead of the log would hide the loss of the log's last records.
+        # Sync first. If a power cut kept the snapshot but lost records that it covers, that loss would go unnoticed.
         self.sync()
         self._write_snapshot(Snapshot(at.term, at.index, state, self._form.version))
         self.snapshot_index = at.index
@@ -385,7 +388,7 @@ class Journal:
         return None, tuple(damaged)
 
     def _read_segments(self, base: int) -> Iterator[tuple[str, bytes, Iterator[Found]]]:
-        """Yield the name, bytes and records of each segment after `base`, and leave the end of the log in `_end`."""
+        """Yield (name, bytes, records) for each segment with records after index `base`. `_end` tracks the last record read."""
         chain: Chain | None = None
         for first, name in needed(segments(self._storage.names()), base).items():
             data = self._storage.read(name)
@@ -567,12 +570,12 @@ class GroupCommit:
             try:
                 await asyncio.get_running_loop().run_in_executor(self._executor, self._timed_sync)
             except RuntimeError as error:  # The executor has been shut down.
-                raise JournalFailed(f"no fsync can run any more: {error}") from error
+                raise JournalFailed(f"no fsync can run, since the executor has shut down: {error}") from error
             except asyncio.CancelledError:
                 task = asyncio.current_task()
                 if task is not None and task.cancelling():
                     raise
-                raise JournalFailed("the executor ended before the fsync") from None
+                raise JournalFailed("cannot sync: the executor shut down before the fsync ran") from None
         return [None] * len(indexes)
 
     def _timed_sync(self) -> None:
@@ -612,7 +615,9 @@ def open_copy(folder: Path, form: Form = FIRST) -> Journal:
         except FileNotFoundError:
             continue
         return Journal(disk, form=form)
-    raise JournalHeld(f"{folder} changes faster than it can be read", hint="try again in a moment")
+    raise JournalHeld(
+        f"cannot copy the journal: {folder} changes faster than it can be read", hint="try again in a moment"
+    )
 
 
 def journal_files(folder: Path) -> list[Path]:

@@ -3,9 +3,9 @@
     page        magic 8s | number u64 | zero 8 | checksum u32 | the entries of a range of keys, as a map of MessagePack
     snapshot    the first key and the number of each page, and the changes that are not yet in a page
 
-Memory holds the data listed for the snapshot, and a few cached pages. No key is in two pages, so compacting the journal erases
-removed entries from disk. The cost is that a changed page is rewritten in full at each snapshot. `passivated_agents.py` writes
-less, but keeps an index line in memory for each key.
+Memory holds only what the `snapshot` row lists, and a few cached pages. No key is in two pages, so compacting the journal
+erases removed entries from disk. The cost is that a changed page is rewritten in full at each snapshot. `passivated_agents.py`
+writes less, but keeps an index line in memory for each key.
 
 If the map has a write buffer, a page is rewritten only when a key is removed from it, or when its pending changes fill its
 share of the buffer. Other changes stay in the snapshot, and the old values stay in their pages.
@@ -40,7 +40,8 @@ _entries = msgspec.msgpack.Decoder(dict[bytes, bytes]).decode
 
 class Root(msgspec.Struct, array_like=True):
     firsts: list[bytes] = msgspec.field(default_factory=lambda: [b""])
-    numbers: list[int] = msgspec.field(default_factory=lambda: [0])  # 0 means that the range has no page.
+    # Each key range's page number; 0 for no page.
+    numbers: list[int] = msgspec.field(default_factory=lambda: [0])
     changes: dict[bytes, bytes | None] = {}  # None removes the key.
     # For each page, the key prefixes whose entries have been removed.
     cleared: dict[int, tuple[bytes, ...]] = {}
@@ -58,9 +59,9 @@ class PagedMap:
     def restore(self, root: Root) -> None:
         self.root = root
         self._changed = sorted(root.changes)
-        # Changed keys not yet in `_changed`. A migration adds a million at once.
+        # Changed keys not yet in the sorted list `_changed`. Sorting waits, since a migration can add a million keys.
         self._unsorted: list[bytes] = []
-        # The indexes of the key ranges whose pages must be rewritten.
+        # The indexes of the key ranges whose pages `page_out` must rewrite, at first those with removed entries.
         self._touched = {place for place, number in enumerate(root.numbers) if number in root.cleared}
         self._buffered_bytes: Counter[int] = Counter()  # Keyed by the index of the key range.
         self._size_bytes = 0
@@ -153,14 +154,14 @@ class PagedMap:
         return list(entries), entries
 
     def waiting_bytes(self) -> int:
-        """Estimate the memory that `page_out` would free, plus the bytes that it would rewrite."""
+        """Estimate the bytes that writing the pending changes to pages (`page_out`) would free in memory and rewrite on disk."""
         return self._size_bytes + len(self._touched) * PAGE_BYTES // 2
 
     def named_pages(self) -> frozenset[int]:
         return frozenset(self.root.numbers) - {0}
 
     def page_out(self) -> None:
-        """Write the changes into new pages. Changes to a damaged page stay in the snapshot."""
+        """Write the pending changes into new pages. If a page is damaged, its changes stay pending and go into the snapshot."""
         assert self.pages is not None
         old, new, written = self.root, Root([], []), set()
         for place, (first, number) in enumerate(zip(old.firsts, old.numbers, strict=True)):

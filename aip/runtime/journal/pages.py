@@ -28,7 +28,7 @@ class Pages:
         self.next_number = 1 + max([journal.last_index, *journal.pages()])
         self.named: frozenset[int] = frozenset()  # The pages that the newest snapshot on disk refers to.
         self._unwritten: dict[int, bytes] = {}
-        self._storing = threading.Lock()  # Needed because a cancelled snapshot keeps running in its thread.
+        self._storing = threading.Lock()  # A cancelled snapshot's thread may overlap the next one's.
 
     def add(self, page: bytes) -> None:
         """Add a page under the number `next_number`."""

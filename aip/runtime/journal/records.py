@@ -3,16 +3,15 @@
 Files of a journal's folder (numbers are little-endian; CRC is zlib's CRC-32)
     segment-<first index>.log
         head       magic 8s | first index u64 | term u64 | CRC of the record before u32 | CRC of this head u32
-        records    mark 2s | CRC u32 | length u32 | term u64 | index u64 | kind
-                                 u8 | payload
+        records    mark 2s | CRC u32 | length u32 | term u64 | index u64 | kind u8 | payload
     snapshot-<index>.snap
         magic 8s | index u64 | term u64 | length u64 | CRC u32 | state
     page-<number>.page
         a part of the state that a snapshot names (`pages.py`)
 
 A record's CRC covers everything after it and is seeded with the CRC of its segment's head, so a record is valid only in its own
-segment. Each head contains the CRC of the preceding record, so a segment is valid only in its own journal. The mark lets the
-search for valid records after a bad one run at the speed of `bytes.find`.
+segment. Each head contains the CRC of the preceding record, so a segment is valid only in its own journal. `mark` is two fixed
+bytes, so that the search for valid records after a bad one runs at the speed of `bytes.find`.
 
 A magic ends with the version of the file's contents, which the journal's owner defines (`Form`): `AIPjrnl9`, `AIPjrn10`. Files
 of a later version are refused with `FromLater`, and never treated as damage. A flipped bit in a version digit is recognised as
@@ -44,7 +43,7 @@ _SNAPSHOT_MAGIC = b"AIPsnap"
 _MARK = b"\xa1\x9e"
 _SEGMENT_HEAD = Struct("<8sQQI")
 _SNAPSHOT_HEAD = Struct("<8sQQQ")
-_PREFIX = Struct("<2sI")  # mark, CRC
+_PREFIX = Struct("<2sI")  # The start of each record: two fixed marker bytes, and the CRC.
 _BODY = Struct("<IQQB")  # length, term, index, kind
 _CRC = Struct("<I")
 
@@ -207,7 +206,7 @@ def valid_behind(data: bytes, offset: int, seed: int) -> int | None:
 @dataclass(frozen=True, slots=True)
 class SegmentHead:
     first_index: int
-    term: int  # The term of the record that precedes this segment.
+    term: int  # The Raft term (leader epoch) of the record that precedes this segment.
     previous_crc: int  # The CRC of the record that precedes this segment.
     version: int = 1  # The format version of the segment's contents.
 

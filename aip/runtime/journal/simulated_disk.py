@@ -4,13 +4,13 @@ It keeps two states of every file: what the process sees, and what would survive
 `sync_folder` (names) make the second equal to the first.
 
     crash                 what is left
-    `kill()`              all that was written: the kernel outlives the process
-    `power_cut()`         what was synced, and by chance more: of every file a prefix of its unsynced tail, torn
-                          at any byte or followed by zeros; of the folder a prefix of its unsynced changes
+    `kill()`              everything that was written, since the kernel outlives the process
+    `power_cut()`         everything that was synced, plus a random prefix of the folder's unsynced changes and of each file's
+                          unsynced data. That data may end at any byte, or be followed by zeros
     fault                 what happens
-    `crash_after`         `Crash` is raised inside the next operation after that many, tearing a write
-    `fail_sync_after`     the fsync after that many raises EIO and drops its pages; later ones report success
-                          over the hole, as Linux does
+    `crash_after`         after that many operations, the next one raises `Crash`, and a write is left incomplete
+    `fail_sync_after`     after that many fsyncs, the next one raises EIO and loses its data; later fsyncs report success
+                          although that data is missing, as on Linux
     `room_bytes`          ENOSPC once that many bytes are stored; the failed write stores nothing
     `flip_bit`            a bit of a stored file changes
 """

@@ -241,7 +241,7 @@ class StateJournal:
         if (index := self.journal.last_index) == self._purged_index:
             return
         await self.compact()
-        # One compaction rewrites a limited number of pages. A damaged page stays, and ends the loop.
+        # One compaction rewrites a limited number of pages, so repeat it until no page is left, or only damaged ones.
         before_bytes = math.inf
         while 0 < (waiting_bytes := self._waiting_bytes()) < before_bytes:
             before_bytes = waiting_bytes

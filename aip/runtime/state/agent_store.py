@@ -1,12 +1,11 @@
 """Stores a checkpoint shard's agents by address: active ones in memory, and the others on disk (`passivated_agents.py`).
 
-    in use      was accessed since the last snapshot
-    resting     is in memory, and was not accessed since
-    asleep      is paged out to disk
+An agent is *in use* if it was accessed since the last snapshot, *resting* if it is in memory but was not accessed since then, and
+*asleep* if it is paged out to disk.
 
 Accessing an agent loads it, so callers notice paging only as latency. A snapshot pages out all agents, except those in use that
 a cell holds, and a remainder too small to fill a page. So memory grows with the active agents and the records since the last
-snapshot. Each paged-out agent costs one line of the directory.
+snapshot. Each paged-out agent costs one line of an in-memory index.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from .passivated_agents import BEFORE, HELD, PAGE_BYTES, STATE, Directory, Sleep
 if TYPE_CHECKING:
     from ..journal.pages import Pages
 
-# Loading an agent counts as at least this many bytes of records, since a restart has to read its page again.
+# Loading an agent from disk brings the next snapshot closer by at least this many bytes, since a restart would reread its page.
 WAKING_BYTES = 4_096
 # The maximum number of page bytes to repack in one snapshot, which blocks the event loop.
 DISSOLVED_BYTES_MAX = 64 * 2**20
@@ -37,9 +36,9 @@ class StoredAgent(msgspec.Struct, array_like=True):
     cell: str = ""
     state: bytes | None = None
     effects: dict[str, tuple[str, bytes | None]] = {}
-    epoch: int = 0  # The membership epoch of the holding cell when it was granted the agent.
+    epoch: int = 0  # The version of the list of live cells that `cell` knew when it got the agent.
     written_by: str = ""  # The older type that wrote the state; empty once this type has saved a state.
-    # The state that the last upgrade took over, and the type that wrote it.
+    # For a rollback: the agent's state from before the last upgrade, and the agent type that wrote it.
     before: tuple[bytes, str] | None = None
     # True if the running agent's saves are ignored, since a rollback or an erasure has replaced its state.
     forgets: bool = False
@@ -128,7 +127,7 @@ class AgentStore:
         return [*awake, *self._sleepers.held()] if sleepers_too else awake
 
     def of_lineages(self, lineages: Set[str], flag: int = 0) -> Iterator[str]:
-        """Yield the addresses of the agents that have `flag` and belong to one of `lineages`, each a `TYPE` or `TYPE/RUN`.
+        """Yield the addresses of the agents with the status bit `flag` whose `TYPE`, or `TYPE/RUN` in a run, is in `lineages`.
 
         Do not load an agent while iterating.
         """

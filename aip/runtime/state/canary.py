@@ -127,7 +127,7 @@ def chance(new_hits: int, new_turns: int, old_hits: int, old_turns: int) -> floa
     """Return the probability that at least `new_hits` of all hits fall on the new version's turns by chance."""
     hits, turns = new_hits + old_hits, new_turns + old_turns
     if new_hits * turns <= hits * new_turns:
-        # The new version has at most its proportional share of the hits, so the exact probability does not matter.
+        # The new version's rate is no higher than the overall rate, so it cannot be worse. Skip the exact computation.
         return 1.0
     # Sum the tail. Its terms decrease, and each is computed from the previous one.
     term = exp(_ways(new_turns, new_hits) + _ways(old_turns, old_hits) - _ways(turns, hits))

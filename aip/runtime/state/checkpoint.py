@@ -4,18 +4,18 @@ For each agent it stores the highest incarnation ever granted, the cell that hol
 `decide_*` methods validate a request and return the record to journal, or raise; `apply` applies a record. The shard's actor
 journals between the two, so a restarted shard agrees with every answer that a cell has received.
 
+    request    the agent is                     → result
     activate   free, or held by the asking cell → incarnation + 1, held by the asking cell
-               held by another cell             → nothing changes, the answer names the holder and its epoch
-               held by another cell, forced     → as if free, unless the holder's grant is newer than the asking cell's list of
-                                                  live cells: an outdated list may omit a holder that is alive
-    save, release, begin, end
-               with the current incarnation → done;   with a lower one → Fenced
+               held by another cell             → nothing changes, the answer names the holder
+               held by another cell, forced     → as if free, unless the holder got the agent under a newer list of live cells
+                                                  than the asking cell has: an outdated list may omit a holder that is alive
 
-    effect     unknown → begun → done (result kept);   begun → failed (as if unknown)
-               beginning a begun effect answers `doubt`, unless its author has declared it idempotent
-               made: done after the restored backup, as the audit log shows. It counts as begun, since its result is lost
-               an effect in doubt is listed for people to resolve (`doubt.py`) until its status is next recorded
-               an agent's record has its newest done effects; older ones stay on disk for 90 days (`effect_archive.py`)
+Saving a state and beginning an effect need the current incarnation; a lower one raises `Fenced`, and its release is ignored.
+
+An effect is first `begun`, and then `done`, with its result, or `failed`, which is as if it had never begun. Beginning a `begun`
+effect again answers `doubt`, unless its author has declared it idempotent. It is then listed for people to resolve (`doubt.py`)
+until its status is next recorded. `made` means done after a backup that was since restored; it counts as `begun`, since the
+result is lost. An agent's record has its newest `done` effects; older ones stay on disk for 90 days (`effect_archive.py`).
 
 An upgrade (`version_routing.py`) is one record, and moves no state: it names the successor of older versions, and each agent
 moves when it is next activated.
@@ -76,7 +76,7 @@ FORGOTTEN_AT_ONCE = 1_000  # The maximum number of runs, and of agents, in one `
 
 MADE = "made"
 _OPEN = ("begun", MADE)
-# Matches a conversation's id in the keys of its agents (`conversations.py`).
+# Matches the 32-digit conversation id in the address of a conversation's agent (`conversations.py`).
 _MARK = re.compile(r"\+([0-9a-f]{32})")
 
 
@@ -199,7 +199,7 @@ class _Forgotten(msgspec.Struct, array_like=True):
     # The highest incarnation of a deleted agent that belonged to no run, by type.
     by_type: dict[str, int] = {}
     of_runs: int = 0
-    # The highest run id of any deleted agent. Run ids sort by time, so later runs need no bound.
+    # The highest run id of any deleted agent. Run ids sort by time, so a run with a higher id has no deleted agents.
     last_run: str = ""
 
     def add(self, agent: str, incarnation: int) -> None:
@@ -238,7 +238,7 @@ class CheckpointTable:
         self._succession = Succession()
         self._forgotten = _Forgotten()
         self.doubts: dict[str, Doubt] = {}  # The effects in doubt by id, oldest first.
-        self._doubted: dict[str, set[str]] = {}  # The ids of the doubts, by effect key.
+        self._doubted: dict[str, set[str]] = {}  # The ids of the effects in doubt, by idempotency key.
 
     @property
     def store(self) -> AgentStore:
@@ -317,7 +317,7 @@ class CheckpointTable:
         return EffectRecord(agent, key, "failed" if result is None else "done", result)
 
     def decide_logged(self, agent: str, key: str, is_done: bool) -> EffectRecord | None:
-        """After a restore, return the record of an effect that began after the backup; None if the ledger already has it."""
+        """Return the record for an effect that the audit log shows to be newer than a restored backup; None if already stored."""
         agent, status = self._keeper(agent), MADE if is_done else "begun"
         stored = self._agents.get(agent)
         entry = stored and (stored.effects.get(key) or self.archive.find(agent, key))
@@ -326,7 +326,7 @@ class CheckpointTable:
     def decide_count(
         self, agent: str, incarnation: int, key: str, at_least: int
     ) -> tuple[int, EffectRecord | None]:
-        """Return the number of failed tries of the effect `key`, raised to `at_least`, and the record to journal if it changed.
+        """Raise the stored count of failed tries of the effect `key` to `at_least`. Return (count, record to journal or None).
 
         The count is stored like an effect's result, and is kept for as long.
         """
@@ -440,7 +440,7 @@ class CheckpointTable:
         return self._succession.successor(agent)
 
     def in_charge(self, types: Iterable[str]) -> dict[str, str]:
-        """Map each type to the version that currently runs its agents, in the order of `types`."""
+        """Map each agent type in `types` to the version of the code that currently runs its agents, keeping their order."""
         return {kind: self._succession.in_charge(kind) for kind in types}
 
     def decide_succeed(
@@ -465,8 +465,8 @@ class CheckpointTable:
             return None
         if share < has:
             raise UsageError(
-                f"{successor} has {has} % of the agents already",
-                hint="a share only grows: roll the upgrade back with --back, and begin again with a smaller share",
+                f"cannot reduce the share: {successor} has {has} % of the agents already",
+                hint="roll the upgrade back with --back, and begin again with a smaller share",
             )
         in_charge = self.in_charge(older)
         for kind in dict.fromkeys(in_charge.values()):
@@ -475,7 +475,7 @@ class CheckpointTable:
                 if (successor, share) == (canary.before, ALL):
                     return ReturnRecord(kind, before=False)
                 raise UsageError(
-                    f"{kind} is a canary for {canary.share} % of the agents",
+                    f"an upgrade is in progress: {kind} is a canary for {canary.share} % of the agents",
                     hint="promote it with --share 100%, or roll it back with --back; then upgrade again",
                 )
         if seen is not None and seen != in_charge:
@@ -483,8 +483,8 @@ class CheckpointTable:
                 f"conflicting upgrades: another upgrade of {base_type(successor)} came first",
                 hint="check which code the agents should run, and upgrade again",
             )
-        # Add the versions that currently run the agents. `older` can lack such a version if the agent's class was moved to
-        # another module and back.
+        # Also replace the versions that currently run the agents. `older` lacks such a version if the agent's class was moved
+        # to another module and back.
         every = [kind for kind in dict.fromkeys((*in_charge.values(), *older)) if kind != successor]
         return SuccessionRecord(successor, every, share)
 
@@ -495,7 +495,10 @@ class CheckpointTable:
     def decide_watch(
         self, successor: str, duration_s: float, before: bool, now: float, *, is_new: bool
     ) -> WatchRecord:
-        """Return the record that monitors a canary for `duration_s`. An active watch keeps its start time unless `is_new`."""
+        """Return the record that has the canary `successor` evaluated for `duration_s`.
+
+        A running evaluation keeps its start time unless `is_new`. With `before`, a rollback also restores the earlier states.
+        """
         upgrade = self._succession.upgrades.get(successor)
         if upgrade is None or upgrade.watch is None or is_new:
             return WatchRecord(successor, Watch(now, now + duration_s, before))
@@ -595,7 +598,7 @@ class CheckpointTable:
             successor, last = self._inherited(agent, predecessors), self._last(predecessors)
             self.archive.inherit(agent, predecessors)
             for predecessor in predecessors:
-                # Keep a version whose state was not inherited, in case of a rollback to that version.
+                # Delete only versions whose state was inherited or is empty. A rollback may need the states of the others.
                 if predecessor == last or self._agents[predecessor].state is None:
                     del self._agents[predecessor]
                     self.archive.forget(predecessor)
@@ -610,7 +613,7 @@ class CheckpointTable:
             if left is not None and left.state is not None:
                 if stored.state is None:
                     continue  # This agent has not moved to the new version yet.
-                # Both versions had a state at the time of the upgrade, and each has kept its own.
+                # The agent had a state under both versions and inherited nothing, so the older state is its pre-upgrade state.
                 stored.before, left.state = (left.state, left.written_by or older), None
             if record.before and not self._succession.successor(agent):
                 stored.state, stored.written_by = stored.before or (None, "")

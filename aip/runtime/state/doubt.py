@@ -1,9 +1,9 @@
 """Effects in doubt: effects that began, and whose outcome is unknown until a person has checked (semantics E3).
 
-    a cell, or the gateway     reports an effect that was interrupted, or that an earlier attempt left unfinished (`report`)
-    the checkpoint shard       lists it under an id; it finds those of dead processes itself (`actors/shard/doubts.py`)
-    a run, or the broker       holds the work whose `EffectInDoubt` has that id, and resends it once the id is no longer listed
-    a person                   records the outcome: the work then gets that result, or does the effect
+1. A cell or the gateway reports an effect that was interrupted, or that an earlier attempt left unfinished (`report`).
+2. The checkpoint shard lists the effect under an id. It finds the effects of dead processes itself (`actors/shard/doubts.py`).
+3. The run or broker pauses the work whose `EffectInDoubt` has that id, and resends the work once the id is no longer listed.
+4. A person records the outcome. The work then gets the recorded result or, if the effect did not happen, performs it.
 
 An id identifies one try of the effect. Any new record of the effect invalidates it, so a late verdict cannot apply to the next
 try.
@@ -30,7 +30,7 @@ SCHEMA_BYTES_MAX = 4_096  # A result with a larger schema is not checked.
 class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
     """An effect whose outcome is unknown.
 
-    `says` is the connector's request or the capability's arguments, and `gives` is the JSON Schema of the capability's result.
+    `says` shows the connector's request or the capability's arguments. `gives` is the JSON Schema that a result must match.
     """
 
     id: str
@@ -46,7 +46,7 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
     says: str = ""
     approvers: tuple[str, ...] = ()
     gives: dict[str, Any] | None = None
-    request: bytes = b""  # The digest of the connector's request. The outcome applies only to that request.
+    request: bytes = b""  # The digest of the connector request. A person's verdict applies to it alone.
 
     def outcome(self, happened: bool, result: Any) -> bytes | None:
         """Encode a person's verdict as the result to store in the ledger. Raises `UsageError` and `InvalidPayload`."""

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 KEPT_DAYS = 90
 GENERATION_DAYS = 30
 DAY_S = 86_400.0
-# Random keys spread over all pages. With a million keys, this buffer lets about 50 changes share one page write.
+# The write buffer's size. Effect keys are random and hit all pages; with a million keys, about 50 changes share a page write.
 BUFFER_BYTES = 2 * 2**20
 
 _GENERATION = Struct(">IQ")  # A generation's name: its first day, and the number of its first effect.

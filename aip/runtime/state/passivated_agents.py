@@ -1,4 +1,4 @@
-"""Stores idle agents on disk: pages hold their bytes, and an in-memory directory holds the location of each agent.
+"""Stores idle agents on disk. Page files hold their bytes, and an in-memory index, the *directory*, holds their locations.
 
     page        magic 8s | number u64 | count u64 | a record (`journal/records.py`) for each agent: ADDRESS \\n BYTES
     directory   a line for each copy of an agent in a page, split into chunks by ranges of the name `KEY/TYPE`
@@ -65,7 +65,7 @@ class Directory(msgspec.Struct, array_like=True):
     firsts: list[bytes] = msgspec.field(default_factory=lambda: [b""])
     chunks: list[bytes] = msgspec.field(default_factory=lambda: [b""])
     pages: dict[int, _Use] = {}
-    condemned: set[int] = set()  # The pages that contain a forgotten agent, and must be rewritten.
+    condemned: set[int] = set()  # The pages that contain a deleted agent, and must be rewritten to erase it.
     # For each type, the number of agents that belong to no run, and how many of those a cell holds.
     standing: dict[str, list[int]] = {}
     count: int = 0
@@ -83,7 +83,7 @@ class Sleepers:
         self._last_read = 0, b""  # Cache the last page read, since adjacent agents are often loaded together.
         self._last_changed = b""
 
-    # One agent
+    # Access to a single agent
 
     def __contains__(self, address: str) -> bool:
         return self._line(address) is not None
@@ -169,7 +169,7 @@ class Sleepers:
         return rest
 
     def wasteful(self) -> list[tuple[int, int]]:
-        """Return the number and size of each page that should be dissolved."""
+        """Return (page number, bytes) for each page to repack, since it has a deleted agent or is less than half in use."""
         pages, condemned = self.directory.pages, self.directory.condemned
         sparse = {number for number, use in pages.items() if 2 * use.live_bytes < use.size_bytes}
         return [
@@ -220,7 +220,7 @@ class Sleepers:
             )
         return self._pages
 
-    # The directory
+    # The in-memory index of agent locations
 
     def _place(self, name: bytes) -> int:
         return bisect_right(self.directory.firsts, name) - 1

@@ -38,7 +38,7 @@ FAILED_WORK_MAX = 100
 
 _EXTERNAL_ERRORS = (OSError, EOFError, MemoryError)
 _PROGRAMMING = (NameError, AttributeError, TypeError, LookupError, ImportError, ZeroDivisionError)
-# These words in an exception's name, or in the cause that its message names (`agent_error.py`), indicate an external fault.
+# A failure counts as external if one of these words is in the class name of the exception, or of its cause (`agent_error.py`).
 _EXTERNAL_WORDS = "Connect|Time[dD]?[oO]ut|Unavailable|RateLimit|Throttl|HTTP|URL|Status|Server|Operational|Network|Rpc|gaierror"
 _NAMES_EXTERNAL_FAULT = re.compile(rf"(^|, caused by )\w*({_EXTERNAL_WORDS})")
 _REJECTED, _BAD_REQUESTS = "model.rejected", (400, 404, 422)
@@ -89,9 +89,9 @@ def fails(new: Outcomes, old: Outcomes) -> bool:
 
 
 def blame(error: AIPError, *, is_of_tool: bool = False) -> str:
-    """Return the type and location of an error that points at the code; "" for any other.
+    """Return the error's type and source location if it suggests a bug in the agent's code; otherwise "".
 
-    For tools only programming errors count, since tools raise `ValueError` to correct a model.
+    With `is_of_tool`, only errors such as `NameError` count, since tools raise `ValueError` on purpose to correct a model.
     """
     if error.code == UsageError.code and not is_of_tool:
         return error.code

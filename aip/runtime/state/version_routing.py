@@ -1,9 +1,9 @@
 """Version routing: decides which version of an agent type's code runs each agent (semantics A6′, A6‴).
 
-`aip upgrade` makes a type the *successor* of its older versions. That applies to agents that belong to no run: a run, and the
-agents whose keys name it, keep the code that the run began with until a person continues it with current code. Its types then
-get their own successors (`TYPE/RUN`), separate from other runs. A successor has no successor itself: it takes over all types
-that led to it, newest first. So returning to older code is an upgrade like any other.
+`aip upgrade` makes a type the *successor* of its older versions. That applies only to agents that belong to no run. A run's
+agents keep the code that the run began with, until a person continues the run with current code. The run's agent types then get
+their own successors (`TYPE/RUN`), separate from other runs. A successor never has a successor itself: each upgrade takes over
+all earlier versions directly, newest first. So returning to older code is an upgrade like any other.
 
 The update of a service may give two agents of one type different successors. So in a service each agent of the plan has its own
 successor, by name (`TYPE/RUN.NAME`), and `TYPE/RUN` applies only to spawned agents.
@@ -12,7 +12,7 @@ An upgrade may begin as a canary, with a *share* of the agents. A hash of the ag
 in each upgrade, and an agent in the first 10 % is also in the first 50 %. All others stay with the previous version, whichever
 version a message names:
 
-    key        before the upgrade    share 10 %    share 100 %    rolled back
+    agent      before the upgrade    share 10 %    share 100 %    rolled back
     in share   old                   new           new            old
     outside    old                   old           new            old
 """
@@ -48,7 +48,7 @@ class Watch(msgspec.Struct, frozen=True, array_like=True):
     since_s: float
     until_s: float
     before: bool  # If true, a rollback also restores the states from before the upgrade.
-    looks: int = 0  # The number of evaluations made so far.
+    looks: int = 0  # The number of times that the canary has been evaluated so far.
     counts: Counts = {}  # The turn counts at the latest evaluation.
 
 
@@ -114,7 +114,7 @@ class Succession:
             successor: tuple(old for old, new in self.successors.items() if new == successor)
             for successor in self.successors.values()
         }
-        # The runs in which successors are assigned per agent name.
+        # The ids of the runs in which each named agent of the plan has its own successor (`TYPE/RUN.NAME`), as in a service.
         self._by_name = {
             of_run.partition(".")[0]
             for successor in self._predecessors

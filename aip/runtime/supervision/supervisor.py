@@ -6,44 +6,40 @@ and every `Stop` with `ChildExited`. If a process is unreachable because its nod
 known to be unable to act. `wake_s` is the time at which the next `Timer` is due.
 
 What it guarantees
-  - A generation is used once and the next is greater, also over restarts of the supervisor
+  - Each start of a child gets a new, higher number, its *generation*, even across restarts of the supervisor
     (`first_generation`).
-  - A child is started again only after its former generation is known to have ended: never two at once.
-  - More than `restarts_max` restarts within `window_s` are never commanded: all children are stopped, then
-    `Escalate`.
-  - Every desired child ends up running, finished by its own restart rule, or escalated.
+  - A child is started again only after its previous generation is known to have ended, so two never run at once.
+  - At most `restarts_max` restarts happen within `window_s`. Beyond that, all children are stopped, and `Escalate` is returned.
+  - Every desired child ends up running, or finished under its restart rule, unless the supervisor escalates.
 It does not guarantee that a running child is healthy: a child that hangs must be ended by its watchdog.
 
 States of a child
-    state      means                                      may become
-    DOWN       not there; is started when its turn comes  STARTING, FINISHED
-    STARTING   Start commanded                            RUNNING, STOPPING, DOWN, FINISHED
-    RUNNING    ChildStarted came                          STOPPING, DOWN, FINISHED
-    STOPPING   Stop commanded, its end not known yet      DOWN, FINISHED
-    FINISHED   not started again by itself                DOWN (with its group)
+    state      meaning                                    next states
+    DOWN       not running; waits to be started           STARTING, FINISHED
+    STARTING   `Start` was issued                         RUNNING, STOPPING, DOWN, FINISHED
+    RUNNING    `ChildStarted` has arrived                 STOPPING, DOWN, FINISHED
+    STOPPING   `Stop` was issued; no exit reported yet    DOWN, FINISHED
+    FINISHED   has exited, and is not restarted           DOWN (if its siblings restart)
 States of the supervisor
-    RUNNING    holds its children to the desired set      STOPPING, ESCALATING
-    STOPPING   asked to stop; children stop in reverse    ENDED (Stopped)
-    ESCALATING too many restarts; children stop likewise  STOPPING (asked to stop), ENDED (Escalate)
-    ENDED      nothing is commanded any more
+    RUNNING    keeps the desired children running         STOPPING, ESCALATING
+    STOPPING   asked to stop; stops children, last first  ENDED (Stopped)
+    ESCALATING too many restarts; stops children too      STOPPING (asked to stop), ENDED (Escalate)
+    ENDED      issues no more commands
 
-What a child's own end means                 permanent    transient    temporary
-    normal                                   restart      finished     finished
-    abnormal, failed start                   restart      restart      finished
-Children that restart                         one_for_one: itself
-                                             one_for_all: all; the others are stopped first, in reverse order
-                                             rest_for_one: itself and those that stand after it, likewise
-A temporary child that is stopped for its neighbours' sake is finished; a transient one that had finished
-starts again with the others. A restart of many counts once.
+    how a child exited            permanent child    transient child    temporary child
+    normally                      restarts           is finished        is finished
+    abnormally, or failed start   restarts           restarts           is finished
+
+Under one_for_one only that child restarts, under one_for_all all children, and under rest_for_one that child and all later ones.
+The siblings are stopped first, in reverse order. A temporary sibling is then finished; a transient sibling that had already
+finished starts again with the others. Such a group restart counts as one restart.
 
 Differences from OTP, and their reasons
-  - A failed first start is a failed start like any other (OTP: the supervisor gives up at once). A start
-    here asks a cluster for room, and room may come a second later.
-  - From the second restart within the window on, restarts wait: exponential backoff with jitter. OTP
-    restarts at once.
-  - Where the order does not matter (`ordered=False`, one_for_one only: a pool of equal cells), children
-    start and stop all at once, as OTP does for simple_one_for_one: a hundred processes of 0.4 s each must
-    not queue.
+  - A failed first start is retried like any other, whereas OTP gives up at once. A start here needs resources from a cluster,
+    which may become free a second later.
+  - From the second restart within the window on, restarts wait with exponential backoff and jitter. OTP restarts at once.
+  - With `ordered=False` (one_for_one only, as for a pool of equal cells), children start and stop all at once, like OTP's
+    simple_one_for_one. Otherwise a hundred processes that each take 0.4 s to start would wait for each other.
   - A supervisor never stops because a child has finished (OTP: `auto_shutdown`).
   - A start has a time limit, since an actor may be pending for ever.
 
@@ -169,7 +165,7 @@ Event = Desired | ChildStarted | StartFailed | ChildExited | Timer | StopRequest
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Start the child after `delay_s`. An earlier Stop cancels the start, and must still be answered as usual."""
+    """Start the child after `delay_s`. A `Stop` during that delay cancels the start, and still needs a `ChildExited` in reply."""
 
     child: str
     generation: int
@@ -209,9 +205,10 @@ class _Child:
     generation: int = 0
     started_once: bool = False
     desired: bool = True
-    # Set for a group restart, for a child that is no longer desired, or when all stop.
+    # True if the child must stop: it restarts with its siblings, it was removed, or the supervisor is stopping.
     must_stop: bool = False
-    anew: bool = False  # True if the child was desired again before its stop had finished.
+    # True if the child was removed and added back while still stopping. It then restarts even if temporary.
+    anew: bool = False
     start_not_before_s: float = 0.0
     deadline_s: float | None = None  # The deadline of the start or stop in progress.
     # The number of consecutive restarts that each came within the window of the previous one.
@@ -234,7 +231,7 @@ class Supervisor:
         first_generation: int = 1,
     ) -> None:
         if spec.restarts_max < 0 or spec.window_s <= 0:
-            raise UsageError("restarts_max must be 0 or more and window_s above 0")
+            raise UsageError("invalid supervisor: `restarts_max` must be 0 or more, and `window_s` above 0")
         if not spec.ordered and spec.strategy is not Strategy.ONE_FOR_ONE:
             raise UsageError(
                 f"{spec.strategy} depends on the order of its children; ordered=False is for one_for_one"
@@ -242,7 +239,7 @@ class Supervisor:
         self.spec = spec
         self.phase = Phase.RUNNING
         self._rng = rng
-        # Greater than every generation commanded so far. The next supervisor of these children begins with it.
+        # The generation (start number) for the next child start. A supervisor that replaces this one continues from it.
         self.next_generation = first_generation
         self._reason = ""
         self._restarts_s: deque[float] = deque()
@@ -361,7 +358,7 @@ class Supervisor:
         for child in self._children.values():
             child.must_stop = child.alive
 
-    # Commanding
+    # Issuing start and stop commands
 
     def _overdue(self, now: float) -> list[Command]:
         """Kill children whose start or stop has taken too long."""
