@@ -21,7 +21,7 @@ from aip.compute.copy_guard import CopyGuard
 from aip.compute.environment import Environment
 from aip.runtime.executor import executor_of
 from aip.runtime.ports import Clock
-from aip.runtime.supervision.runner import Living
+from aip.runtime.supervision.runner import RunningChild
 from aip.runtime.turns.agent_type import AgentType
 from aip.runtime.turns.context_propagation import contain
 
@@ -147,20 +147,22 @@ class RayProcesses:
     def __init__(self, site: NodePaths) -> None:
         self._site = site
 
-    async def adopt(self, name: str) -> Living | None:
+    async def adopt(self, name: str) -> RunningChild | None:
         """Adopt the running actor with this name. Kill it and return None if it is dead or does not respond."""
         try:
             handle = ray.get_actor(name, NAMESPACE)
         except ValueError:
             return None
         try:
-            return Living(handle, await asyncio.wait_for(handle.open.remote(), ADOPT_TIMEOUT_S))
+            return RunningChild(handle, await asyncio.wait_for(handle.open.remote(), ADOPT_TIMEOUT_S))
         except (TimeoutError, ray.exceptions.RayError):
             ray.kill(handle)
             await _name_is_free(name)
             return None
 
-    async def start(self, child: Child, generation: int, is_wanted: Callable[[], bool]) -> Living | None:
+    async def start(
+        self, child: Child, generation: int, is_wanted: Callable[[], bool]
+    ) -> RunningChild | None:
         options = dict(child.options)
         if child.place is not None:
             options |= await child.place()
@@ -170,12 +172,12 @@ class RayProcesses:
         try:
             if child.welcome is not None:
                 await child.welcome(handle)
-            return Living(handle, await handle.open.remote())
+            return RunningChild(handle, await handle.open.remote())
         except Exception:
             ray.kill(handle)
             raise
 
-    async def watch(self, living: Living) -> str:
+    async def watch(self, living: RunningChild) -> str:
         try:
             await living.handle.watch.remote()
         except ray.exceptions.RayError as error:
@@ -185,13 +187,13 @@ class RayProcesses:
         living.leaving = True
         return "left"
 
-    async def leave(self, living: Living) -> None:
+    async def leave(self, living: RunningChild) -> None:
         try:
             await living.handle.leave.remote()
         except ray.exceptions.RayError:
             return  # The actor has exited as requested; `watch` reports that.
 
-    def kill(self, living: Living) -> None:
+    def kill(self, living: RunningChild) -> None:
         ray.kill(living.handle)
 
     def kill_unadopted(self, name: str) -> bool:

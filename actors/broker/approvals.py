@@ -23,14 +23,14 @@ from aip.runtime.guard.approval import COMMENT_CHARS_MAX
 from aip.runtime.guard.approvers import PENDING_HINT, approving_role, may_decide
 from aip.runtime.guard.credential import end_after, person_of
 from aip.runtime.guard.question import decode_answers, encode_answers
-from aip.runtime.guard.restore_note import warned
+from aip.runtime.guard.restore_record import warned
 from aip.runtime.guard.transitions import Decision
 from aip.runtime.guard.waiting import Reader, WaitQuery, cursor, page
-from aip.runtime.waits import Asked
+from aip.runtime.waits import WaitRequest
 
 from ..base.process import Process, only_clients
 from ..clients.broker import BrokerClient
-from ..guard.plan_books import current_label
+from ..guard.plan_rules import current_label
 from ..ipc.request import handles
 from ..runs.people import roles_of
 from .history import note_answers
@@ -178,7 +178,7 @@ class BrokerApprovals:
         at_work = (entry[1] for entry in entries if entry and entry[1].state is State.WORKING)
         return [grant.by for progress in at_work for grant in progress.approved if grant.digest == digest]
 
-    def _roles(self, message: Message, asked: Asked, by: str, role: str) -> frozenset[str]:
+    def _roles(self, message: Message, asked: WaitRequest, by: str, role: str) -> frozenset[str]:
         return self._roles_in(message.tenant, by, role, asked.approvers if asked.agent else ())
 
     def _roles_in(self, tenant: str, by: str, role: str, of_call: Sequence[str]) -> frozenset[str]:

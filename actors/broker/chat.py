@@ -37,7 +37,7 @@ from aip.runtime.guard.correction import corrections
 from aip.runtime.guard.question import decode_answers, encode_answers
 
 from ..base.process import Process, only_clients
-from ..clients.broker import Answer, BrokerClient, ChatNews, Who
+from ..clients.broker import Answer, BrokerClient, ChatCaller, ChatNews
 from ..clients.broker_partition import PartitionClient
 from ..ipc.request import handles
 from .approvals import BrokerApprovals
@@ -57,11 +57,11 @@ class BrokerChat:
         self._store = store
         self._approvals = approvals
 
-    def _own(self, who: Who) -> tuple[ProjectMessages, str]:
+    def _own(self, who: ChatCaller) -> tuple[ProjectMessages, str]:
         only_clients("use the conversations of people")
         return self._store.of_person(who.tenant, who.person)
 
-    def _find(self, who: Who, conversation: str) -> tuple[ProjectMessages, Chat]:
+    def _find(self, who: ChatCaller, conversation: str) -> tuple[ProjectMessages, Chat]:
         project, sender = self._own(who)
         return project, project.messages.chats.get(sender, conversation)
 
@@ -70,7 +70,7 @@ class BrokerChat:
     @handles(BrokerClient.chat_send)
     async def _send(
         self,
-        who: Who,
+        who: ChatCaller,
         message: NewMessage,
         agent: str,
         conversation: str,
@@ -236,7 +236,7 @@ class BrokerChat:
         return (project, turn) if chat.sender == sender else None
 
     @handles(BrokerClient.chat_leave)
-    async def _leave(self, who: Who, conversation: str, turn: str, stops: bool) -> None:
+    async def _leave(self, who: ChatCaller, conversation: str, turn: str, stops: bool) -> None:
         project, chat = self._find(who, conversation)
         target = _turn_of(chat, turn)
         if all(chat.turns[at] is not target for at in chat.branch()):
@@ -247,7 +247,14 @@ class BrokerChat:
 
     @handles(BrokerClient.chat_events)
     async def _events(
-        self, who: Who, conversation: str, turn: str, after: str, told: str, wait: bool, ticket: str = ""
+        self,
+        who: ChatCaller,
+        conversation: str,
+        turn: str,
+        after: str,
+        told: str,
+        wait: bool,
+        ticket: str = "",
     ) -> ChatNews:
         loop, cursor = asyncio.get_running_loop(), Cursor.parse(after)
         project, chat = self._find(who, conversation)
@@ -272,7 +279,7 @@ class BrokerChat:
 
     def _news(
         self,
-        who: Who,
+        who: ChatCaller,
         project: ProjectMessages,
         chat: Chat,
         turn: Turn,
@@ -324,7 +331,7 @@ class BrokerChat:
             events.append({**end, **outcome, "error": doubt or outcome["error"]})
         return events, told
 
-    def _interrupts(self, who: Who, project: ProjectMessages, turn: Turn) -> list[Interrupt]:
+    def _interrupts(self, who: ChatCaller, project: ProjectMessages, turn: Turn) -> list[Interrupt]:
         if turn.id not in project.messages.pending:
             return []
         waits = self._approvals.waits(*project.messages.get(turn.id), who.person, who.role)
@@ -335,14 +342,14 @@ class BrokerChat:
             for interrupt in chat_views.interrupts(wait, turn.output.events)
         ]
 
-    def _whole(self, who: Who, project: ProjectMessages, chat: Chat, turn: Turn) -> TurnView:
+    def _whole(self, who: ChatCaller, project: ProjectMessages, chat: Chat, turn: Turn) -> TurnView:
         view = chat_views.whole(chat, turn, project.turns.output(turn), self._interrupts(who, project, turn))
         if notice := _notice_of(project, chat, turn):
             view["notice"] = notice
         return {**view, "error": _doubt_of(project, turn) or view["error"]}
 
     @handles(BrokerClient.chat_resume)
-    async def _resume(self, who: Who, conversation: str, answers: list[Answer]) -> TurnView:
+    async def _resume(self, who: ChatCaller, conversation: str, answers: list[Answer]) -> TurnView:
         project, chat = self._find(who, conversation)
         ids = {answer.id.partition("/")[0] for answer in answers}
         if len(ids) != 1:
@@ -379,7 +386,7 @@ class BrokerChat:
         await project.journal.durable()
         return self._whole(who, project, chat, turn)
 
-    async def _decide(self, who: Who, project: ProjectMessages, turn: Turn, answer: Answer) -> None:
+    async def _decide(self, who: ChatCaller, project: ProjectMessages, turn: Turn, answer: Answer) -> None:
         tenant, by, role = who
         try:
             await self._approvals.decide(
@@ -391,7 +398,7 @@ class BrokerChat:
             _check_repeated(project, turn, answer)
 
     @handles(BrokerClient.chat_stop)
-    async def _stop(self, who: Who, conversation: str, turn: str) -> ConversationRow:
+    async def _stop(self, who: ChatCaller, conversation: str, turn: str) -> ConversationRow:
         project, chat = self._find(who, conversation)
         stopped = [_turn_of(chat, turn)] if turn else list(chat.turns)
         for target in stopped:
@@ -404,7 +411,7 @@ class BrokerChat:
     # Conversations --------------------------------------------------------------------------------------------------
 
     @handles(BrokerClient.chat_list)
-    async def _list(self, who: Who, agent: str, limit: int, before: str) -> list[ConversationRow]:
+    async def _list(self, who: ChatCaller, agent: str, limit: int, before: str) -> list[ConversationRow]:
         project, sender = self._own(who)
         heads = project.messages.chats.of(sender, self._find(who, before)[1] if before else None)
         matching = (head for head in heads if agent in ("", head.agent))
@@ -417,11 +424,11 @@ class BrokerChat:
         return sorted(name_of_key(sender.partition("/")[2]) for sender in senders)
 
     @handles(BrokerClient.chat_turns)
-    async def _turns(self, who: Who, conversation: str) -> list[str]:
+    async def _turns(self, who: ChatCaller, conversation: str) -> list[str]:
         return [turn.id for turn in self._find(who, conversation)[1].turns]
 
     @handles(BrokerClient.chat_show)
-    async def _show(self, who: Who, conversation: str, last: int) -> ConversationView:
+    async def _show(self, who: ChatCaller, conversation: str, last: int) -> ConversationView:
         project, chat = self._find(who, conversation)
         for turn in chat.open_turns() if last else ():
             await project.turns.catch_up(turn.id)
@@ -437,18 +444,18 @@ class BrokerChat:
         }
 
     @handles(BrokerClient.chat_rename)
-    async def _rename(self, who: Who, conversation: str, title: str) -> ConversationRow:
+    async def _rename(self, who: ChatCaller, conversation: str, title: str) -> ConversationRow:
         project, chat = self._find(who, conversation)
         await project.commit(project.messages.chats.rename(chat, title))
         return chat_views.conversation(chat)
 
     @handles(BrokerClient.chat_rate)
-    async def _rate(self, who: Who, conversation: str, turn: str, rating: str, comment: str) -> None:
+    async def _rate(self, who: ChatCaller, conversation: str, turn: str, rating: str, comment: str) -> None:
         project, chat = self._find(who, conversation)
         await project.commit(project.messages.chats.rate(chat, _turn_of(chat, turn), rating, comment))
 
     @handles(BrokerClient.chat_delete)
-    async def _delete(self, who: Who, conversation: str) -> None:
+    async def _delete(self, who: ChatCaller, conversation: str) -> None:
         project, chat = self._find(who, conversation)
         mark, first = chat.key.rpartition("+")[2], self._store.partitions.first
         # Erase the timers in partition 0 before the conversation, so that a retry after a crash can still find them.

@@ -17,7 +17,7 @@ from aip.runtime.guard.conversations import conversation_owner
 from aip.runtime.guard.credential import person_of
 
 from ..base.process import only_clients
-from ..clients.broker import BrokerClient, Origin, Who
+from ..clients.broker import BrokerClient, ChatCaller, Origin
 from ..clients.broker_partition import PartitionClient
 from ..ipc.request import handles
 from .files import PeopleFiles
@@ -29,13 +29,13 @@ class FileRequests:
     def __init__(self, store: MessageStore) -> None:
         self._store = store
 
-    def _own(self, who: Who) -> tuple[PeopleFiles, str]:
+    def _own(self, who: ChatCaller) -> tuple[PeopleFiles, str]:
         only_clients("use the files of people")
         project, sender = self._store.of_person(who.tenant, who.person)
         return project.files, sender
 
     @handles(BrokerClient.upload)
-    async def _upload(self, who: Who, name: str, data: bytes) -> str:
+    async def _upload(self, who: ChatCaller, name: str, data: bytes) -> str:
         files, sender = self._own(who)
         file = File(name, data)
         try:
@@ -49,7 +49,7 @@ class FileRequests:
         return file.link
 
     @handles(BrokerClient.download)
-    async def _download(self, who: Who, link: str) -> tuple[str, bytes]:
+    async def _download(self, who: ChatCaller, link: str) -> tuple[str, bytes]:
         files, sender = self._own(who)
         file = await files.get(sender, link)
         return file.name, file.data
@@ -74,7 +74,9 @@ class FileRequests:
         return _chat_of(self._store.project(tenant), sender, conversation, session)
 
     @handles(BrokerClient.open_file)
-    async def _open_file(self, who: Who, link: str, chat: str, as_text: bool) -> tuple[bytes, str, str]:
+    async def _open_file(
+        self, who: ChatCaller, link: str, chat: str, as_text: bool
+    ) -> tuple[bytes, str, str]:
         files, sender = self._own(who)
         file = await files.get(sender, link, chat)
         return (b"", *text_of(await files.view(sender, file), file.name)) if as_text else (file.data, "", "")

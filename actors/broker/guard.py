@@ -46,7 +46,7 @@ from aip.runtime.guard.sessions import PLAN_SETTING
 from ..base.process import Process
 from ..clients.registry import RegistryClient
 from ..guard.local_policy import LocalPolicy
-from ..guard.plan_books import current_label
+from ..guard.plan_rules import current_label
 from ..guard.principal import PrincipalCheck
 from ..ipc.peers import Peers
 from ..records.deployed_types import TypeRecord, current_types, may_be_durable

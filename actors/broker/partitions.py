@@ -44,32 +44,32 @@ from ..ipc.request import Request
 
 LISTED_MAX = 1_000
 
-Asked = Mapping[str, Any]  # The arguments of a request.
-Merge = Callable[[list[Any], Asked], Any]
+Arguments = Mapping[str, Any]  # The arguments of a request.
+Merge = Callable[[list[Any], Arguments], Any]
 
 
-def _joined(parts: list[Any], asked: Asked) -> list[Any]:
+def _joined(parts: list[Any], arguments: Arguments) -> list[Any]:
     return list(chain(*parts))
 
 
-def _sum(parts: list[Any], asked: Asked) -> int:
+def _sum(parts: list[Any], arguments: Arguments) -> int:
     return sum(parts)
 
 
-def _newest(parts: list[Any], asked: Asked) -> list[Any]:
+def _newest(parts: list[Any], arguments: Arguments) -> list[Any]:
     rows = sorted(chain(*parts), key=lambda row: row["accepted_at"], reverse=True)
-    return rows[: asked.get("limit", LISTED_MAX)]
+    return rows[: arguments.get("limit", LISTED_MAX)]
 
 
-def _sent(parts: list[Any], asked: Asked) -> Asked:
-    rows = _joined([part["messages"] for part in parts], asked)
+def _sent(parts: list[Any], arguments: Arguments) -> Arguments:
+    rows = _joined([part["messages"] for part in parts], arguments)
     rows.sort(key=lambda row: (row["changed_at"], row["message"]), reverse=True)
-    newest = rows[: min(asked.get("limit", LISTED_MAX), LISTED_MAX)]
+    newest = rows[: min(arguments.get("limit", LISTED_MAX), LISTED_MAX)]
     has_more = len(rows) > len(newest) or any(part["more"] for part in parts)
     return {"messages": newest, "total": sum(part["total"] for part in parts), "more": has_more}
 
 
-def _retried(parts: list[Any], asked: Asked) -> Asked:
+def _retried(parts: list[Any], arguments: Arguments) -> Arguments:
     counts = {name: sum(part[name] for part in parts) for name in ("retried", "woken", "left")}
     return counts | {"problem": next((part["problem"] for part in parts if part["problem"]), "")}
 
@@ -93,7 +93,7 @@ MERGED: Mapping[Request[..., Any], Merge] = {
     B.retry_failed: _retried,
     B.dismiss_failed: _sum,
     B.waiting: lambda parts, _: sorted(chain(*parts), key=lambda row: row["asked_at"]),
-    B.waits: lambda parts, asked: page(msgspec.convert(asked["query"], WaitQuery), (), *parts),
+    B.waits: lambda parts, arguments: page(msgspec.convert(arguments["query"], WaitQuery), (), *parts),
     B.waiting_sums: lambda parts, _: list(chain(*parts)),
     B.end_hold: _joined,
     B.take_resolved: lambda *_: None,
@@ -107,7 +107,7 @@ MERGED: Mapping[Request[..., Any], Merge] = {
     B.chat_people: lambda parts, _: sorted(chain(*parts)),
     B.in_use: lambda parts, _: {name: set().union(*(part[name] for part in parts)) for name in parts[0]},
     B.open_messages: lambda parts, _: set().union(*parts),
-    B.idle_chats: lambda parts, asked: list(chain(*parts))[: asked.get("limit")],
+    B.idle_chats: lambda parts, arguments: list(chain(*parts))[: arguments.get("limit")],
     B.expire_chats: lambda parts, _: sorted(set(parts[0]).intersection(*parts)),
 }
 OF_FIRST: tuple[Request[..., Any], ...] = (
@@ -170,7 +170,7 @@ class Partitions:
         raise self._other(0)
 
     async def _answer_part(self, request: Request[..., Any], handler: Handler, payload: bytes) -> bytes:
-        if request in BY_ID and _asked(payload).get("id"):
+        if request in BY_ID and _arguments_of(payload).get("id"):
             return await handler(payload)
         if (peer := PEER.get()) is None or peer.name != process_of(0):
             raise self._other(0)
@@ -182,14 +182,14 @@ class Partitions:
         return await asyncio.create_task(answer(), context=contextvars.copy_context())
 
     async def _merge(self, request: Request[..., Any], handler: Handler, payload: bytes) -> bytes:
-        local, arguments = await handler(payload), _asked(payload)
+        local, arguments = await handler(payload), _arguments_of(payload)
         if request in BY_ID and arguments.get("id"):
             return local
         rest = await asyncio.gather(*(other.retrying(request, payload, None) for other in self.others))
         return msgspec.msgpack.encode(MERGED[request](list(map(request.result, (local, *rest))), arguments))
 
     async def _find(self, holds: Callable[[str], bool], handler: Handler, payload: bytes) -> bytes:
-        if (id := _asked(payload).get("id")) and not holds(id):
+        if (id := _arguments_of(payload).get("id")) and not holds(id):
             lookups = {asyncio.ensure_future(other.holds(id)): at for at, other in enumerate(self.others, 1)}
             waiting = set(lookups)
             try:
@@ -216,6 +216,6 @@ def _locked(path: Path, pool: str) -> Callable[[], None] | None:
     return None
 
 
-def _asked(payload: bytes) -> Asked:
-    arguments: Asked = msgspec.msgpack.decode(payload or b"\xc0") or {}
+def _arguments_of(payload: bytes) -> Arguments:
+    arguments: Arguments = msgspec.msgpack.decode(payload or b"\xc0") or {}
     return arguments

@@ -30,7 +30,7 @@ from aip.messaging.states import Line, State
 from aip.messaging.wait_index import WaitIndex
 from aip.messaging.webhooks import Webhooks
 from aip.orchestration.stored_runs import last_view
-from aip.runtime.guard.restore_note import last_restore
+from aip.runtime.guard.restore_record import last_restore
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.notifications import Delivery as Notifications

@@ -23,7 +23,7 @@ from aip.base.system.private_file import sync_folder, write_private
 from aip.messaging import webhooks
 from aip.messaging.chat_log import Chat
 from aip.messaging.messages import FORM, folder
-from aip.messaging.moving import MovableMessages, of_people
+from aip.messaging.partition_moves import MovableMessages, of_people
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.partitions import partition_of

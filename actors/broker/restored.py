@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from aip.governance.projects import DEFAULT
 from aip.messaging import restored
 from aip.runtime.guard.approval import COMMENT_CHARS_MAX
-from aip.runtime.guard.restore_note import Action, last_restore
+from aip.runtime.guard.restore_record import Action, last_restore
 
 from ..base.process import Process, only_clients
 from ..clients.broker import BrokerClient

@@ -1,4 +1,4 @@
-"""Counts the outcomes of agents' work in a cell, to judge canary updates (`aip/runtime/state/update_trial.py`)."""
+"""Counts the outcomes of agents' work in a cell, to judge canary updates (`aip/runtime/state/update_verdict.py`)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import logging
 
 from aip.runtime.agent_error import FAILURES
 from aip.runtime.hosting.cell import Cell
-from aip.runtime.state.update_trial import OutcomeCounter, Outcomes, blame
+from aip.runtime.state.update_verdict import OutcomeCounter, Outcomes, blame
 from aip.runtime.turns.turn import CURRENT
 
 from ..clients.cell import CellClient

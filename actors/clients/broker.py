@@ -19,7 +19,7 @@ from aip.runtime.batcher import Batcher
 from aip.runtime.envelope import Envelope
 from aip.runtime.failure_selection import Selection
 from aip.runtime.guard.credential import person_of
-from aip.runtime.guard.restore_note import Action
+from aip.runtime.guard.restore_record import Action
 from aip.runtime.guard.waiting import Reader, WaitQuery
 from aip.runtime.new_message import NewMessage
 from aip.runtime.partitions import BROKER, OtherPartition, partition_of, process_of
@@ -69,7 +69,7 @@ class Naming(NamedTuple):
     is_open: bool
 
 
-class Who(NamedTuple):
+class ChatCaller(NamedTuple):
     """The person whose conversations a request is about, with their project and the role of their access key."""
 
     tenant: str
@@ -136,7 +136,7 @@ class BrokerClient(OnDemandClient):
         if isinstance(about, Envelope):
             person = person_of(about.credential)
         else:
-            person = about.person if isinstance(about, Who) else ""
+            person = about.person if isinstance(about, ChatCaller) else ""
         return self._partition(partition_of(sender_of(person), self._count)) if person else self
 
     async def retrying(self, request: Request[..., Any], payload: bytes, timeout_s: float | None) -> bytes:
@@ -469,7 +469,7 @@ class BrokerClient(OnDemandClient):
     @idempotent
     async def chat_send(
         self,
-        who: Who,
+        who: ChatCaller,
         message: NewMessage,
         agent: str,
         conversation: str,
@@ -507,7 +507,7 @@ class BrokerClient(OnDemandClient):
         """
 
     @idempotent
-    async def chat_leave(self, who: Who, conversation: str, turn: str, stops: bool) -> None:
+    async def chat_leave(self, who: ChatCaller, conversation: str, turn: str, stops: bool) -> None:
         """Report that a turn's reader has disconnected.
 
         Unless a reader reconnects, the turn is stopped: within seconds if `stops` is set, and otherwise when the person sends
@@ -515,12 +515,19 @@ class BrokerClient(OnDemandClient):
         """
 
     @idempotent
-    async def chat_turns(self, who: Who, conversation: str) -> list[str]:
+    async def chat_turns(self, who: ChatCaller, conversation: str) -> list[str]:
         """Return the turn ids of all branches of a conversation."""
 
     @idempotent
     async def chat_events(
-        self, who: Who, conversation: str, turn: str, after: str, told: str, wait: bool, ticket: str = ...
+        self,
+        who: ChatCaller,
+        conversation: str,
+        turn: str,
+        after: str,
+        told: str,
+        wait: bool,
+        ticket: str = ...,
     ) -> ChatNews:
         """Long-poll for a turn's events after the cursor `after`, for at most `WAIT_S`.
 
@@ -529,38 +536,42 @@ class BrokerClient(OnDemandClient):
         """
 
     @idempotent
-    async def chat_resume(self, who: Who, conversation: str, answers: list[Answer]) -> TurnView:
+    async def chat_resume(self, who: ChatCaller, conversation: str, answers: list[Answer]) -> TurnView:
         """Answer interrupts of one turn. An answer that was given before changes nothing."""
 
     @idempotent
-    async def chat_stop(self, who: Who, conversation: str, turn: str) -> ConversationRow: ...
+    async def chat_stop(self, who: ChatCaller, conversation: str, turn: str) -> ConversationRow: ...
 
     @idempotent
     async def chat_people(self, tenant: str, before_s: float) -> list[str]:
         """Return the people who have a conversation that began before this time."""
 
     @idempotent
-    async def chat_list(self, who: Who, agent: str, limit: int, before: str) -> list[ConversationRow]: ...
+    async def chat_list(
+        self, who: ChatCaller, agent: str, limit: int, before: str
+    ) -> list[ConversationRow]: ...
 
     @idempotent
-    async def chat_show(self, who: Who, conversation: str, last: int) -> ConversationView: ...
+    async def chat_show(self, who: ChatCaller, conversation: str, last: int) -> ConversationView: ...
 
     @idempotent
-    async def chat_rename(self, who: Who, conversation: str, title: str) -> ConversationRow: ...
+    async def chat_rename(self, who: ChatCaller, conversation: str, title: str) -> ConversationRow: ...
 
     @idempotent
-    async def chat_rate(self, who: Who, conversation: str, turn: str, rating: str, comment: str) -> None: ...
+    async def chat_rate(
+        self, who: ChatCaller, conversation: str, turn: str, rating: str, comment: str
+    ) -> None: ...
 
     @idempotent
-    async def chat_delete(self, who: Who, conversation: str) -> None:
+    async def chat_delete(self, who: ChatCaller, conversation: str) -> None:
         """Remove a conversation from disk, together with its messages and those of the timers that its agent has set."""
 
     @idempotent
-    async def upload(self, who: Who, name: str, data: bytes) -> str:
+    async def upload(self, who: ChatCaller, name: str, data: bytes) -> str:
         """Store a file for a later turn, and return its link. Raises `Unreadable`."""
 
     @idempotent
-    async def download(self, who: Who, link: str) -> tuple[str, bytes]: ...
+    async def download(self, who: ChatCaller, link: str) -> tuple[str, bytes]: ...
 
     @idempotent
     async def decided(self, id: str, digest: str, tenant: str) -> tuple[bytes, bool]:
@@ -573,7 +584,7 @@ class BrokerClient(OnDemandClient):
     async def origin(self, id: str, tenant: str) -> Origin: ...
 
     @idempotent
-    async def open_file(self, who: Who, link: str, chat: str, as_text: bool) -> tuple[bytes, str, str]:
+    async def open_file(self, who: ChatCaller, link: str, chat: str, as_text: bool) -> tuple[bytes, str, str]:
         """Return a file's bytes or, with `as_text`, its text and any parsing problem.
 
         If `chat` is given, only that chat's files can be opened.

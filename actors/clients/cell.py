@@ -14,13 +14,13 @@ from ..ipc.request import Client, Encoded, at_most_once, idempotent
 if TYPE_CHECKING:
     from aip.results.agents import AgentView, BreakerView
     from aip.runtime.state.canary import Tally
-    from aip.runtime.state.update_trial import Outcomes
+    from aip.runtime.state.update_verdict import Outcomes
 
     from ..ipc.peers import Peers
 
 
 class CellClient(Client):
-    late_types = {"Tally": "aip.runtime.state.canary", "Outcomes": "aip.runtime.state.update_trial"}
+    late_types = {"Tally": "aip.runtime.state.canary", "Outcomes": "aip.runtime.state.update_verdict"}
 
     @at_most_once
     async def deliver(self, frame: Encoded, /) -> Encoded:

@@ -48,9 +48,9 @@ from aip.runtime.guard.correction import STAYS_OPEN
 from aip.runtime.guard.credential import Credentials
 from aip.runtime.guard.sessions import UNTRUSTED, plan_rules, plan_setting, sessions_of
 from aip.runtime.terms import Approval
-from aip.runtime.waits import Asked
+from aip.runtime.waits import WaitRequest
 
-from .plan_books import PlanBooks
+from .plan_rules import PlanBooks
 from .seen_labels import SeenLabels
 
 if TYPE_CHECKING:
@@ -426,7 +426,7 @@ class CallRules:
         return self._policy.credentials.of(envelope).claims.person if excludes else ""
 
     def check_correction(
-        self, asked: Asked, arguments: Any, credential: str, tenant: str, label: str
+        self, asked: WaitRequest, arguments: Any, credential: str, tenant: str, label: str
     ) -> None:
         """Raise `Denied` if a rule is certain to deny a call with the `arguments` that its approver has edited.
 

@@ -91,7 +91,7 @@ from .call_rules import (
     is_met,
     is_of_rule,
 )
-from .plan_books import PlanBooks
+from .plan_rules import PlanBooks
 from .principal import PERSONS
 from .seen_labels import SeenLabels
 

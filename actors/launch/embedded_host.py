@@ -31,7 +31,7 @@ from aip.compute.imported_code import ImportedCode
 from aip.errors import PlatformUnavailable, Unavailable
 from aip.runtime.executor import executor_of
 from aip.runtime.ports import Clock
-from aip.runtime.supervision.runner import Living
+from aip.runtime.supervision.runner import RunningChild
 from aip.runtime.turns.agent_type import AgentType
 from aip.runtime.turns.context_propagation import contain, inherit
 from aip.runtime.turns.turn import CURRENT
@@ -209,14 +209,16 @@ class EmbeddedHost(ProcessHost):
     def children(self, site: NodePaths) -> EmbeddedHost:
         return self
 
-    async def adopt(self, name: str) -> Living | None:
+    async def adopt(self, name: str) -> RunningChild | None:
         """Return None, since no embedded process survives a restart to be adopted. First kill any leftover process `name`."""
         if (hosted := self._hosted.get(name)) is not None:
             hosted.kill()
             await asyncio.wrap_future(hosted.ended)
         return None
 
-    async def start(self, child: Child, generation: int, is_wanted: Callable[[], bool]) -> Living | None:
+    async def start(
+        self, child: Child, generation: int, is_wanted: Callable[[], bool]
+    ) -> RunningChild | None:
         name = child.spec.child
         opening = self.open(child.kind(self._site, name, generation, *child.arguments))
         hosted = self._hosted[name]
@@ -225,18 +227,18 @@ class EmbeddedHost(ProcessHost):
             raise PlatformUnavailable(f"{name} was stopped while it was starting")
         if opened.exception() is not None:
             hosted.kill()
-        return Living(hosted, opened.result())
+        return RunningChild(hosted, opened.result())
 
-    async def watch(self, living: Living) -> str:
+    async def watch(self, living: RunningChild) -> str:
         await asyncio.wrap_future(living.handle.ended)
         living.leaving |= living.handle.has_left
         return "left" if living.handle.has_left else "killed"
 
-    async def leave(self, living: Living) -> None:
+    async def leave(self, living: RunningChild) -> None:
         living.handle.leave()
         await asyncio.wrap_future(living.handle.ended)
 
-    def kill(self, living: Living) -> None:
+    def kill(self, living: RunningChild) -> None:
         living.handle.kill()
 
     def kill_unadopted(self, name: str) -> bool:

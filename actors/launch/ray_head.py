@@ -205,7 +205,7 @@ def head_environment(
     home: Home, platform: PlatformRecord, options: LaunchOptions, inherited: Mapping[str, str]
 ) -> dict[str, str]:
     environment = _environment(platform, options, inherited)
-    # With glibc's default of one heap per thread, the orchestrator's memory grows three times as fast (`root/leftovers.py`).
+    # With glibc's default of one heap per thread, the orchestrator's memory grows three times as fast (`root/cleanup.py`).
     environment.setdefault("MALLOC_ARENA_MAX", "1")
     return environment | {
         "RAY_START_HOOK": "aip.actors.launch.ray_head.trim_head",

@@ -46,7 +46,7 @@ from aip.runtime.journal.later_versions import record_formats
 from aip.runtime.journal.records import Record
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.partitions import process_of
-from aip.runtime.supervision.runner import Living
+from aip.runtime.supervision.runner import RunningChild
 from aip.runtime.supervision.supervisor import ChildSpec, Strategy, SupervisorSpec
 from aip.runtime.tick import next_tick
 from aip.storage import stores
@@ -86,8 +86,8 @@ from ..retention.wiring import Retention
 from ..shard.process import CheckpointShard
 from .admission import Runs
 from .autoscaler_hints import AutoscalerRequests, needs
+from .cleanup import keep_removing
 from .colocation import Colocation, remove_reservations
-from .leftovers import keep_removing
 from .membership import MembershipPublisher
 from .pools import Pools
 from .project_quotas import ProjectQuotas
@@ -407,7 +407,7 @@ class Orchestrator(Process):
     def _brokers(self) -> list[str]:
         return list(map(process_of, range(self.site.limits.broker_partitions)))
 
-    async def _child_changed(self, name: str, living: Living | None, reason: str) -> None:
+    async def _child_changed(self, name: str, living: RunningChild | None, reason: str) -> None:
         # Drop the connection to a child that started or exited, except to a run host, whose runs are watched through it.
         if not name.startswith(RUN_HOST):
             self.peers.forget(name)

@@ -20,7 +20,7 @@ from aip.governance.kill.check import refusal
 from aip.governance.kill.orders import PLAN
 from aip.runtime.journal.disk_space import with_room
 from aip.runtime.ports import CellLost, NotSent
-from aip.runtime.supervision.runner import Living
+from aip.runtime.supervision.runner import RunningChild
 from aip.runtime.supervision.supervisor import CHILDREN_MAX, ChildSpec, Strategy
 
 from ..base.host import host_for, on_node
@@ -354,7 +354,7 @@ class Pools:
                 await asyncio.sleep(LOOK_EVERY_S)
         await self.membership.publish()
 
-    async def child_changed(self, name: str, living: Living | None) -> None:
+    async def child_changed(self, name: str, living: RunningChild | None) -> None:
         """Publish a new list of running cells if the child that started or exited is a cell or a service's process."""
         for pool in self.by_name.values():
             serves = pool.spec.run and name == run_process(pool.spec.run)

@@ -30,7 +30,7 @@ from aip.storage import stores
 from aip.storage.settings import Home
 
 from ..clients.rule_memory import RuleMemoryClient
-from ..guard.plan_books import stored_rules
+from ..guard.plan_rules import stored_rules
 from ..ipc.request import handles
 
 

@@ -21,7 +21,7 @@ from aip.errors import AIPError
 from aip.results.platform import ProcessTree
 from aip.runtime.journal.log import journal_files
 from aip.runtime.ports import CellLost, NotSent
-from aip.runtime.supervision.runner import Living, OnChange
+from aip.runtime.supervision.runner import OnChange, RunningChild
 from aip.runtime.supervision.supervisor import ChildSpec, Restart, SupervisorSpec
 from aip.storage.settings import Home
 
@@ -137,7 +137,7 @@ class RunSupervisors:
 
     # Processes
 
-    async def living_host(self, name: str) -> Living:
+    async def living_host(self, name: str) -> RunningChild:
         """Return a running host, starting it if necessary. Raises the error of a failed start."""
         while (living := self.hosts.living.get(name)) is None or living.leaving:
             self._want_host(name)
@@ -183,7 +183,7 @@ class _Supervised:
         self.run, self.name = spec.run, run_process(spec.run)
         self.host = host_of(self.name, process.site.limits.run_hosts)
         self.is_alone = is_alone
-        self.living: Living | None = None
+        self.living: RunningChild | None = None
         self.ended = asyncio.Event()
         self._is_stopped = False
         self._may_be_hosted = not needs_own_process(spec, 0)
@@ -218,7 +218,7 @@ class _Supervised:
             self._runs.forget(self)
             self.ended.set()
 
-    async def _changed(self, name: str, living: Living | None, reason: str) -> None:
+    async def _changed(self, name: str, living: RunningChild | None, reason: str) -> None:
         self.living = living or self.living
         if self.is_alone:
             await self._runs.on_change(name, living, reason)
@@ -227,7 +227,7 @@ class _Supervised:
                 self._end()
             self.living = None
 
-    async def adopt(self, name: str) -> Living | None:
+    async def adopt(self, name: str) -> RunningChild | None:
         if not self.is_alone:
             return None  # A run in a shared host has no process to adopt; `start` reconnects to it.
         if self._may_be_hosted:
@@ -239,7 +239,9 @@ class _Supervised:
         self._runs.membership.run_processes.add(name)
         return await self._actors.adopt(name)
 
-    async def start(self, child: Child, generation: int, is_wanted: Callable[[], bool]) -> Living | None:
+    async def start(
+        self, child: Child, generation: int, is_wanted: Callable[[], bool]
+    ) -> RunningChild | None:
         if self.is_alone:
             return await self._actors.start(child, generation, is_wanted)
         while True:
@@ -255,12 +257,12 @@ class _Supervised:
             except CellLost:
                 self._host_died()
                 raise
-        living = Living(host, {**host.info, "generation": generation})
+        living = RunningChild(host, {**host.info, "generation": generation})
         if self._is_stopped:
             await self.leave(living)
         return living if is_wanted() else None
 
-    async def watch(self, living: Living) -> str:
+    async def watch(self, living: RunningChild) -> str:
         if self.is_alone:
             return await self._actors.watch(living)
         try:
@@ -277,14 +279,14 @@ class _Supervised:
         is_suspect = page is not None and page.working_on == self.run
         self.is_alone = is_suspect or journaled_bytes(site.home, self.run) > SHARED_JOURNAL_BYTES_MAX
 
-    async def leave(self, living: Living) -> None:
+    async def leave(self, living: RunningChild) -> None:
         if self.is_alone:
             await self._actors.leave(living)
         else:
             with contextlib.suppress(NotSent, CellLost):  # `watch` reports the lost host.
                 await self._client.stop.once(self.run, living.info["generation"])
 
-    def kill(self, living: Living) -> None:
+    def kill(self, living: RunningChild) -> None:
         self._actors.kill(living if self.is_alone else living.handle)
 
     def kill_unadopted(self, name: str) -> bool:

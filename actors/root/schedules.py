@@ -35,7 +35,7 @@ from aip.orchestration.schedules import Progress, Schedule
 from aip.orchestration.stored_runs import VIEW_FILE, last_view
 from aip.results.platform import ScheduleView
 from aip.runtime.guard.approval import COMMENT_CHARS_MAX
-from aip.runtime.guard.restore_note import Action, last_restore
+from aip.runtime.guard.restore_record import Action, last_restore
 from aip.runtime.outages import outside_cause
 from aip.storage import stores
 from aip.storage.at_rest import read_file

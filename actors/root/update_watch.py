@@ -1,7 +1,7 @@
 """Watches each update of a service for `limits.update_watch_s`, and rolls back one whose work fails (semantics R14).
 
     1  the update stores the previous version with the new one, and its failure counts as a baseline
-    2  the broker and the new cells are polled for failures once a second, which `aip/runtime/state/update_trial.py` judges
+    2  the broker and the new cells are polled for failures once a second, which `aip/runtime/state/update_verdict.py` judges
     3  a rollback updates the service to the stored previous version, and stores the reason in the same write
     4  the broker retries the messages that failed since the update: at once, and again after the bad version's last turns
 
@@ -22,7 +22,7 @@ import msgspec
 from aip.errors import AgentLost, AIPError
 from aip.runtime.failure_selection import Selection
 from aip.runtime.ports import CellLost, NotSent
-from aip.runtime.state.update_trial import Outcomes, fails, summed
+from aip.runtime.state.update_verdict import Outcomes, fails, summed
 from aip.runtime.tick import next_tick
 from aip.storage import stores
 

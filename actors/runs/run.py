@@ -45,7 +45,7 @@ from aip.runtime import codec
 from aip.runtime.delivery.mailbox import PASSED_ON
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.credential import person_of
-from aip.runtime.guard.restore_note import last_restore
+from aip.runtime.guard.restore_record import last_restore
 from aip.runtime.guard.sessions import PLAN_SETTING, served_session
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.hosting.drain import CellDrain, Step, Work

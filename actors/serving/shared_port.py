@@ -86,9 +86,9 @@ def resolved(host: str) -> str:
     return str(socket.getaddrinfo(host, None, family, socket.SOCK_STREAM)[0][4][0])
 
 
-def overlap(one: str, other: str) -> bool:
+def overlap(host: str, other: str) -> bool:
     """Return whether two listening addresses overlap. `::` includes IPv4, which is Linux's default (ipv6(7))."""
-    first, second = ip_address(one), ip_address(other)
+    first, second = ip_address(host), ip_address(other)
     return first == second or any(
         wide.is_unspecified and (wide.version == 6 or narrow.version == 4)
         for wide, narrow in ((first, second), (second, first))

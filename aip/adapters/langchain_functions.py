@@ -13,7 +13,7 @@ from collections.abc import Callable
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
-from ..runtime.turns.held_code import FRAMEWORKS
+from ..runtime.turns.tool_functions import FRAMEWORKS
 from .langchain_hooks import BLOCKS, ToolCall
 from .recorded_call import OF_AN_AGENT
 from .turn_limits import TurnLimits, governed_turn

@@ -28,9 +28,9 @@ from types import ModuleType
 from typing import Any
 
 from ..models.input.model_tools import digest
-from ..runtime.durable.asked import NODE, READ_IN_STEPS
 from ..runtime.durable.recorder import StepsDiverged
 from ..runtime.durable.rules import CodeOf
+from ..runtime.durable.step_request import NODE, READ_IN_STEPS
 from ..runtime.turns.object_forms import is_authors
 from . import langgraph_by_hand as by_hand
 from .langgraph_rewind import FRESH, rewound

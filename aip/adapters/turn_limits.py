@@ -53,10 +53,10 @@ from ..models.input.model_tools import KEPT_CHARS_MAX, RESULT_CHARS_MAX, Picture
 from ..models.input.reading_tools import Library
 from ..models.input.tool_list import ends_the_ask
 from ..runtime.agent_error import mark_acted, may_have_acted
-from ..runtime.durable.asked import BY_HAND, CALLBACK, LIKE
 from ..runtime.durable.branches import GROUP
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT, StepsDiverged
 from ..runtime.durable.rules import ContextRules, inference
+from ..runtime.durable.step_request import BY_HAND, CALLBACK, LIKE
 from ..runtime.durable.turn_keys import Scope
 from ..runtime.durable.unrecorded_calls import handed_name
 from ..runtime.guard.correction import Correction, in_force, note_for_model

@@ -887,7 +887,7 @@ def _bound(
 
 def _has_no_effects(target: str | None, capability: str) -> bool:
     """Return whether a call cannot have side effects: it goes to a model, or to a built-in `aip.*` capability."""
-    from ..runtime.durable.asked import kind_of
+    from ..runtime.durable.step_request import kind_of
 
     return capability.startswith("aip.") or kind_of(target or "", capability) == "model"
 

@@ -43,7 +43,7 @@ from ..base.system import activity_of
 from ..base.system.private_file import try_lock
 from ..client import Platform, connect
 from ..errors import AIPError, PlatformUnavailable, UsageError
-from ..gateway.opening import Opening, open_gateway, reopen_gateway
+from ..gateway.lifecycle import Opening, open_gateway, reopen_gateway
 from ..governance.audit.segments import log_path
 from ..storage.settings import Home
 from .audit.log import LogReader

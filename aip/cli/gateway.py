@@ -76,8 +76,8 @@ def up(
     The platform must be running, and stays up as long as the gateway is open. The gateway reopens whenever the platform starts,
     until you run `aip gateway down`.
     """
+    from ..gateway.lifecycle import Opening, open_gateway
     from ..gateway.listen import Endpoint
-    from ..gateway.opening import Opening, open_gateway
     from ..governance.projects.names import CURE, names_file
     from ..protocols.mcp import sdk_version  # noqa: F401
 
@@ -105,7 +105,7 @@ def _absolute(file: str | None) -> str:
 @gateway.command("down", examples="aip gateway down")
 def down(session: Session) -> None:
     """Close the gateway once running requests have finished. The platform stays up, and later starts without a gateway."""
-    from ..gateway.opening import close_gateway
+    from ..gateway.lifecycle import close_gateway
 
     was_open = close_gateway(session.home)
     line = "the gateway is closed" if was_open else "no gateway was open"

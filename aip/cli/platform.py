@@ -21,7 +21,7 @@ from .framework.session import Json, Session, current_session, memory_bytes, pla
 if TYPE_CHECKING:
     from aip.actors.records.processes import Stopped
 
-    from ..gateway.opening import Opening
+    from ..gateway.lifecycle import Opening
     from ..telemetry.metrics import Measure
 
 
@@ -170,7 +170,7 @@ def up(
     if opening is None:
         session.reopen_gateway()
     else:
-        from ..gateway.opening import open_gateway
+        from ..gateway.lifecycle import open_gateway
 
         open_gateway(session.home, opening)
         session.say(f"the gateway is open at {opening.endpoint.url}")
@@ -189,8 +189,8 @@ def up(
 
 
 def _opening(session: Session, address: str) -> Opening:
+    from ..gateway.lifecycle import Opening
     from ..gateway.listen import Endpoint
-    from ..gateway.opening import Opening
     from .gateway import warn_of_plain_http
 
     match = re.fullmatch(r"(?:\[([^]]+)\]|([^:\[\]]+)):([0-9]{1,5})", address)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
-from aip.actors.clients.broker import BrokerClient, Who
+from aip.actors.clients.broker import BrokerClient, ChatCaller
 from aip.actors.ipc.platform_keys import credentials_of
 from aip.actors.records.run_spec import read_spec, submitter_of
 
@@ -47,7 +47,7 @@ async def read(
     else:
         raise NotFound(f"no work is waiting for {wait['id']}, so its files cannot be opened")
     try:
-        return await broker.open_file(Who(tenant, person, ""), link.link, chat, as_text)
+        return await broker.open_file(ChatCaller(tenant, person, ""), link.link, chat, as_text)
     except NotFound:
         raise NotFound(
             f"the call links to {link.name!r}, but its person or conversation has no such file",

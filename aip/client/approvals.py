@@ -19,7 +19,7 @@ from ..errors import AIPError, Denied, NotFound, UsageError
 from ..runtime.failure_selection import Selection
 from ..runtime.guard.approvers import PENDING_HINT, approving_role
 from ..runtime.guard.correction import as_arguments
-from ..runtime.guard.restore_note import last_restore
+from ..runtime.guard.restore_record import last_restore
 from ..runtime.guard.totals import as_of_now, in_millionths, seen_totals
 from ..runtime.guard.transitions import Decision, check_decidable, verdict_of
 from ..runtime.guard.waiting import (

@@ -10,7 +10,7 @@ from typing import Any, TypedDict, TypeVar, Unpack
 
 import msgspec
 
-from aip.actors.clients.broker import Answer, ChatNews, Who
+from aip.actors.clients.broker import Answer, ChatCaller, ChatNews
 from aip.actors.clients.client_cell import ASK_TIMEOUT_S, ClientCell, Rights
 from aip.actors.clients.rule_memory import RuleMemoryClient
 from aip.actors.clients.shard import ShardClient
@@ -38,7 +38,7 @@ def chat_agents(types: Mapping[str, TypeRecord]) -> list[ChatAgent]:
     ]
 
 
-class How(TypedDict, total=False):
+class ChatSendOptions(TypedDict, total=False):
     """Optional arguments of `BrokerClient.chat_send`. The gateway sets them for requests from chat front ends."""
 
     context: str
@@ -56,7 +56,7 @@ class ChatClient:
         self._cell = cell
         self._broker = cell.broker
         self._rights = rights
-        self._who = Who(rights.get("tenant", ""), by, role)
+        self._who = ChatCaller(rights.get("tenant", ""), by, role)
 
     async def agents(self) -> list[ChatAgent]:
         return chat_agents(current_types(await self._cell.registry.manifests()))
@@ -70,7 +70,7 @@ class ChatClient:
         key: str,
         temporary: bool,
         files: Files = (),
-        **how: Unpack[How],
+        **how: Unpack[ChatSendOptions],
     ) -> TurnView:
         if not isinstance(text, str):
             raise InvalidPayload(f"a message must be a string, not {type(text).__name__}")

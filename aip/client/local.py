@@ -380,7 +380,7 @@ class Platform(LocalConnection, PlatformAPI):
         if update and self.watches_updates:
             self._check_update(spec)
         if not spec.rehearsal and (spec.plans or any(not use.spec.code_root for use in spec.pools)):
-            from .deployment.own_agents import continue_own_agents
+            from .deployment.builtin_agents import continue_own_agents
 
             continue_own_agents(self, spec)
         if update:

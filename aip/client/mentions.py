@@ -19,7 +19,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from aip.actors.base.run_log import remove_lines
-from aip.actors.clients.broker import Naming, Who
+from aip.actors.clients.broker import ChatCaller, Naming
 
 from ..base.ids import EVENTS, person_name
 from ..base.principals import is_same, kind_of
@@ -139,14 +139,14 @@ class Mentioned:
             erased["transcripts"], erased["agents"] = platform.get(platform.shard.erase_work(ids, events, by))
         for tenant, chat in self._chats:
             if not chat.is_open:
-                erased += self._delete(Who(tenant, chat.sender, ""), chat, by)
+                erased += self._delete(ChatCaller(tenant, chat.sender, ""), chat, by)
         for tenant in {tenant for tenant, _ in self._messages}:
             ids = [item.id for of, item in self._messages if of == tenant]
             erased["messages"] += platform.get(platform.broker.erase_ended(ids, tenant))
         erased["log_lines"] += sum(self._lines(run, dry_run=False) for run in self._services)
         return erased
 
-    def _delete(self, who: Who, chat: Naming, by: str) -> Counter[str]:
+    def _delete(self, who: ChatCaller, chat: Naming, by: str) -> Counter[str]:
         """Delete an entire conversation, because a mention in one turn is repeated in the history of every later turn."""
         get, broker, shard = self._platform.get, self._platform.broker, self._platform.shard
         turns, mark = get(broker.chat_turns(who, chat.id)), chat.recipient.rpartition("+")[2]

@@ -1,6 +1,6 @@
 """Lists and ends the holds that `aip restore` puts on unfinished work, which the original platform may have continued.
 
-The held work consists of runs, messages and missed firings of schedules (`restore_note.py`).
+The held work consists of runs, messages and missed firings of schedules (`restore_record.py`).
 
 This module builds the rows for runs and firings in the list of waiting work (`approvals.py`). The broker adds the rows for
 messages.
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from ..errors import AIPError, Denied, NotFound, UsageError
 from ..runtime import codec
-from ..runtime.guard.restore_note import ACTIONS, Action, Restore, last_restore
+from ..runtime.guard.restore_record import ACTIONS, Action, Restore, last_restore
 from ..runtime.guard.waiting import OPERATORS, IsApprover, row_of
 from ..runtime.waits import RESTORED
 from ..storage.settings import Home

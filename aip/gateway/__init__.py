@@ -16,7 +16,7 @@ messages, chat       give one caller access to their messages and conversations
 untrusted_plan       restricts what an uploaded plan may use
 problem              formats errors as problem+json
 listen               opens a replica's listening sockets
-opening              starts and stops the gateway, and restarts it with the platform
+lifecycle            starts and stops the gateway, and restarts it with the platform
 application_routes   provides the routes that a user's own ASGI application can mount
 on_demand            connects those routes to a platform at the first request
 settings             reads gateway.yaml

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Unpack
 from aip.actors.records.deployed_types import TypeRecord
 
 from ..client.chat import LISTED, TURNS, Maps
-from ..client.chat_client import ChatClient, How, chat_agents
+from ..client.chat_client import ChatClient, ChatSendOptions, chat_agents
 from ..errors import NotFound
 from ..file import File
 from ..governance.projects import Role
@@ -66,7 +66,7 @@ class CallersChat:
         history: Maps | None = None,
         key: str = "",
         temporary: bool = False,
-        **how: Unpack[How],
+        **how: Unpack[ChatSendOptions],
     ) -> TurnView:
         client = self._client()
         if conversation and not agent:

@@ -24,7 +24,7 @@ from ..orchestration.stored_runs.transcripts import transcript_reader
 from ..runtime.guard.approval import DIGEST_CHARS
 from ..runtime.guard.waiting import asked_in
 from ..runtime.transcripts.transcript import Outcome, StepEnded, decode_entry
-from ..runtime.waits import Asked
+from ..runtime.waits import WaitRequest
 from ..storage.settings import Home
 
 
@@ -40,7 +40,7 @@ def of_run(home: Home, run: str, gate: str, digest: str, until_s: float) -> Deci
                 request = event.asked
             elif isinstance(event, ev.GateOpened) and event.task == gate and not (request and request.run):
                 hashed = hashlib.sha256(event.question.encode()).hexdigest()[:DIGEST_CHARS]
-                request = Asked(run="", digest=hashed, question=event.question, approvers=())
+                request = WaitRequest(run="", digest=hashed, question=event.question, approvers=())
             elif isinstance(event, ev.GateDecided) and event.task == gate and event.at_s <= until_s:
                 # `event.answer` is an answer only if the request has a schema. Otherwise it holds corrected arguments.
                 answer = event.answer if request and request.schema is not None else None

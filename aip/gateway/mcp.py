@@ -40,7 +40,7 @@ from ..runtime.turns.caller_log import LogReader
 from ..storage.settings import DEFAULT_LIMITS, VERSION
 from .auth import Caller
 from .disconnect import while_connected
-from .late_answer import LateAnswer
+from .event_stream import LateAnswer
 from .mount import Mount, again
 from .problem import headers_of, problem_response
 from .service import allowed, unnamed_agent

@@ -28,7 +28,7 @@ from ..runtime import codec
 from .auth import Caller
 from .body import read_bytes
 from .disconnect import while_connected
-from .late_answer import HEADERS
+from .event_stream import HEADERS
 from .openapi import Parameter
 from .problem import Malformed, MediaType, problem_response
 from .service import Service

@@ -44,8 +44,8 @@ from ..client import Platform, approvals, connect
 from ..client.chat_client import ChatClient
 from ..client.conversations import erase_conversations
 from ..client.deployment.build import prepare
+from ..client.deployment.builtin_agents import continue_own_agents
 from ..client.deployment.idempotency import first_run
-from ..client.deployment.own_agents import continue_own_agents
 from ..client.deployment.project_use import StoredBytes
 from ..client.deployment.upload import Upload
 from ..compute.bundle import removed_if_refused

@@ -65,7 +65,7 @@ STRONG = 0.25
 STRONG_BY_PARTS = 0.15
 
 
-class Asked(NamedTuple):
+class ParsedQuery(NamedTuple):
     """A parsed query, matched against one memory's speakers, dates and words."""
 
     named: list[Named]
@@ -214,7 +214,7 @@ class MemorySearch:
             scored.shares["time"][hits[place]] += lift
         return bool(ties.any())
 
-    def _read(self, query: Query, allowed: Flags) -> Asked:
+    def _read(self, query: Query, allowed: Flags) -> ParsedQuery:
         count, at_s = len(self._items), self._turns.at_s
         newest_s = float(at_s[allowed].max())
         dates = dates_in(query.text, newest_s if query.now_s is None else query.now_s, newest_s)
@@ -230,9 +230,9 @@ class MemorySearch:
         if not any(map(str.isalnum, topic)):
             topic = query.text
         if self._model is None or not len(self._vectors):
-            return Asked(named, dated, self._words.match(topic, {}, count), None)
+            return ParsedQuery(named, dated, self._words.match(topic, {}, count), None)
         match = self._words.match(topic, {} if is_foreign(topic) else synonyms(topic), count)
-        return Asked(named, dated, match, question_vector(self._model, topic))
+        return ParsedQuery(named, dated, match, question_vector(self._model, topic))
 
     def _scored(self, query: Query, allowed: Flags, limit: int) -> Scored | None:
         parsed, row_of = self._read(query, allowed), self._turns.rows
@@ -269,7 +269,9 @@ class MemorySearch:
             support *= STRONG / STRONG_BY_PARTS
         return Scored(turns, around, shares, support + STRONG / 2 * parsed.dated[turns], path_to)
 
-    def _candidates(self, asked: Asked, allowed: Flags, words: Scores, meaning: Scores, limit: int) -> Rows:
+    def _candidates(
+        self, asked: ParsedQuery, allowed: Flags, words: Scores, meaning: Scores, limit: int
+    ) -> Rows:
         """Return the best turns, best first, scored without their surrounding turns.
 
         `words` and `meaning` hold each item row's scores. The vector similarities are added to `meaning` in place.

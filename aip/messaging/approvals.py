@@ -31,7 +31,7 @@ from ..runtime.guard import approval, transitions
 from ..runtime.guard.approval import COMMENT_CHARS_MAX, CORRECTED, in_durable_work
 from ..runtime.guard.question import decode_answers, encode_answers
 from ..runtime.guard.transitions import TRANSITIONS, Decision, Ending, Next, Verdict
-from ..runtime.waits import Asked, approval_in, doubt_in, event_in, records
+from ..runtime.waits import WaitRequest, approval_in, doubt_in, event_in, records
 from .messages import KEPT_S, RETRY_AFTER_S, Messages, QueueFull, Written
 from .states import Decided, Message, Progress, State, Wait, age_from, unanswered, with_decided
 from .timers import AHEAD_S_MAX, wakes_at
@@ -52,7 +52,7 @@ class TooManyApprovals(QueueFull):
     default_hint = "decide some of those that wait: `aip approve` lists them"
 
 
-def asked_in(error: ErrorRecord | None) -> Asked | None:
+def asked_in(error: ErrorRecord | None) -> WaitRequest | None:
     """Return the approval request that an error carries, or None for any other error."""
     asked = approval_in(error)
     return asked if asked and asked.approvers else None
@@ -81,7 +81,7 @@ def _waits_in(error: ErrorRecord, now: float, since: float) -> Iterator[Wait]:
             yield Wait("sleep", "", record, now, due_at)
 
 
-def awaited(message: Message, progress: Progress) -> dict[str, Asked]:
+def awaited(message: Message, progress: Progress) -> dict[str, WaitRequest]:
     """Return the open approval requests of a message, by digest."""
     return {wait.name: asked for wait in waits_of(message, progress) if (asked := asked_in(wait.error))}
 
@@ -192,7 +192,7 @@ def _check_decided(wait: Wait, progress: Progress, began: Progress) -> None:
 
 def ending_of(
     messages: Messages, id: str, digest: str, decision: Decision, now: float
-) -> tuple[Asked, Ending]:
+) -> tuple[WaitRequest, Ending]:
     """Return the approval request that a decision refers to, and its outcome. Raises the errors of `transitions.decide`."""
     message, progress = messages.get(id)
     waits = {wait.name: wait for wait in waits_of(message, progress) if wait.kind == "approval"}
@@ -229,7 +229,7 @@ def expire(messages: Messages, id: str, wait: Wait, now: float) -> Written:
     return messages.stop(id, State.EXPIRED, now, error=wait.error)
 
 
-def _end_approval(messages: Messages, id: str, asked: Asked, ending: Ending, now: float) -> Written:
+def _end_approval(messages: Messages, id: str, asked: WaitRequest, ending: Ending, now: float) -> Written:
     progress, sequel = messages.get(id)[1], transitions.follows(asked, ending)
     # Only a suspended message is ended here. A running attempt ends by itself when it requests the expired approval again.
     is_held = progress.state is State.HELD

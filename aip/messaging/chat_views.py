@@ -123,17 +123,17 @@ def whole(chat: Chat, turn: Turn, output: Output, interrupts: list[Interrupt]) -
     }
 
 
-def event(one: Event, cursor: Cursor) -> TurnEvent:
-    if one.kind == "text":
-        return {"type": "text", "cursor": str(cursor), "text": one.text}
-    view: TurnEvent = {"type": one.kind, "cursor": str(cursor), "id": one.id, "name": one.name}
-    if one.kind == "tool_call":
-        return {**view, "arguments": msgspec.json.decode(one.text)}
-    if cited := citations(one.name, one.text):
+def event(logged: Event, cursor: Cursor) -> TurnEvent:
+    if logged.kind == "text":
+        return {"type": "text", "cursor": str(cursor), "text": logged.text}
+    view: TurnEvent = {"type": logged.kind, "cursor": str(cursor), "id": logged.id, "name": logged.name}
+    if logged.kind == "tool_call":
+        return {**view, "arguments": msgspec.json.decode(logged.text)}
+    if cited := citations(logged.name, logged.text):
         view["citations"] = cited
-    if files := links_in(one.text):
+    if files := links_in(logged.text):
         view["files"] = [file.link for file in files[:FILES_MAX]]
-    return {**view, "result": cut(one.text, RESULT_CHARS_MAX)}
+    return {**view, "result": cut(logged.text, RESULT_CHARS_MAX)}
 
 
 def error(record: ErrorRecord | None) -> dict[str, Any] | None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import msgspec
 
 from ..errors import Cancelled, to_record
-from ..runtime.guard.restore_note import Restore
+from ..runtime.guard.restore_record import Restore
 from ..runtime.waits import RESTORED
 from .messages import Messages, Written
 from .states import ENDED, State, Wait, unheld

@@ -50,7 +50,7 @@ from ..runtime.envelope import CAUSES_MAX
 from ..runtime.guard.approval import ARGUMENTS_CHARS_MAX, Grant
 from ..runtime.guard.question import questions_in
 from ..runtime.new_message import Timer
-from ..runtime.waits import LOGIN_FIELD, Asked
+from ..runtime.waits import LOGIN_FIELD, WaitRequest
 from .addresses import unversioned
 from .event_ids import is_trigger
 
@@ -198,7 +198,7 @@ class Wait(msgspec.Struct, frozen=True, array_like=True):
 class Decided(msgspec.Struct, frozen=True, array_like=True):
     """A request that a person has decided or answered, for the inbox's history. The audit log has only its digest."""
 
-    asked: Asked
+    asked: WaitRequest
     answer: bytes = b""
 
     @property
@@ -254,7 +254,7 @@ def answered(progress: Progress, answers: Mapping[str, Any]) -> Iterator[Decided
     """Yield a `Decided` for each open question in `progress` that has an entry in `answers`. Login requests are skipped."""
     for wait in progress.waits:
         for question in questions_in(from_record(wait.error)):
-            asked = Asked(run="", digest=question.id, question=question.text, approvers=())
+            asked = WaitRequest(run="", digest=question.id, question=question.text, approvers=())
             key = question.id if question.id in answers else question.name
             if key and key in answers and question.kind == "question" and LOGIN_FIELD not in question.schema:
                 yield Decided(asked, b"" if answers[key] is None else codec.encode(answers[key]))

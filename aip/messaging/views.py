@@ -29,7 +29,7 @@ from ..runtime.guard.credential import person_of
 from ..runtime.guard.question import questions_in
 from ..runtime.guard.waiting import row_of
 from ..runtime.guard.waiting import shown as shown_of
-from ..runtime.waits import Asked, combined
+from ..runtime.waits import WaitRequest, combined
 from .approvals import asked_in, waits_of
 from .failures import FAILED_KEPT_S, STALLED_AFTER_S, is_chosen
 from .messages import KEPT_S, Messages
@@ -229,7 +229,7 @@ def _waiting(message: Message, wait: Wait) -> WaitingMessage:
     assert wait.kind != "sleep"
     questions = questions_in(from_record(wait.error))
     text = questions[0].text if questions else wait.error.message
-    asked = asked_in(wait.error) or Asked(run="", digest=wait.name, question=text, approvers=())
+    asked = asked_in(wait.error) or WaitRequest(run="", digest=wait.name, question=text, approvers=())
     view: WaitingMessage = {
         "message": message.id,
         "project": message.tenant,
@@ -251,14 +251,14 @@ def _waiting(message: Message, wait: Wait) -> WaitingMessage:
     return view if wait.kind != "question" else {**view, "questions": msgspec.to_builtins(list(questions))}
 
 
-def _arguments(asked: Asked) -> Any:
+def _arguments(asked: WaitRequest) -> Any:
     try:
         return asked.arguments
     except (ValueError, RecursionError):  # One agent's malformed arguments must not break the whole list.
         return "".join(asked.pieces)
 
 
-def audited(message: Message, asked: Asked) -> dict[str, Any]:
+def audited(message: Message, asked: WaitRequest) -> dict[str, Any]:
     """Return the audit log details of an approval, with a digest in place of the arguments."""
     detail = {
         "digest": asked.digest,
@@ -291,5 +291,5 @@ def webhook(webhook: Webhook) -> WebhookView:
     return {"webhook": webhook.id, "url": webhook.url, "form": webhook.form, "config": webhook.config}
 
 
-def subscription(one: Subscription) -> SubscriptionView:
-    return {"topic": one.topic, "to": one.to, "capability": one.capability, "by": one.by}
+def subscription(stored: Subscription) -> SubscriptionView:
+    return {"topic": stored.topic, "to": stored.to, "capability": stored.capability, "by": stored.by}

@@ -26,7 +26,7 @@ from ..base.ids import event_queue, plain_type
 from ..base.principals import folded
 from ..runtime.guard.conversations import conversation_owner, owner_name
 from ..runtime.guard.waiting import OPERATORS, Reader, WaitQuery, asked_in
-from ..runtime.waits import Asked, event_in, records
+from ..runtime.waits import WaitRequest, event_in, records
 from .approvals import waits_of
 from .event_ids import is_trigger
 from .messages import Messages
@@ -76,7 +76,7 @@ def open_waits(message: Message, progress: Progress) -> tuple[Wait, ...]:
     return tuple(Wait("sleep", "", record, progress.at, due_at) for record, due_at in due if due_at)
 
 
-def asks(message: Message, wait: Wait) -> Iterator[tuple[str, Asked]]:
+def asks(message: Message, wait: Wait) -> Iterator[tuple[str, WaitRequest]]:
     """Yield (inbox row id, request) for each request in `wait`. Each question is a request of its own; a plain sleep has none."""
     return ((f"{message.id}/{asked.digest}", asked) for asked in asked_in(wait.error))
 
@@ -110,7 +110,7 @@ class WaitIndex:
                 [self._add(message, (at, row), asked) for row, (at, asked) in rows.items()],
             )
 
-    def _add(self, message: Message, entry: Entry, asked: Asked) -> Entry:
+    def _add(self, message: Message, entry: Entry, asked: WaitRequest) -> Entry:
         owners = frozenset(filter(None, map(conversation_owner, (message.sender, message.recipient))))
         is_question = asked.schema is not None
         names = (message.sender,) if is_question else asked.approvers

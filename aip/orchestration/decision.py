@@ -26,7 +26,7 @@ from ..runtime.guard.correction import Correction
 from ..runtime.guard.question import with_defaults
 from ..runtime.guard.transitions import Decision, Ending, Sequel, Verdict
 from ..runtime.guard.waiting import asked_in
-from ..runtime.waits import Asked
+from ..runtime.waits import WaitRequest
 from . import run_messages as msg
 from .plan import Role
 from .run_lifecycle import TaskState
@@ -73,7 +73,7 @@ class TooManyGates(Refused):
     default_hint = "ask less often (`when` of the approval), or divide the work among several items"
 
 
-def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str, Asked]:
+def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str, WaitRequest]:
     """Return the approval requests and questions in `error` that block the attempt, keyed by the task name of their gate.
 
     The result is empty if the attempt has simply failed. Compensation and `finally` tasks never wait for a person, but a task
@@ -83,7 +83,7 @@ def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str
     may_wait = run.phase is Role.WORK or attempt.task.cleans is not None
     if run.ending is not None or not may_wait or attempt.task.is_lost:
         return {}
-    needed, limit, before = dict[str, Asked](), "", _gates_of(run, attempt.task, attempt.unit)
+    needed, limit, before = dict[str, WaitRequest](), "", _gates_of(run, attempt.task, attempt.unit)
     waiting = [run.approvals[gate.number].asked for gate in before if not gate.state.terminal]
     count, new = sum(not run.approvals[gate.number].asked.event for gate in before), 0
     for request in _asked_in(error, run.id):
@@ -114,7 +114,7 @@ def _gates_of(run: Run, task: TaskRun, unit: int) -> list[TaskRun]:
     return [gate for gate in gates if gate.state is not TaskState.SKIPPED]
 
 
-def _asked_in(error: ErrorRecord, run: str) -> Iterator[Asked]:
+def _asked_in(error: ErrorRecord, run: str) -> Iterator[WaitRequest]:
     """Yield the approval requests, questions and other waits that `error` carries.
 
     A tool server's requests for a model completion or for folders have an empty schema. They are skipped: a run declines them.
@@ -122,7 +122,7 @@ def _asked_in(error: ErrorRecord, run: str) -> Iterator[Asked]:
     return (request for request in asked_in(error, run) if request.schema != {} and _can_be_shown(request))
 
 
-def _last_gate(run: Run, gates: list[TaskRun], found: Asked) -> TaskRun | None:
+def _last_gate(run: Run, gates: list[TaskRun], found: WaitRequest) -> TaskRun | None:
     """Return the last of `gates` whose request has the same digest and approvers as `found`, or None."""
     for gate in reversed(gates):
         request = run.approvals[gate.number].asked
@@ -131,7 +131,7 @@ def _last_gate(run: Run, gates: list[TaskRun], found: Asked) -> TaskRun | None:
     return None
 
 
-def _can_be_shown(found: Asked) -> bool:
+def _can_be_shown(found: WaitRequest) -> bool:
     """Return whether the request's arguments can be encoded for display. An agent can put anything into an error."""
     try:
         codec.encode(found.arguments)
@@ -146,7 +146,7 @@ def approval_record(run: Run, name: str) -> dict[str, Any]:
     assert gate is not None
     if request is None:  # The gate is declared in the plan.
         digest = hashlib.sha256(gate.question.encode()).hexdigest()[:DIGEST_CHARS]
-        request = Asked(
+        request = WaitRequest(
             run=run.id, digest=digest, question="", approvers=(), agent=run.plan.name, capability=name
         )
         work = f"{run.id}/{name}/0/{run.tasks[name].generation}"
@@ -204,7 +204,7 @@ def withdrawn_gates(run: Run, task: TaskRun) -> Iterator[TaskRun]:
             yield gate
 
 
-def awaited(run: Run) -> dict[str, Asked]:
+def awaited(run: Run) -> dict[str, WaitRequest]:
     """Return, by gate name, the open waits that need no approver: for an effect's unknown outcome, or for an outside event."""
     gates = (run.order[number] for numbers in run.open_gates.values() for number in numbers)
     waits = (
@@ -213,7 +213,7 @@ def awaited(run: Run) -> dict[str, Asked]:
     return {name: asked for name, asked in waits if not transitions.is_decidable(asked.kind)}
 
 
-def wait_of(run: Run, task: TaskRun) -> Asked:
+def wait_of(run: Run, task: TaskRun) -> WaitRequest:
     """Return the request that the gate `task` waits on. For a gate that the plan declares, build one from its settings."""
     if (asked := run.asked_by(task.name)) is not None:
         return asked
@@ -221,7 +221,7 @@ def wait_of(run: Run, task: TaskRun) -> Asked:
     assert gate is not None
     excluded = run.submitted_by if gate.exclude_requester else ""
     schema = None if gate.schema is None else dict(gate.schema)
-    return Asked(
+    return WaitRequest(
         run=run.id, digest="", question="", approvers=gate.approvers, schema=schema, excluded=excluded
     )
 
@@ -274,7 +274,7 @@ def _terms(gate: GateState) -> dict[str, Any]:
     return msgspec.json.decode(gate.answer, type=dict) if gate.answer else {}
 
 
-def _ending(asked: Asked, gate: GateState) -> Ending:
+def _ending(asked: WaitRequest, gate: GateState) -> Ending:
     """Reconstruct how a wait ended from the `approve` or `deny` that the journal stores for its gate."""
     if not transitions.is_decidable(asked.kind):
         return Ending(Verdict.DELIVER if asked.event else Verdict.RESOLVE)
@@ -296,7 +296,7 @@ def _ending(asked: Asked, gate: GateState) -> Ending:
     )
 
 
-def _sequel(asked: Asked, gate: GateState) -> Sequel:
+def _sequel(asked: WaitRequest, gate: GateState) -> Sequel:
     return transitions.follows(asked, _ending(asked, gate))
 
 

@@ -105,7 +105,7 @@ from ..errors import (
     to_record,
 )
 from ..runtime import codec
-from ..runtime.guard.restore_note import NO_RESTORE, Restore
+from ..runtime.guard.restore_record import NO_RESTORE, Restore
 from ..runtime.guard.transitions import is_over
 from ..storage.settings import DEFAULT_LIMITS, Limits
 from . import run_end, run_gates, run_starts, vote
@@ -169,7 +169,7 @@ class RunMachine:
 
     @property
     def is_restored(self) -> bool:
-        """Whether the run was restored from a backup, and waits for a person to let it continue (`guard/restore_note.py`)."""
+        """Whether the run was restored from a backup, and waits for a person to let it continue (`guard/restore_record.py`)."""
         run = self.run
         return self.restore.holds(max(run.accepted_at_s, run.released_at_s)) and not (
             run.has_ended or self.plan.serves

@@ -25,7 +25,7 @@ from math import inf
 from typing import Any
 
 from ..base.system.ownership import owned
-from ..runtime.guard.restore_note import NO_RESTORE, Restore
+from ..runtime.guard.restore_record import NO_RESTORE, Restore
 from ..runtime.journal.log import DiskFull, Storage
 from ..runtime.journal.state_journal import StateJournal
 from . import run_events as ev

@@ -34,7 +34,7 @@ import msgspec
 from ..errors import BudgetExceeded, Corrupt, ErrorRecord, UsageError
 from ..runtime.journal.log import Journal
 from ..runtime.journal.records import Form, Lift, Record
-from ..runtime.waits import Asked
+from ..runtime.waits import WaitRequest
 from .artifact import ArtifactRef
 from .run_lifecycle import RunState, TaskState
 from .vote import Tally
@@ -244,7 +244,7 @@ class ApprovalAsked(Event, frozen=True, array_like=True, tag="approval_asked"):
     task: str
     unit: int
     gate: str
-    asked: Asked
+    asked: WaitRequest
     replica: int
     arguments_sha256: bytes
     agent: str = ""  # The agent's address, if the registry chose the agent and the work must resume there.

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import msgspec
 
 from ..errors import AIPError, ErrorRecord, to_record
-from ..runtime.waits import Asked, records
+from ..runtime.waits import WaitRequest, records
 from . import run_events as ev
 from . import run_messages as msg
 from .alarms import wakes_at_s
@@ -85,7 +85,11 @@ def resolve(step: RunStep, news: msg.Resolved) -> None:
 
 
 def ask_people(
-    step: RunStep, attempt: Attempt, error: ErrorRecord, needed: Mapping[str, Asked], spent: Mapping[str, int]
+    step: RunStep,
+    attempt: Attempt,
+    error: ErrorRecord,
+    needed: Mapping[str, WaitRequest],
+    spent: Mapping[str, int],
 ) -> None:
     """End the attempt without using up a retry, and make its work wait for a decision on the requests in `needed`.
 

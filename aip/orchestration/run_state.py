@@ -30,7 +30,7 @@ from typing import Any, NamedTuple, NoReturn
 import msgspec
 
 from ..errors import BudgetExceeded, Corrupt, ErrorRecord, Sleeping
-from ..runtime.waits import DIVERGED, Asked
+from ..runtime.waits import DIVERGED, WaitRequest
 from . import run_events as ev
 from .added_tasks import added_specs
 from .artifact import ArtifactRef
@@ -77,7 +77,7 @@ class Repeat(NamedTuple):
 class Approval(NamedTuple):
     """A request for approval, with the numbers of the task and of its unit of work (such as an item) that made it."""
 
-    asked: Asked
+    asked: WaitRequest
     task: int
     unit: int
 
@@ -216,7 +216,7 @@ class Run:
                 room -= not known
         return counted
 
-    def asked_by(self, gate: str) -> Asked | None:
+    def asked_by(self, gate: str) -> WaitRequest | None:
         """Return the request behind a gate that an attempt has opened, or None for any other name."""
         task = self.tasks.get(gate)
         approval = None if task is None else self.approvals.get(task.number)

@@ -28,7 +28,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from ..errors import ErrorRecord
-from ..runtime.waits import Asked
+from ..runtime.waits import WaitRequest
 from . import run_events as ev
 from .expression import Template
 from .plan import (
@@ -631,7 +631,7 @@ def messages_task() -> TaskSpec:
     )
 
 
-def approval_task(task: TaskSpec, name: str, asked: Asked) -> TaskSpec:
+def approval_task(task: TaskSpec, name: str, asked: WaitRequest) -> TaskSpec:
     """Build the gate that asks a person to approve a call of `task`, or to answer its agent's question."""
     # The question quotes data from the call, so break up any `${{` that would be evaluated as an expression.
     question = Template(asked.question.replace("${{", "$ {{"))

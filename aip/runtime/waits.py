@@ -50,7 +50,7 @@ class RuleTotal(NamedTuple):
     is_binding: bool = False
 
 
-class Asked(msgspec.Struct, frozen=True, kw_only=True):
+class WaitRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request that a task or message waits on: an approval, a question, an event or an effect in doubt (`guard/waiting.py`).
 
     `scope` sets whether an approval covers this piece of work or the whole run. If `schema` is set, the request is an agent's
@@ -110,17 +110,17 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
         return json.loads("".join(self.pieces)) if self.pieces else None
 
 
-def approval_needed(asked: Asked, message: str, hint: str = "") -> ApprovalNeeded:
+def approval_needed(asked: WaitRequest, message: str, hint: str = "") -> ApprovalNeeded:
     """Return the error that carries a request for approval to the run or the broker. `approval_in` reads it."""
     return ApprovalNeeded(message, hint=hint, approval=msgspec.structs.asdict(asked))
 
 
-def approval_in(error: AIPError | ErrorRecord | None, run: str | None = None) -> Asked | None:
+def approval_in(error: AIPError | ErrorRecord | None, run: str | None = None) -> WaitRequest | None:
     """Return the request in an `ApprovalNeeded`; None for any other error, or for a request of another run than `run`."""
     if error is None or error.code != ApprovalNeeded.code:
         return None
     try:
-        asked = msgspec.convert(error.details.get("approval"), Asked)
+        asked = msgspec.convert(error.details.get("approval"), WaitRequest)
     except msgspec.ValidationError:
         return None  # Agent code raised this error, not a guard.
     return asked if run in (None, asked.run) else None

@@ -2,7 +2,7 @@
 
     first run      has no interruption; waits suspend and replay the work as usual
     second run     has none either, so a difference here is not caused by a replay, and is reported with another hint
-    further runs   two for each interruption point (`trial.py`): a crash, and a replay on the same instance
+    further runs   two for each interruption point (`replay_run.py`): a crash, and a replay on the same instance
 
 Each run has a copy of the test's checkpoints, data folder and scripts. A `ctx.step` executes in every run, but returns its
 result from the first, so recorded times and random values are the same everywhere. Effects return their real results. Results
@@ -33,7 +33,7 @@ from ..runtime.waits import DIVERGED
 from .clock import LOOK_EVERY_S
 from .local_platform import Work
 from .lost_changes import LostChanges
-from .trial import Act, Interruption, Seen, Steps, Trial
+from .replay_run import Act, Interruption, Seen, Steps, Trial
 from .world import World
 
 KEY = "replay-check"

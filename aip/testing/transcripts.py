@@ -18,7 +18,7 @@ from ..models.input.model_tools import references
 from ..runtime import codec
 from ..runtime.durable.blocked_io import Watch, watching
 from ..runtime.durable.playback import Player, checked_transcript, is_of_older_release
-from ..runtime.durable.recorder import Asked
+from ..runtime.durable.recorder import StepRequest
 from ..runtime.terms import V2
 from ..runtime.turns.agent_type import AgentType
 from .harness import configured, platform
@@ -86,7 +86,7 @@ async def play(
     return outcome.get("result")
 
 
-def _is_live(asked: Asked, address: str, live: Collection[str]) -> bool:
+def _is_live(asked: StepRequest, address: str, live: Collection[str]) -> bool:
     return asked.kind == "call" and asked.target == address and asked.capability in live
 
 

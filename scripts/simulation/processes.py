@@ -43,7 +43,7 @@ from aip.runtime.state.checkpoint import (
     decode_record,
     encode_record,
 )
-from aip.runtime.supervision.runner import Living, SupervisorRunner
+from aip.runtime.supervision.runner import RunningChild, SupervisorRunner
 from aip.runtime.supervision.supervisor import ChildSpec, Restart, SupervisorSpec
 from aip.runtime.turns.agent_type import AgentType
 from aip.storage.settings import Limits
@@ -623,27 +623,29 @@ class SimulatedProcesses:
         self._world = world
         self._rng = rng
 
-    async def adopt(self, name: str) -> Living | None:
+    async def adopt(self, name: str) -> RunningChild | None:
         process = self._world.living(name)
-        return None if process is None else Living(process)
+        return None if process is None else RunningChild(process)
 
-    async def start(self, child: Child, generation: int, is_wanted: Callable[[], bool]) -> Living | None:
+    async def start(
+        self, child: Child, generation: int, is_wanted: Callable[[], bool]
+    ) -> RunningChild | None:
         await asyncio.sleep(START_S * self._rng.random())
         if not is_wanted():
             return None
         if self._rng.random() < START_FAILS:
             raise NotSent("no room")
-        return Living(self._world.start(child.spec.child, generation))
+        return RunningChild(self._world.start(child.spec.child, generation))
 
-    async def watch(self, living: Living) -> str:
+    async def watch(self, living: RunningChild) -> str:
         await living.handle.died.wait()
         living.leaving = living.leaving or living.handle.leaving
         return "died"
 
-    async def leave(self, living: Living) -> None:
+    async def leave(self, living: RunningChild) -> None:
         living.handle.task(living.handle.leave())
 
-    def kill(self, living: Living) -> None:
+    def kill(self, living: RunningChild) -> None:
         living.handle.crash()
 
     def kill_unadopted(self, name: str) -> bool:
@@ -731,7 +733,7 @@ class Orchestrator(Process):
                 specs = [ChildSpec(cell, shutdown_s=15.0) for cell in self.wanted]
         self._supervisors[name].declare({spec.child: Child(spec) for spec in specs})
 
-    async def _changed(self, name: str, living: Living | None, reason: str) -> None:
+    async def _changed(self, name: str, living: RunningChild | None, reason: str) -> None:
         if name.startswith("cell-"):
             await asyncio.gather(*self.publish())
 

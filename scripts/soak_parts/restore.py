@@ -38,7 +38,7 @@ from aip.operations.backup.create import back_up
 from aip.operations.backup.restore import restore
 from aip.orchestration.run_lifecycle import ENDED
 from aip.results.approvals import ApprovalRow
-from aip.runtime.guard.restore_note import last_restore
+from aip.runtime.guard.restore_record import last_restore
 from aip.storage.settings import Home
 
 from .load import DONE_WITHIN_S, Load, expect_none, ledger_faults

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from aip.actors.records.health import HealthPage, read_all
-from aip.actors.root.leftovers import remove_leftovers
+from aip.actors.root.cleanup import remove_leftovers
 
 
 def test_only_live_or_restarting_processes_keep_their_health_page_and_socket(

@@ -13,7 +13,7 @@ import httpx2
 import pytest
 from processes_kit import Processes, Waiter, processes
 
-from aip.gateway import late_answer
+from aip.gateway import event_stream
 
 CALLS = 20
 HEADERS = {
@@ -83,7 +83,7 @@ async def test_a_client_that_wants_progress_gets_it_before_the_answer(
 async def test_a_slow_response_keeps_its_connection_open_with_pings(
     platform: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(late_answer, "PING_EVERY_S", 0.01)
+    monkeypatch.setattr(event_stream, "PING_EVERY_S", 0.01)
     async with platform.gateway(monkeypatch) as http:
         arguments = {"to": "nobody", "letters": [], "until": "it is late"}
         waiting = asyncio.create_task(http.post("/mcp/asker", **call("post", arguments)))

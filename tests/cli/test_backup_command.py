@@ -33,7 +33,7 @@ from aip.governance.audit.signed_note import signer_of
 from aip.governance.session_labels import SessionLabels
 from aip.operations.backup import restore as restoring
 from aip.operations.backup.archive import ArchiveWriter
-from aip.runtime.guard.restore_note import warned
+from aip.runtime.guard.restore_record import warned
 from aip.storage.settings import Home
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "surface"))

@@ -16,12 +16,12 @@ from aip.cli.foreground import is_logged, last_words
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.consensus.replication_rules import Treatment, treatment_of
-from aip.gateway import opening
+from aip.gateway import lifecycle
 from aip.gateway.listen import Endpoint
 from aip.storage.settings import GATEWAY_RECORD, Home
 
 UNIT = Path(__file__).parents[2] / "configs" / "systemd" / "aip.service"
-OPENING = opening.Opening(Endpoint("127.0.0.1", 8701), replicas=2)
+OPENING = lifecycle.Opening(Endpoint("127.0.0.1", 8701), replicas=2)
 
 
 @pytest.fixture
@@ -79,10 +79,10 @@ def test_the_errors_of_a_dead_ray_are_logged_before_its_folder_goes(tmp_path: Pa
 def test_a_gateway_reopens_with_its_options_and_the_current_settings(
     home: Home, deployed: list[serving.Deployment]
 ) -> None:
-    assert opening.reopen_gateway(home) == ""
-    opening.open_gateway(home, OPENING)
+    assert lifecycle.reopen_gateway(home) == ""
+    lifecycle.open_gateway(home, OPENING)
     (home.root / "gateway.yaml").write_text("url: https://agents.example.com")
-    assert opening.reopen_gateway(home) == "http://127.0.0.1:8701"
+    assert lifecycle.reopen_gateway(home) == "http://127.0.0.1:8701"
     first, again = deployed
     assert (again.places, again.replicas, again.url) == (first.places, 2, "https://agents.example.com")
     assert treatment_of(GATEWAY_RECORD) is Treatment.WHOLE
@@ -91,9 +91,9 @@ def test_a_gateway_reopens_with_its_options_and_the_current_settings(
 def test_a_gateway_can_be_closed_while_no_platform_runs(
     home: Home, deployed: list[serving.Deployment]
 ) -> None:
-    opening.open_gateway(home, OPENING)
-    assert [opening.close_gateway(home), opening.close_gateway(home)] == [True, False]
-    assert (opening.reopen_gateway(home), len(deployed)) == ("", 1)
+    lifecycle.open_gateway(home, OPENING)
+    assert [lifecycle.close_gateway(home), lifecycle.close_gateway(home)] == [True, False]
+    assert (lifecycle.reopen_gateway(home), len(deployed)) == ("", 1)
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from aip.models.input.chat_history import alternating, model_messages, state_of
 from aip.runtime import codec
 from aip.runtime.guard.approval import approval_needed
 from aip.runtime.journal.records import Record
-from aip.runtime.waits import Asked
+from aip.runtime.waits import WaitRequest
 
 LINE = "ada", "desk/key"
 
@@ -68,7 +68,7 @@ class Conversation:
         self.write(self.messages.chats.say(id, Output(events, **more)))
 
     def hold(self, id: str, is_durable: bool = True) -> None:
-        asked = Asked(
+        asked = WaitRequest(
             run="", digest=f"{int(self.now()):064}", question="?", approvers=("user:bob",), goes_on=is_durable
         )
         error = to_record(approval_needed(asked, "it waits"))

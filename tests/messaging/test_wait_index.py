@@ -16,7 +16,7 @@ from aip.messaging.wait_index import Audience, WaitIndex
 from aip.runtime.guard.conversations import conversation_key, is_of, is_of_another
 from aip.runtime.guard.waiting import KINDS, Reader, WaitQuery, agent_of, cursor, kind_of, place_of
 from aip.runtime.journal.records import Record
-from aip.runtime.waits import Asked
+from aip.runtime.waits import WaitRequest
 
 PEOPLE = ("user:ada", "user:bob", "user:eve")
 ROLES = {"user:ada": "role:operator", "user:bob": "role:finance", "user:eve": ""}
@@ -55,7 +55,7 @@ class Inbox:
 
 
 def approval(*approvers: str, excluded: str = "") -> ApprovalNeeded:
-    asked = Asked(run="", digest="a" * 40, question="May it?", approvers=approvers, excluded=excluded)
+    asked = WaitRequest(run="", digest="a" * 40, question="May it?", approvers=approvers, excluded=excluded)
     return ApprovalNeeded("needed", approval=msgspec.to_builtins(asked))
 
 

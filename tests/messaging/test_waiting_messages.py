@@ -18,7 +18,7 @@ from aip.runtime.guard.question import decode_answers, encode_answers
 from aip.runtime.guard.transitions import Decision
 from aip.runtime.journal.records import Record
 from aip.runtime.new_message import Timer
-from aip.runtime.waits import Asked, combined
+from aip.runtime.waits import WaitRequest, combined
 
 AGENT, DAY_S = "clerk@000000000000/ada", 86_400.0
 
@@ -122,7 +122,7 @@ async def world() -> AsyncIterator[World]:
 
 
 def needed(digest: str = "d", **more: Any) -> ApprovalNeeded:
-    asked = Asked(run="", digest=digest, question="May it?", approvers=("user:bob",), **more)
+    asked = WaitRequest(run="", digest=digest, question="May it?", approvers=("user:bob",), **more)
     return ApprovalNeeded("ask", approval=msgspec.to_builtins(asked))
 
 

@@ -17,7 +17,7 @@ from aip.orchestration import run_messages as inp
 from aip.orchestration.plan import Tolerance
 from aip.orchestration.run_view import view
 from aip.runtime.guard.approval import DIGEST_CHARS, label
-from aip.runtime.waits import Asked, combined
+from aip.runtime.waits import WaitRequest, combined
 from aip.telemetry.trace import trace_of
 
 DIGEST = "a" * DIGEST_CHARS
@@ -26,7 +26,7 @@ DIGEST = "a" * DIGEST_CHARS
 def wanted(digest: str = DIGEST, **fields: Any) -> ErrorRecord:
     """The error of an attempt that needs a person's approval."""
     known = {"run": "r-1", "question": "May it ${{ inputs.x }} go out?", "approvers": ("user:ada",)}
-    asked = Asked(digest=digest, **{**known, **fields})
+    asked = WaitRequest(digest=digest, **{**known, **fields})
     return ErrorRecord(
         "refused.approval", "policy: a person must approve", details={"approval": msgspec.to_builtins(asked)}
     )

@@ -21,7 +21,7 @@ from aip.orchestration.run_view import short_view, view
 from aip.orchestration.task_detail import task_detail
 from aip.runtime.guard.approval import DIGEST_CHARS, label
 from aip.runtime.state.canary import Tally
-from aip.runtime.waits import Asked
+from aip.runtime.waits import WaitRequest
 
 REFUND = {"order_id": "${{ A17 }} <b>", "usd": 80.5}
 DAY_S = 86_400.0
@@ -30,7 +30,7 @@ DAY_S = 86_400.0
 def refund(letter: str = "a", **fields: Any) -> ErrorRecord:
     text = json.dumps(REFUND)
     known = {"agent": "support", "capability": "refund", "pieces": (text[:9], text[9:]), "goes_on": True}
-    asked = Asked(
+    asked = WaitRequest(
         run="r-1",
         digest=letter * DIGEST_CHARS,
         question="May it?",

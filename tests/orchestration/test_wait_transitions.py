@@ -22,7 +22,7 @@ from aip.runtime.guard.correction import corrections
 from aip.runtime.guard.question import Question, decode_answers, encode_answers, input_needed
 from aip.runtime.guard.transitions import TRANSITIONS, Decision
 from aip.runtime.journal.records import Record
-from aip.runtime.waits import LOGIN_FIELD, Asked
+from aip.runtime.waits import LOGIN_FIELD, WaitRequest
 
 START_S, EXPIRES_S = 100.0, 60.0
 DIGEST, DOUBT = "a" * DIGEST_CHARS, "e-1"
@@ -38,7 +38,7 @@ SEAT = {
 def approval(**fields: Any) -> AIPError:
     call = {"agent": "clerk", "capability": "pay", "pieces": (json.dumps({"usd": 80}),), "call": "c"}
     call |= {"takes": {"properties": {"usd": {"type": "integer"}}}, "expires_s": EXPIRES_S, "excluded": ADA}
-    asked = Asked(
+    asked = WaitRequest(
         run="r-1",
         digest=DIGEST,
         question="May it?",

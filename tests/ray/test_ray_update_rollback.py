@@ -15,7 +15,7 @@ from test_ray_notifications import receiver  # noqa: F401
 from aip.actors.records.run_spec import Rollback, read_spec
 from aip.client import Platform
 from aip.errors import AgentFailed, AIPError, Denied, PlanInvalid
-from aip.runtime.state.update_trial import FAILURES_MIN
+from aip.runtime.state.update_verdict import FAILURES_MIN
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
 from scripted_server import Entry, Say, Status, scripted

@@ -11,7 +11,7 @@ import aip
 from aip.agent import manifest
 from aip.errors import ApprovalDenied, ApprovalNeeded, InvalidPayload, Sleeping, UsageError, to_record
 from aip.runtime.guard.approval import APPROVED, Grant, denial, label
-from aip.runtime.waits import Asked, approval_in
+from aip.runtime.waits import WaitRequest, approval_in
 from aip.testing import RUN, platform
 
 made: list[object] = []
@@ -51,12 +51,12 @@ async def p():
         yield running
 
 
-def granted(*grants: tuple[Asked, str]) -> dict:
+def granted(*grants: tuple[WaitRequest, str]) -> dict:
     value = label(Grant(one.digest, by) for one, by in grants)
     return {"idempotency_key": "work", "labels": ((APPROVED, value),)}
 
 
-async def needed(p, capability: str, fields: dict | None = None, **arguments) -> Asked:
+async def needed(p, capability: str, fields: dict | None = None, **arguments) -> WaitRequest:
     with pytest.raises(ApprovalNeeded) as raised:
         await p.call("shop/a", capability, fields=fields or granted(), **arguments)
     return approval_in(to_record(raised.value), RUN)

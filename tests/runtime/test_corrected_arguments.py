@@ -13,7 +13,7 @@ import aip
 from aip.errors import ApprovalDenied, InvalidPayload, UsageError
 from aip.runtime.guard import approval
 from aip.runtime.guard.correction import correct, corrections
-from aip.runtime.waits import Asked
+from aip.runtime.waits import WaitRequest
 from aip.testing import CREDENTIALS, ScriptedModel, platform, tool_call
 
 RULES = """
@@ -122,7 +122,7 @@ async def test_the_model_reads_which_of_its_calls_was_corrected(deciding):
     assert [one["content"] for one in model.requests[-1]["messages"][-2:]] == ["paid", f"paid\n{note}"]
 
 
-ASKED = Asked(
+ASKED = WaitRequest(
     run="",
     digest="d" * 40,
     question="",

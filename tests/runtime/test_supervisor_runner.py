@@ -11,7 +11,7 @@ import pytest
 
 from aip.errors import UsageError
 from aip.runtime.supervision import supervisor as supervision
-from aip.runtime.supervision.runner import Living, SupervisorRunner
+from aip.runtime.supervision.runner import RunningChild, SupervisorRunner
 from aip.runtime.supervision.supervisor import ChildSpec, ChildState, Restart, SupervisorSpec
 
 CHILDREN_MAX = 3
@@ -29,7 +29,7 @@ class Processes:
         return None
 
     async def start(self, child, generation, is_wanted):
-        return Living(asyncio.Event(), {"generation": generation})
+        return RunningChild(asyncio.Event(), {"generation": generation})
 
     async def watch(self, living):
         await living.handle.wait()

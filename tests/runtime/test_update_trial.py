@@ -24,7 +24,7 @@ from aip.errors import (
 from aip.models.errors import ModelFailed, QuotaExhausted, Rejected
 from aip.runtime.agent_error import agent_error
 from aip.runtime.envelope import Envelope, Kind
-from aip.runtime.state.update_trial import TYPES_MAX, OutcomeCounter, Outcomes, blame, fails
+from aip.runtime.state.update_verdict import TYPES_MAX, OutcomeCounter, Outcomes, blame, fails
 
 KIND = "payer@1"
 BUG = agent_error(KeyError("Ada Lovelace"), "")

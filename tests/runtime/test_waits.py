@@ -10,12 +10,12 @@ from aip.errors import (
     to_record,
 )
 from aip.runtime.guard.approval import denial, in_durable_work
-from aip.runtime.waits import Asked, approval_in, approval_needed, combined, each
+from aip.runtime.waits import WaitRequest, approval_in, approval_needed, combined, each
 
 
 def approval(digest: str) -> ApprovalNeeded:
     return approval_needed(
-        Asked(run="", digest=digest, question="May it?", approvers=("role:editor",)), digest
+        WaitRequest(run="", digest=digest, question="May it?", approvers=("role:editor",)), digest
     )
 
 

@@ -24,7 +24,7 @@ from aip.orchestration.rehearsals.recorded_turn import (
 from aip.runtime import codec, waits
 from aip.runtime.durable.blocked_io import FLAG
 from aip.runtime.durable.playback import NotReplayed, Player
-from aip.runtime.durable.recorder import ENDS_THE_ATTEMPT, Asked
+from aip.runtime.durable.recorder import ENDS_THE_ATTEMPT, StepRequest
 from aip.runtime.envelope import Kind
 from aip.runtime.guard import approval
 from aip.runtime.guard.arguments import with_defaults
@@ -71,7 +71,7 @@ class RehearsalPlayer(Player):
         self._schemas: dict[tuple[str, str], Any] = {}
 
     async def step(
-        self, asked: Asked, make: Callable[[str, str], Awaitable[bytes]], check: Callable[[], None]
+        self, asked: StepRequest, make: Callable[[str, str], Awaitable[bytes]], check: Callable[[], None]
     ) -> bytes:
         if (answer := await self._answer(asked, check)) is None:
             with self._live(asked):
@@ -86,7 +86,7 @@ class RehearsalPlayer(Player):
                 self._schemas |= {(server, name): spec.get("input") for name, spec in tools}
         return answer
 
-    def _with_programs(self, asked: Asked, lists: dict[str, Any]) -> dict[str, Any]:
+    def _with_programs(self, asked: StepRequest, lists: dict[str, Any]) -> dict[str, Any]:
         """Add the recorded tool lists of servers that run as local programs.
 
         Asking such a server for its tools would run its code.
@@ -107,7 +107,10 @@ class RehearsalPlayer(Player):
         return lists
 
     async def stream(
-        self, asked: Asked, make: Callable[[str, str], AsyncGenerator[bytes, None]], check: Callable[[], None]
+        self,
+        asked: StepRequest,
+        make: Callable[[str, str], AsyncGenerator[bytes, None]],
+        check: Callable[[], None],
     ) -> AsyncGenerator[bytes, None]:
         if (answer := await self._answer(asked, check)) is None:
             with self._live(asked):
@@ -121,7 +124,7 @@ class RehearsalPlayer(Player):
             yield part
 
     @contextmanager
-    def _live(self, asked: Asked) -> Iterator[None]:
+    def _live(self, asked: StepRequest) -> Iterator[None]:
         try:
             yield
         except AIPError as error:
@@ -130,7 +133,7 @@ class RehearsalPlayer(Player):
                 self.cut_off = error
             raise
 
-    async def _answer(self, asked: Asked, check: Callable[[], None]) -> bytes | None:
+    async def _answer(self, asked: StepRequest, check: Callable[[], None]) -> bytes | None:
         """Return the recorded result for the step `asked`, or None if the step must really be executed."""
         check()
         version, recorded = self._version, self._recorded
@@ -153,7 +156,7 @@ class RehearsalPlayer(Player):
         )
         return self._outcome(asked, next(left, None))
 
-    def _step(self, asked: Asked) -> bytes | None:
+    def _step(self, asked: StepRequest) -> bytes | None:
         is_question = asked.name.rpartition("/")[2].startswith("aip.question")
         if asked.is_exact and not is_question:
             return codec.encode(0)  # This ends a sleep at once.
@@ -164,7 +167,7 @@ class RehearsalPlayer(Player):
             self.course.calls.append(Call("step", "", asked.name.rpartition("-")[0], {}, is_on_record=False))
         return self._outcome(asked, match)
 
-    async def _call(self, asked: Asked) -> bytes | None:
+    async def _call(self, asked: StepRequest) -> bytes | None:
         call = Call(
             asked.kind, agent_name(asked.target), asked.capability, codec.as_json(codec.decode(asked.payload))
         )
@@ -230,7 +233,7 @@ class RehearsalPlayer(Player):
         best = min(candidates, key=lambda candidate: candidate[:3], default=None)
         return (best[3], best[0]) if best else (None, False)
 
-    async def _refusal(self, asked: Asked, terms: Terms) -> tuple[AIPError | None, CallRecall | None]:
+    async def _refusal(self, asked: StepRequest, terms: Terms) -> tuple[AIPError | None, CallRecall | None]:
         """Check a call against the version's rules and the capability's options, without asking an approver."""
         turn, policy, given = self.turn, self._version.policy, codec.decode(asked.payload)
         kind = (
@@ -267,7 +270,7 @@ class RehearsalPlayer(Player):
             ):
                 policy.rules.label(envelope)
             if needs:
-                request = waits.Asked(run="", digest="", question="", approvers=(), rule=needs[0][1])
+                request = waits.WaitRequest(run="", digest="", question="", approvers=(), rule=needs[0][1])
                 return refusal or waits.approval_needed(request, "a rule demands an approval"), recall
             if terms.approval:
                 approval.demand(terms.approval, envelope, arguments, turn.cell.services.holds)
@@ -275,7 +278,7 @@ class RehearsalPlayer(Player):
             return error, recall
         return refusal, recall
 
-    def _outcome(self, asked: Asked, step: Step | None) -> bytes:
+    def _outcome(self, asked: StepRequest, step: Step | None) -> bytes:
         result = None
         if step is not None and (ended := step.ended) is not None:
             self._used.add(step)

@@ -174,11 +174,31 @@ MODULES = {
     "aip.runtime.state.succession": "aip.runtime.state.version_routing",
     "aip.runtime.state.trial": "aip.runtime.state.canary",
     "aip.runtime.turns.reach": "aip.runtime.turns.reachability",
+    "aip.actors.guard.plan_books": "aip.actors.guard.plan_rules",
+    "aip.actors.root.leftovers": "aip.actors.root.cleanup",
+    "aip.client.deployment.own_agents": "aip.client.deployment.builtin_agents",
+    "aip.gateway.late_answer": "aip.gateway.event_stream",
+    "aip.gateway.opening": "aip.gateway.lifecycle",
+    "aip.messaging.moving": "aip.messaging.partition_moves",
+    "aip.runtime.durable.asked": "aip.runtime.durable.step_request",
+    "aip.runtime.guard.restore_note": "aip.runtime.guard.restore_record",
+    "aip.runtime.state.update_trial": "aip.runtime.state.update_verdict",
+    "aip.runtime.turns.held_code": "aip.runtime.turns.tool_functions",
+    "aip.runtime.turns.tries": "aip.runtime.turns.effect_attempts",
+    "aip.storage.at_rest.places": "aip.storage.at_rest.encrypted_files",
+    "aip.testing.trial": "aip.testing.replay_run",
     **{f"{old}.{name}": f"{new}.{name}" for (old, new), names in _MOVED.items() for name in names.split()},
 }
 # Maps each module that was split to the modules that hold its classes and functions. A renamed class or function is written
 # FORMER=CURRENT.
 SPLIT = {
+    "aip.actors.clients.broker": {"aip.actors.clients.broker": "Who=ChatCaller"},
+    "aip.client.chat_client": {"aip.client.chat_client": "How=ChatSendOptions"},
+    "aip.memory.search": {"aip.memory.search": "Asked=ParsedQuery"},
+    "aip.runtime.durable.step_request": {"aip.runtime.durable.step_request": "Asked=StepRequest"},
+    "aip.runtime.guard.approval": {"aip.runtime.waits": "Asked=WaitRequest"},
+    "aip.runtime.supervision.runner": {"aip.runtime.supervision.runner": "Living=RunningChild"},
+    "aip.runtime.waits": {"aip.runtime.waits": "Asked=WaitRequest"},
     "aip.actors.bank": {"aip.actors.bank.process": "Bank"},
     "aip.actors.broker": {"aip.actors.broker.process": "Broker ProjectMessages"},
     "aip.actors.broker.chat": {"aip.actors.broker.live_turns": "LiveTurns"},
@@ -247,7 +267,10 @@ SPLIT = {
     "aip.orchestration.rehearsals": {
         "aip.orchestration.rehearsals.reporting": "DEFAULT_MAXIMA FALSE_ALARM GROWTHS KINDS NOISY_SHARE_MAX growth"
     },
-    "aip.runtime.durable.recorder": {"aip.runtime.durable.entry_writer": "WORK_BYTES_MAX"},
+    "aip.runtime.durable.recorder": {
+        "aip.runtime.durable.entry_writer": "WORK_BYTES_MAX",
+        "aip.runtime.durable.step_request": "Asked=StepRequest",
+    },
     "aip.runtime.journal": {
         "aip.runtime.journal.log": "COPY_TRIES_MAX Chain DiskFull FAST_SYNC_S FIRST Form Found GroupCommit INDEX_MAX "
         "Journal JournalFailed JournalHeld Position RECORD_HEAD_BYTES Record "

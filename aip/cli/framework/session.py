@@ -204,7 +204,7 @@ class Session:
         """Reopen the gateway that was open when the platform last ran. A failure is only printed as a warning."""
         if not stores.GATEWAY.at(self.home).exists():
             return
-        from ...gateway.opening import reopen_gateway
+        from ...gateway.lifecycle import reopen_gateway
 
         try:
             if url := reopen_gateway(self.home):

@@ -81,9 +81,9 @@ def unpublish(platform: Platform, name: str) -> PublishedRow:
     return _shown(records[-1].manifest)
 
 
-def _retract(platform: Platform, one: TypeRecord) -> None:
-    platform.get(platform.registry.retract(name=one.name))
-    template = one.manifest["published"]["template"]
+def _retract(platform: Platform, published: TypeRecord) -> None:
+    platform.get(platform.registry.retract(name=published.name))
+    template = published.manifest["published"]["template"]
     shutil.rmtree(folder(templates(platform.home), template), ignore_errors=True)
 
 

@@ -1,7 +1,7 @@
 """A plan's own rules, which apply in addition to the operator's policy (docs/guides/rules.md).
 
 `client/deployment/plan_rules.py` stores them as `PlanRules` in the run's specification. The run's messages refer to them by the
-label `PLAN_RULES`, and each guard combines them with the policy in a `BookWithPlan` (`actors/guard/plan_books.py`).
+label `PLAN_RULES`, and each guard combines them with the policy in a `BookWithPlan` (`actors/guard/plan_rules.py`).
 
 A plan's rules only tighten the policy:
 

@@ -13,5 +13,5 @@
 
 A restored data directory is in the state that `kill -9` of all processes would have left at the instant of the backup. So a
 restore needs no knowledge of journals or their order: the next start recovers as after any crash, and holds the unfinished work
-(`aip/runtime/guard/restore_note.py`).
+(`aip/runtime/guard/restore_record.py`).
 """

@@ -38,7 +38,7 @@ from ...governance.audit.signed_note import Verifier
 from ...governance.audit.signed_note import verify as verify_note
 from ...governance.audit_export.export import proof_path
 from ...governance.audit_export.verify_export import verify_export
-from ...runtime.guard.restore_note import Action, Restore
+from ...runtime.guard.restore_record import Action, Restore
 from ...storage.settings import Home
 
 # The final states of a message. In any other state it is unfinished, or needs a person's decision.

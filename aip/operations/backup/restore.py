@@ -38,7 +38,7 @@ from ...errors import AIPError, FromLater, NotFound, UsageError
 from ...governance.audit.log_writer import LogWriter
 from ...governance.audit.segments import entries, is_log, last_index, log_path
 from ...governance.session_labels import SessionLabels
-from ...runtime.guard.restore_note import Restore, last_restore, record_path
+from ...runtime.guard.restore_record import Restore, last_restore, record_path
 from ...runtime.journal.later_versions import refuse_later_home
 from ...runtime.journal.log import DiskFull
 from ...storage import stores

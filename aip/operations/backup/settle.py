@@ -36,7 +36,7 @@ from ...governance.kill.operations import fence_of, raise_order
 from ...governance.projects import ProjectStore
 from ...orchestration.platform_ledger import pseudonym
 from ...orchestration.run_lifecycle import ENDED
-from ...runtime.guard.restore_note import ACTIONS, last_restore
+from ...runtime.guard.restore_record import ACTIONS, last_restore
 from ...runtime.waits import RESTORED
 from ...storage.settings import Home
 from .newer_log import NewerLog, Verdict, verified_entries

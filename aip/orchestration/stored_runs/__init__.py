@@ -168,7 +168,7 @@ def with_warnings(home: Home, view: RunView) -> RunView:
     """
     if view.get("finished_at_s") is not None or not stores.RESTORED.at(home).exists():
         return view
-    from ...runtime.guard.restore_note import last_restore
+    from ...runtime.guard.restore_record import last_restore
 
     restore = last_restore(home)
     if restore.holds_run(view):

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping
 
 from .. import codec
 from ..transcripts.transcript import ACTS, Step, StepsDiverged
-from .asked import LIKE, READ_IN_STEPS, Asked, difference, lines_of
 from .replay import Records
 from .sequencer import Lane, RecordedTurn, Slot
+from .step_request import LIKE, READ_IN_STEPS, StepRequest, difference, lines_of
 
 _log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
 
@@ -19,7 +19,7 @@ class Divergence:
         self._turn, self._id, self._records = turn, id, records
         self.text = ""  # Describes the first point at which the attempt diverged from the records.
 
-    def admit(self, slot: Slot, asked: Asked) -> None:
+    def admit(self, slot: Slot, asked: StepRequest) -> None:
         """Raise `StepsDiverged` if executing this step might repeat a recorded side effect."""
         records = slot.lane.records
         if slot.record is None:
@@ -57,7 +57,7 @@ class Divergence:
                 asked.diverged = error.message
             level = level.lane.parent
 
-    def _check_input(self, records: Records, recorded: Step, asked: Asked) -> None:
+    def _check_input(self, records: Records, recorded: Step, asked: StepRequest) -> None:
         """Raise `StepsDiverged` for an agent framework's run whose input, in `asked`, differs from the `recorded` input.
 
         Under `aip/v1` raise only if the last two input messages are equal.
@@ -72,7 +72,7 @@ class Divergence:
                 work=self._id,
             )
 
-    def error(self, step: Step, asked: Asked) -> StepsDiverged:
+    def error(self, step: Step, asked: StepRequest) -> StepsDiverged:
         """Return a `StepsDiverged` that names the attempt's first divergence, since later ones follow from it."""
         here = difference(step, asked)
         text = f"{self.text}, and would make {here}"

@@ -10,8 +10,8 @@ import msgspec
 
 from ...errors import Cancelled, InvalidPayload
 from ..transcripts.transcript import EMBED, Entry, Request, State, Steps, TooManySteps, encode_entry
-from .asked import Asked
 from .sequencer import Lane, Slot
+from .step_request import StepRequest
 
 # The size limit of one entry. It exceeds the message size limit, since a whole stream is stored as one entry.
 STEP_BYTES_MAX = 10 * 2**20
@@ -71,7 +71,7 @@ class EntryWriter:
             self.write_in(parent.lane, parent.begun)
             parent.is_written = True
 
-    def write_begun(self, slot: Slot, asked: Asked, is_answered: bool = False) -> asyncio.Future[None]:
+    def write_begun(self, slot: Slot, asked: StepRequest, is_answered: bool = False) -> asyncio.Future[None]:
         begun = slot.begun
         assert begun is not None
         self.write_parents(slot.lane)

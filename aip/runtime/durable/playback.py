@@ -23,7 +23,7 @@ from ..terms import METHOD_CALL
 from ..transcripts.transcript import EMBED
 from ..transcripts.typed_values import TYPED
 from .blocked_io import watching
-from .recorder import Asked
+from .recorder import StepRequest
 
 VERSION = 1
 SHOWN_CHARS_MAX = 300
@@ -68,7 +68,7 @@ class Player:
     takes_messages = False
 
     def __init__(
-        self, steps: list[Mapping[str, Any]], is_live: Callable[[Asked], bool], is_older: bool = False
+        self, steps: list[Mapping[str, Any]], is_live: Callable[[StepRequest], bool], is_older: bool = False
     ) -> None:
         self.is_older = is_older  # True if the transcript's release did not record frameworks' inner steps.
         self.ran_methods_in_place = not any(METHOD_CALL in (step.get("key") or "") for step in steps)
@@ -95,19 +95,19 @@ class Player:
     async def drain(self) -> None:
         """Do nothing, since a playback has no running effects to finish."""
 
-    async def timer(self, asked: Asked, delay_s: float, sleeping: AIPError | None = None) -> None:
+    async def timer(self, asked: StepRequest, delay_s: float, sleeping: AIPError | None = None) -> None:
         """Skip `ctx.sleep`. Refuse asyncio timers, so that a sandbox runs them on its own event loop."""
         if not asked.name.startswith("wake"):
             raise NotReplayed("asyncio timers cannot be played back from a transcript")
 
-    async def prepare(self, asked: Asked, work: Callable[[], Awaitable[str]]) -> str:
+    async def prepare(self, asked: StepRequest, work: Callable[[], Awaitable[str]]) -> str:
         return await work()
 
-    async def abort(self, asked: Asked, error: AIPError) -> NoReturn:
+    async def abort(self, asked: StepRequest, error: AIPError) -> NoReturn:
         raise error
 
     async def step(
-        self, asked: Asked, make: Callable[[str, str], Awaitable[bytes]], check: Callable[[], None]
+        self, asked: StepRequest, make: Callable[[str, str], Awaitable[bytes]], check: Callable[[], None]
     ) -> bytes:
         record, is_live = self._take(asked)
         if is_live or record is None:
@@ -126,7 +126,10 @@ class Player:
         return codec.encode(0 if is_sleep else _outcome(record))
 
     async def stream(
-        self, asked: Asked, make: Callable[[str, str], AsyncGenerator[bytes, None]], check: Callable[[], None]
+        self,
+        asked: StepRequest,
+        make: Callable[[str, str], AsyncGenerator[bytes, None]],
+        check: Callable[[], None],
     ) -> AsyncGenerator[bytes, None]:
         record, is_live = self._take(asked)
         if is_live or record is None:
@@ -141,7 +144,7 @@ class Player:
         for chunk in parts:
             yield codec.encode(chunk)
 
-    def _take(self, asked: Asked) -> tuple[Mapping[str, Any] | None, bool]:
+    def _take(self, asked: StepRequest) -> tuple[Mapping[str, Any] | None, bool]:
         """Return the record that matches a step, and whether the step must be executed instead of replayed."""
         if asked.runs_framework:
             return None, True
@@ -169,7 +172,7 @@ class Player:
         return record, False
 
 
-def _is_alike(step: Mapping[str, Any], asked: Asked) -> bool:
+def _is_alike(step: Mapping[str, Any], asked: StepRequest) -> bool:
     if step["kind"] != asked.kind:
         return False
     if asked.kind == "step":

@@ -82,10 +82,6 @@ from ..transcripts.transcript import StepsDiverged as StepsDiverged
 from ..transcripts.transcript import TooManySteps as TooManySteps
 from ..waits import WAITS as WAITS
 from ..waits import approval_in
-from .asked import MODEL_CAPABILITIES as MODEL_CAPABILITIES
-from .asked import NODE, identity_of
-from .asked import Asked as Asked
-from .asked import kind_of as kind_of
 from .attempt_trace import AttemptTrace
 from .call_groups import CallGroups
 from .divergence import Divergence
@@ -96,6 +92,10 @@ from .event_claims import EventClaims, EventWait, Release
 from .keyless import KeylessKeys, equal_effect
 from .replay import Event, forgettable, lanes_of, state_records
 from .sequencer import Lane, RecordedTurn, Sequencer, Slot
+from .step_request import MODEL_CAPABILITIES as MODEL_CAPABILITIES
+from .step_request import NODE, identity_of
+from .step_request import StepRequest as StepRequest
+from .step_request import kind_of as kind_of
 from .stream_parts import Parts, decode_parts
 from .turn_keys import Code, StepKeys, Unsettled
 from .unrecorded_calls import UnrecordedCalls
@@ -156,7 +156,7 @@ class Recorder:
         self._groups = CallGroups()
         self._event_claims = EventClaims(release_events)
         # The steps that are waiting for an outside event, each with its request and its asyncio task.
-        self._event_waits: dict[Slot, tuple[Asked, asyncio.Task[Any] | None]] = {}
+        self._event_waits: dict[Slot, tuple[StepRequest, asyncio.Task[Any] | None]] = {}
         self._sequencer = Sequencer(turn)
         self._catching_up = asyncio.Lock()
         self._is_effect = False
@@ -396,7 +396,7 @@ class Recorder:
 
     async def step(
         self,
-        asked: Asked,
+        asked: StepRequest,
         make: Callable[[str, str], Awaitable[bytes]],
         check: Callable[[], None],
     ) -> bytes:
@@ -478,7 +478,7 @@ class Recorder:
 
     async def stream(
         self,
-        asked: Asked,
+        asked: StepRequest,
         make: Callable[[str, str], AsyncGenerator[bytes, None]],
         check: Callable[[], None],
     ) -> AsyncGenerator[bytes, None]:
@@ -517,7 +517,7 @@ class Recorder:
             if ended.error is not None:
                 raise from_record(ended.error)
 
-    async def timer(self, asked: Asked, delay_s: float, sleeping: Sleeping | None = None) -> None:
+    async def timer(self, asked: StepRequest, delay_s: float, sleeping: Sleeping | None = None) -> None:
         """Wait `delay_s` seconds for the timer `asked`, whose name starts with `sleep`, `timeout` or `wake`.
 
         If the error `sleeping` is given, the attempt may be suspended with that error meanwhile.
@@ -572,7 +572,7 @@ class Recorder:
                 slot.given = place
                 lane.events.append(Event(slot.asked, place=place, is_setback=slot.timer == "timeout"))
 
-    async def prepare(self, asked: Asked, work: Callable[[], Awaitable[str]]) -> str:
+    async def prepare(self, asked: StepRequest, work: Callable[[], Awaitable[str]]) -> str:
         """Resolve a step's recipient. No outcome is delivered meanwhile, so the lookup's duration cannot change the order."""
         with self._slot(asked) as slot:
             try:
@@ -580,13 +580,13 @@ class Recorder:
             except AIPError as error:
                 await self._park(slot, error)
 
-    async def abort(self, asked: Asked, error: AIPError) -> NoReturn:
+    async def abort(self, asked: StepRequest, error: AIPError) -> NoReturn:
         """End the attempt with `error`, at the step `asked`."""
         with self._slot(asked) as slot:
             await self._park(slot, error)
 
     @contextlib.contextmanager
-    def _slot(self, asked: Asked) -> Iterator[Slot]:
+    def _slot(self, asked: StepRequest) -> Iterator[Slot]:
         if not self._has_succeeded and (self._writer.is_closed or self._turn.stopped is not None):
             # Code in a sandbox must be sent an error as its reply. Local code gets `CancelledError`, which retry loops do not
             # catch.
@@ -629,7 +629,7 @@ class Recorder:
         code = self._turn.keys.code
         return code is not None and code.is_remote
 
-    def _lane(self, asked: Asked) -> Lane:
+    def _lane(self, asked: StepRequest) -> Lane:
         parent = self._parents.get(asked.origin.parent)
         if parent is None or parent.begun is None:
             parent, name = None, "" if asked.scope.single else asked.scope.name and f"/{asked.scope.name}"
@@ -651,7 +651,7 @@ class Recorder:
         return self._lanes[name]
 
     async def _begin(
-        self, slot: Slot, asked: Asked, check: Callable[[], None]
+        self, slot: Slot, asked: StepRequest, check: Callable[[], None]
     ) -> tuple[StepBegun, StepEnded | None]:
         """Wait until a step may start. Return its `StepBegun` entry, and its recorded outcome if it is replayed."""
         sequencer, lane = self._sequencer, slot.lane
@@ -712,7 +712,7 @@ class Recorder:
             # Ask the sequencer again whether the step may start, since the attempt may have begun to end during the wait.
             await self._sequencer.hold(slot)
 
-    async def _unless_cancelled(self, slot: Slot, asked: Asked) -> None:
+    async def _unless_cancelled(self, slot: Slot, asked: StepRequest) -> None:
         """If the work is being cancelled, block this step, unless the replay needs it to reach the interrupted wait."""
         record = slot.record
         if not self._sequencer.is_cancelling or (record and record.inner and asked.kind != "effect"):
@@ -722,7 +722,7 @@ class Recorder:
         else:
             await self._sequencer.doom(slot, is_harmless=asked.kind not in ACTS)
 
-    def _renew(self, slot: Slot, asked: Asked) -> None:
+    def _renew(self, slot: Slot, asked: StepRequest) -> None:
         """Raise `Sleeping` between two steps of an agent's model-and-tool loop if the attempt's time is nearly up.
 
         The loop continues in a new attempt. Otherwise the time limit could interrupt a tool, and the attempt would count as
@@ -738,7 +738,7 @@ class Recorder:
                 f"{turn.agent} is nearly out of time, and continues in a new attempt", until_s=self._clock()
             )
 
-    def _adopt(self, slot: Slot, asked: Asked, found: Step) -> None:
+    def _adopt(self, slot: Slot, asked: StepRequest, found: Step) -> None:
         slot.begun, slot.is_written = found.begun, True
         if slot.asked.family.startswith(f"step {NODE}"):
             self._first_runs.setdefault(_node(slot), found.begun.number)
@@ -748,7 +748,7 @@ class Recorder:
         if asked.kind in ACTS or found.may_have_acted:
             _note_act(slot)
 
-    async def _replay(self, slot: Slot, asked: Asked, found: Step, ended: StepEnded) -> None:
+    async def _replay(self, slot: Slot, asked: StepRequest, found: Step, ended: StepEnded) -> None:
         lane = slot.lane
         if asked.kind == "model" and asked.capability != EMBED:
             if found.begun.digest != slot.asked.digest:
@@ -766,7 +766,7 @@ class Recorder:
         if is_new:
             await self._sequencer.deliver(slot, None)
 
-    async def _outcome(self, slot: Slot, asked: Asked, ended: StepEnded) -> bytes:
+    async def _outcome(self, slot: Slot, asked: StepRequest, ended: StepEnded) -> bytes:
         if ended.error is None:
             return ended.result or b"\xc0"
         error = from_record(ended.error)
@@ -780,7 +780,7 @@ class Recorder:
             raise error from raised
         raise raised
 
-    def _numbered(self, slot: Slot, asked: Asked) -> StepBegun:
+    def _numbered(self, slot: Slot, asked: StepRequest) -> StepBegun:
         """Give a step its number, its recipient and its idempotency key."""
         before = slot.begun
         if before is None:
@@ -830,7 +830,7 @@ class Recorder:
     async def _end(
         self,
         slot: Slot,
-        asked: Asked,
+        asked: StepRequest,
         result: bytes | None = None,
         *,
         error: Exception | None = None,
@@ -895,7 +895,7 @@ class Recorder:
         is_keyless = slot.asked.kind == "effect" and slot.asked.origin.is_numbered and slot.has_code
         return self._keys.unsettled[slot.lane.name, slot.asked.family] if is_keyless else None
 
-    async def _cancelled(self, slot: Slot, asked: Asked, after_s: float) -> None:
+    async def _cancelled(self, slot: Slot, asked: StepRequest, after_s: float) -> None:
         """Record that the code cancelled a step, and wait until it is the code's turn to see the cancellation."""
         if self._writer.is_closed or self._turn.stopped is not None or self._turn.cell.tasks.ended:
             outer = slot.lane.parent

@@ -535,9 +535,9 @@ def _answers(act: Identity, failed: Identity) -> bool:
     return any(path in paths and born >= failed.origin.serial for path, born in _ancestry(act.origin))
 
 
-def is_related(one: Path, other: Path) -> bool:
+def is_related(path: Path, other: Path) -> bool:
     """Return whether two paths name the same branch, or one branch descends from the other."""
-    return one[: len(other)] == other[: len(one)]
+    return path[: len(other)] == other[: len(path)]
 
 
 def prefixes(path: Path) -> Iterator[Path]:

@@ -22,8 +22,8 @@ from ...errors import ApprovalNeeded, UsageError
 from .. import codec
 from ..transcripts.transcript import ACTS, Step, StepBegun, Transcript
 from ..waits import records
-from .asked import BY_HAND, CALLBACK, HANDED, Asked, Repeat
 from .sequencer import Lane
+from .step_request import BY_HAND, CALLBACK, HANDED, Repeat, StepRequest
 
 # The maximum number of groups of consecutive equal tools in a step's name. Beyond it, each tool is listed only once.
 ORDERED_MAX = 16
@@ -60,7 +60,7 @@ class UnrecordedCalls:
         # For each lane, a tool that its code executed outside of any step.
         self._by_hand: dict[Lane, str] = {}
 
-    def repeat(self, asked: Asked, record: Step | None) -> Repeat | None:
+    def repeat(self, asked: StepRequest, record: Step | None) -> Repeat | None:
         """Return the tool calls without a recorded outcome that would run again if the code continued past `asked`, or None."""
         if record is None:
             return None
@@ -73,7 +73,7 @@ class UnrecordedCalls:
         key = f"{tools[0]}:{record.begun.key}"
         return Repeat(tuple(tools), key, has_happened, key in self._asked_about)
 
-    def note(self, lane: Lane, asked: Asked) -> None:
+    def note(self, lane: Lane, asked: StepRequest) -> None:
         """Track whether the code runs a tool outside of any recorded step, which makes a later wait for approval unsafe."""
         if (tool := _marked(asked.name, BY_HAND)) and lane in self._after_tool:
             self._by_hand.setdefault(lane, tool)
@@ -82,7 +82,7 @@ class UnrecordedCalls:
         elif not _marked(asked.name, HANDED):
             self._after_tool.discard(lane)
 
-    def cannot_wait(self, asked: Asked, error: Exception) -> UsageError | None:
+    def cannot_wait(self, asked: StepRequest, error: Exception) -> UsageError | None:
         """Return a `UsageError` if waiting for a tool's approval would make the next attempt repeat an unrecorded call."""
         if not isinstance(error, ApprovalNeeded) or not asked.is_of_framework:
             return None
@@ -96,7 +96,7 @@ class UnrecordedCalls:
         return None
 
 
-def _is_tool(asked: Asked) -> bool:
+def _is_tool(asked: StepRequest) -> bool:
     return asked.kind == "call" and asked.has_code
 
 

@@ -1,4 +1,4 @@
-"""Requests and verifies a person's approval of one message. The request is an `Asked`, and the decision returns as `Grants`.
+"""Requests and verifies a person's approval of one message. The request is an `WaitRequest`, and the decision returns as `Grants`.
 
 1. A guard refuses the message with `approval_needed(asked)`, an error that carries the question and its approvers.
 2. The run reads the request with `approval_in`, waits for the decision, and resends the message with the approver's grants.
@@ -14,7 +14,7 @@ counts as its parent.
 A capability with an `Approval` of its own is refused in the same way, by the cell that hosts it, after the guard has admitted the
 message (`demand`). Its digest also covers the approvers, and the idempotency key that an agent gave the call.
 
-Durable work continues after a denial (`Asked.goes_on`). Its message is sent again with a `denial` in `Envelope.answers`, under
+Durable work continues after a denial (`WaitRequest.goes_on`). Its message is sent again with a `denial` in `Envelope.answers`, under
 the digest, and the step that needed approval fails with `ApprovalDenied`. Any caller can write that field, so any caller can
 deny a request, but cannot approve it.
 """
@@ -32,7 +32,7 @@ from ...base.ids import name_in_plan, name_of, plain_type
 from ...errors import AIPError, ApprovalDenied, ApprovalNeeded, InvalidPayload
 from .. import codec
 from ..envelope import OWN, Envelope
-from ..waits import Asked, approval_in, approval_needed, combined, each
+from ..waits import WaitRequest, approval_in, approval_needed, combined, each
 
 if TYPE_CHECKING:
     from ..terms import Approval
@@ -42,10 +42,12 @@ APPROVED = "approved"
 CORRECTED = "corrected:"  # The prefix of `by` in a grant that carries a correction (`correction.py`).
 TOTAL = "total:"  # The prefix of `by` in a grant that carries an approved total (`totals.py`).
 DIGEST_CHARS = 40  # 160 bits in hex. Kept short because an attempt may carry dozens.
-# The key under which a denial stores the denied call's digest (`Asked.ruled_call`).
+# The key under which a denial stores the denied call's digest (`WaitRequest.ruled_call`).
 DENIED_CALL = "denied_call"
 QUESTION_CHARS_MAX = 2_000  # The length limit of the question that an approver reads.
-SHOWN_CHARS_MAX = 1_200  # How much of the arguments a question shows. `Asked.arguments` has all of them.
+SHOWN_CHARS_MAX = (
+    1_200  # How much of the arguments a question shows. `WaitRequest.arguments` has all of them.
+)
 ARGUMENTS_CHARS_MAX = 128 * 2**10  # The size limit for the arguments of a call that needs approval.
 PIECE_CHARS = 4_000  # Arguments are split into pieces of this size, because errors truncate longer texts.
 COMMENT_CHARS_MAX = 500
@@ -177,7 +179,7 @@ def demand(
     note: str = "",
     show: Callable[[], Any] | None = None,
     repeat: str = "",
-    complete: Callable[[Asked], Asked] | None = None,
+    complete: Callable[[WaitRequest], WaitRequest] | None = None,
 ) -> str:
     """Return the digest under which this call is approved, or "" if it needs no approval. Otherwise raise `ApprovalNeeded`.
 
@@ -214,7 +216,7 @@ def demand(
     # The question puts `note` before the arguments, so that long arguments cannot push it off the approver's screen.
     cut = f"{len(text)} characters, of which these are the first: " if len(text) > SHOWN_CHARS_MAX else ""
     question = f"{approval.question[:400] or 'May this be done?'}{note} {agent}.{capability} with {cut}"
-    needed = Asked(
+    needed = WaitRequest(
         run=envelope.run,
         digest=mark,
         question=(question + text[:SHOWN_CHARS_MAX])[:QUESTION_CHARS_MAX],

@@ -24,7 +24,7 @@ import msgspec
 
 from ...errors import AIPError, InvalidPayload, UsageError
 from .. import codec
-from ..waits import Asked
+from ..waits import WaitRequest
 from .approval import COMMENT_CHARS_MAX, CORRECTED, DIGEST_CHARS, Grant, Grants
 
 CHANGES_BYTES_MAX = 16 * 2**10  # The size limit of a correction, which every message of the work carries.
@@ -34,7 +34,7 @@ STAYS_OPEN = "the approval is still open: correct it differently, approve it or 
 class Correction(msgspec.Struct, frozen=True):
     """An approver's changes to a call's arguments. Only the changes are stored as JSON, so other arguments keep their types."""
 
-    digest: str  # This field and the next five are copied from the approval request (`Asked`).
+    digest: str  # This field and the next five are copied from the approval request (`WaitRequest`).
     call: str
     key: str
     capability: str
@@ -83,7 +83,9 @@ class Correction(msgspec.Struct, frozen=True):
         return f"{words} ({self.comment})" if self.comment else words
 
 
-def correct(asked: Asked | None, arguments: Any, approves: bool, by: str, comment: str) -> Correction | None:
+def correct(
+    asked: WaitRequest | None, arguments: Any, approves: bool, by: str, comment: str
+) -> Correction | None:
     """Return the correction by which the approver `by` changes the arguments of the pending call `asked` to `arguments`.
 
     Return None if `arguments` is None or unchanged. Raise `UsageError` or `InvalidPayload` if the correction is invalid.

@@ -1,6 +1,6 @@
 """Tracks the running totals that policy rules keep, such as money spent per day, while a call waits for approval.
 
-    on request         `Asked.totals` has each total, including the call's amount
+    on request         `WaitRequest.totals` has each total, including the call's amount
     in a list          the row shows the current totals, and the pending calls that would add to them (`aip/client/approvals.py`)
     on approval        the grants record the totals that the approver saw: from the decision, or else from the request
     on the retry       the call needs a new approval if a total has grown beyond its approved value (`turns/review.py`)
@@ -18,7 +18,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 from ...errors import UsageError
-from ..waits import Asked, RuleTotal
+from ..waits import RuleTotal, WaitRequest
 from .approval import TOTAL, Grant, Grants
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ def seen_totals(totals: Any) -> dict[str, int]:
     )
 
 
-def grown(asked: Asked, seen: Mapping[str, int]) -> dict[str, int]:
+def grown(asked: WaitRequest, seen: Mapping[str, int]) -> dict[str, int]:
     """Return {rule: approved running total}: the higher of the total in the request `asked` and the one in `seen`.
 
     `seen` has the totals that the approver saw. A total is omitted if it caps the approval (`is_binding`) and did not grow.
@@ -71,7 +71,7 @@ def grown(asked: Asked, seen: Mapping[str, int]) -> dict[str, int]:
     }
 
 
-def total_grants(asked: Asked, seen: Mapping[str, int]) -> list[Grant]:
+def total_grants(asked: WaitRequest, seen: Mapping[str, int]) -> list[Grant]:
     """Return one `Grant` (a stored permission) for each running total of a policy rule that the approval covers.
 
     A grant stores the total minus the call's own amount, since the approver may correct that amount.
@@ -96,7 +96,7 @@ def approved_total(grants: Grants, digests: Iterable[str], counted: RuleTotal) -
     return None
 
 
-def total_rows(asked: Asked) -> list[TotalRow]:
+def total_rows(asked: WaitRequest) -> list[TotalRow]:
     return [
         {
             "rule": counted.rule,

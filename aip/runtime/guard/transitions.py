@@ -30,7 +30,7 @@ from typing import Any
 
 from ...base.ids import council_of
 from ...errors import Denied, UsageError
-from ..waits import Asked, not_a_decision
+from ..waits import WaitRequest, not_a_decision
 from .approval import Grant, denial
 from .approvers import PENDING_HINT, approving_role, check_not_excluded
 from .correction import Correction, correct, not_correctable
@@ -127,7 +127,7 @@ class Sequel:
 
 
 def decide(
-    id: str, asked: Asked, decision: Decision, due_at_s: float | None, now_s: float, **details: str
+    id: str, asked: WaitRequest, decision: Decision, due_at_s: float | None, now_s: float, **details: str
 ) -> Ending:
     """Validate a decision on an open wait, and return its `Ending`. `details` are added to the error for a non-approver.
 
@@ -144,7 +144,7 @@ def decide(
     )
 
 
-def follows(asked: Asked, ending: Ending) -> Sequel:
+def follows(asked: WaitRequest, ending: Ending) -> Sequel:
     """Return how the waiting work continues after this ending."""
     match TRANSITIONS[asked.kind][ending.verdict]:
         case Next.GRANTED:
@@ -214,7 +214,7 @@ def not_open(id: str, why: str) -> UsageError:
     return UsageError(f"{id[:120]} is not waiting for a decision; {why}", hint=PENDING_HINT)
 
 
-def _role(id: str, asked: Asked, decision: Decision, details: Mapping[str, str]) -> str:
+def _role(id: str, asked: WaitRequest, decision: Decision, details: Mapping[str, str]) -> str:
     check_not_excluded(asked.excluded, decision.by)
     if council := council_of(asked.approvers):
         if decision.council == council:

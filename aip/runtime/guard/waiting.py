@@ -34,7 +34,7 @@ from ...base.ids import name_in_plan, plain_type
 from ...base.principals import is_same
 from ...errors import ErrorRecord, InputNeeded, UsageError, WorkRestored, from_record
 from ..failure_selection import failure_id
-from ..waits import RESTORED, Asked, approval_in, doubt_in, event_in, records
+from ..waits import RESTORED, WaitRequest, approval_in, doubt_in, event_in, records
 from .question import LOGIN_FIELD, questions_in
 from .totals import total_rows
 from .transitions import TRANSITIONS
@@ -150,13 +150,15 @@ def page(query: WaitQuery, rows: Iterable[ApprovalRow], *pages: WaitPage) -> Wai
 # From errors ------------------------------------------------------------------------------------------------------------
 
 
-def asked_in(error: ErrorRecord, run: str | None = None) -> Iterator[Asked]:
+def asked_in(error: ErrorRecord, run: str | None = None) -> Iterator[WaitRequest]:
     """Yield each wait that an attempt's error contains. If `run` is given, approvals for other runs are omitted."""
     for record in records(error):
         if doubt := doubt_in(record):
-            yield Asked(run=run or "", digest=doubt, question=record.message, approvers=(), goes_on=True)
+            yield WaitRequest(
+                run=run or "", digest=doubt, question=record.message, approvers=(), goes_on=True
+            )
         elif event := event_in(record):
-            yield Asked(
+            yield WaitRequest(
                 run=run or "",
                 digest=event.id,
                 question=record.message,
@@ -167,16 +169,16 @@ def asked_in(error: ErrorRecord, run: str | None = None) -> Iterator[Asked]:
         elif approval := approval_in(record, run):
             yield approval
         elif record.code == WorkRestored.code and run is None:
-            yield Asked(run="", digest=RESTORED, question=record.message, approvers=OPERATORS)
+            yield WaitRequest(run="", digest=RESTORED, question=record.message, approvers=OPERATORS)
         elif record.code == InputNeeded.code:
             for question in questions_in(from_record(record)):
                 schema = question.schema if question.kind == "question" else {}
-                yield Asked(
+                yield WaitRequest(
                     run=run or "", digest=question.id, question=question.text, approvers=(), schema=schema
                 )
 
 
-def shown(asked: Asked) -> dict[str, Any]:
+def shown(asked: WaitRequest) -> dict[str, Any]:
     """Return the non-empty fields of `asked` that a list of waits shows, such as its call and its rule."""
     try:
         arguments = asked.arguments

@@ -13,8 +13,8 @@ from typing import Any
 from ...errors import InvalidPayload
 from ..durable.guesses import DECLARE_FIELD, callers_line, note_guess
 from ..turns import context_data
-from ..turns.held_code import parts_with_code
 from ..turns.object_forms import is_authors, value_of
+from ..turns.tool_functions import parts_with_code
 
 SEARCHED_MAX = 1_000  # The maximum number of parts of a tool to search for the author's function.
 

@@ -11,8 +11,8 @@ from collections import deque
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
-from ..turns.held_code import parts_with_code, role_of
 from ..turns.object_forms import is_authors
+from ..turns.tool_functions import parts_with_code, role_of
 
 
 class GlobalsOf(NamedTuple):

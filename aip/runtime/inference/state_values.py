@@ -257,11 +257,11 @@ def fill(node: Any, source: Any) -> None:
     (parts.update if isinstance(parts, dict | set) else parts.extend)(new)
 
 
-def is_same(one: Any, other: Any) -> bool:
+def is_same(value: Any, other: Any) -> bool:
     with contextlib.suppress(TypeError, ValueError):  # Arrays have no truth value.
-        if one is other or one == other:
+        if value is other or value == other:
             return True
-    return Snapshot.of(one).equals(Snapshot.of(other))
+    return Snapshot.of(value).equals(Snapshot.of(other))
 
 
 def changed(live: Any, old: Any, new: Any, merge: Merge, key: object = None) -> Any:

@@ -19,7 +19,7 @@ from ...base.system.ownership import owned
 from ...base.system.private_file import cut_file, sync_folder, try_lock
 from ...errors import AIPError
 from ...storage.at_rest import sealed_home_of
-from ...storage.at_rest.places import JOURNALS
+from ...storage.at_rest.encrypted_files import JOURNALS
 from ...storage.settings import Home
 from . import encryption as sealed_journal
 from .encryption import SealedFile

@@ -18,7 +18,7 @@ from pathlib import Path
 from zlib import crc32
 
 from ...storage.at_rest import cipher_at, opener_at
-from ...storage.at_rest.places import JOURNAL
+from ...storage.at_rest.encrypted_files import JOURNAL
 from ...storage.at_rest.sealing import VERSION, Cipher, is_sealed
 from .records import corrupt, encode_record, record_at, valid_behind
 

@@ -49,7 +49,7 @@ C_contra = TypeVar("C_contra", bound=Declared, contravariant=True)
 
 
 @dataclass(slots=True, eq=False)
-class Living:
+class RunningChild:
     """A running child: the handle of its process, and the information that the process has reported about itself."""
 
     handle: Any
@@ -59,25 +59,27 @@ class Living:
 
 
 class ChildProcesses(Protocol[C_contra]):
-    async def adopt(self, name: str) -> Living | None:
+    async def adopt(self, name: str) -> RunningChild | None:
         """Return the running process of this name; None if there is none or it does not respond."""
 
-    async def start(self, child: C_contra, generation: int, is_wanted: Callable[[], bool]) -> Living | None:
+    async def start(
+        self, child: C_contra, generation: int, is_wanted: Callable[[], bool]
+    ) -> RunningChild | None:
         """Start a process, or raise the error of its start. Return None if `is_wanted` turns false meanwhile."""
 
-    async def watch(self, living: Living) -> str:
+    async def watch(self, living: RunningChild) -> str:
         """Wait until the process has exited, and return the reason. Set `leaving` if it exited on purpose."""
 
-    async def leave(self, living: Living) -> None:
+    async def leave(self, living: RunningChild) -> None:
         """Ask the process to exit."""
 
-    def kill(self, living: Living) -> None: ...
+    def kill(self, living: RunningChild) -> None: ...
 
     def kill_unadopted(self, name: str) -> bool:
         """Kill a process that is still being started or adopted. Return False if no exit will be reported for it."""
 
 
-OnChange = Callable[[str, Living | None, str], Awaitable[None]]
+OnChange = Callable[[str, RunningChild | None, str], Awaitable[None]]
 
 
 class SupervisorRunner(Generic[C]):
@@ -110,12 +112,12 @@ class SupervisorRunner(Generic[C]):
         self._start_task = task
         self._core = Supervisor(spec, (), rng, first_generation)
         self._children: dict[str, C] = {}
-        self.living: dict[str, Living] = {}
+        self.living: dict[str, RunningChild] = {}
         self.restarts: dict[str, int] = {}
         self.start_errors: dict[str, Exception] = {}  # The error of each child whose last start failed.
         self._tasks: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._waiters: dict[str, list[asyncio.Future[Living]]] = {}
+        self._waiters: dict[str, list[asyncio.Future[RunningChild]]] = {}
         self._dropped = False
         self.stopped = asyncio.Event()
 
@@ -143,11 +145,11 @@ class SupervisorRunner(Generic[C]):
     def begin(self) -> None:
         self._step(Timer())
 
-    async def started(self, name: str, timeout_s: float = 60.0) -> Living:
+    async def started(self, name: str, timeout_s: float = 60.0) -> RunningChild:
         """Wait until the child is running, and return it. Raise `TimeoutError` after `timeout_s`."""
         if name in self.living:
             return self.living[name]
-        future: asyncio.Future[Living] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[RunningChild] = asyncio.get_running_loop().create_future()
         self._waiters.setdefault(name, []).append(future)
         async with asyncio.timeout(timeout_s):
             return await future
@@ -267,7 +269,7 @@ class SupervisorRunner(Generic[C]):
             if not future.done():
                 future.set_result(living)
 
-    async def _watch(self, name: str, generation: int, living: Living) -> None:
+    async def _watch(self, name: str, generation: int, living: RunningChild) -> None:
         reason = await self._processes.watch(living)
         if self.living.get(name) is living:
             del self.living[name]

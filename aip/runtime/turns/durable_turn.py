@@ -18,7 +18,7 @@ from .. import codec
 from ..agent_error import agent_error
 from ..durable.branches import Branches
 from ..durable.keyless import at_line
-from ..durable.recorder import Asked, Recorder, kind_of
+from ..durable.recorder import Recorder, StepRequest, kind_of
 from ..durable.turn_keys import Action, Code, Scope
 from ..envelope import Kind
 from ..guard import approval, question
@@ -362,7 +362,7 @@ class DurableTurn:
                 raise
 
         around, origin = Scope(name.rpartition("/")[0]), self._code.origin(action=action)
-        asked = Asked("step", around, name, origin.arguments, is_exact=False, origin=origin)
+        asked = StepRequest("step", around, name, origin.arguments, is_exact=False, origin=origin)
         asked.is_own = str(getattr(action, "__module__", "")).startswith("aip.")
         result = await self._step(asked, make, action)
         if asked.repeat:
@@ -374,7 +374,7 @@ class DurableTurn:
 
     async def update(self, name: str, key: str, action: Action) -> Any:
         origin = self._code.origin(action=action)
-        asked = Asked(
+        asked = StepRequest(
             "update", self.keys.scope(), f"update {name}", origin.arguments, "", name, key, False, origin
         )
         return await self._step(asked, lambda _, __, function: function(), action)
@@ -418,7 +418,7 @@ class DurableTurn:
 
     async def timer(self, origin: Origin, name: str, delay_s: float) -> None:
         """Wait for an asyncio timer through the recorder."""
-        await self._recorder.timer(Asked("step", self.turn.keys.scope(), name, origin=origin), delay_s)
+        await self._recorder.timer(StepRequest("step", self.turn.keys.scope(), name, origin=origin), delay_s)
 
     async def drain(self) -> None:
         await self._recorder.drain()
@@ -431,13 +431,13 @@ class DurableTurn:
         arguments: Mapping[str, Any],
         key: str,
         kind: StepKind | None = None,
-    ) -> Asked:
+    ) -> StepRequest:
         turn = self.turn
         payload = codec.encode(arguments, turn.cell.limits)
         origin = self._code.origin(key)
         address = target
         if address is None or not (address == turn.agent or ("@" in address and "/" in address)):
-            finding = Asked("step", scope, capability, origin=origin)
+            finding = StepRequest("step", scope, capability, origin=origin)
             address = str(
                 await self._code.ask(
                     origin, lambda *_: self._recorder.prepare(finding, lambda: turn.find(target, capability))
@@ -445,7 +445,7 @@ class DurableTurn:
             )
         name = f"{party(address) if target else 'any'}.{capability}"
         kind = kind or kind_of(address, capability)
-        return Asked(kind, scope, name, payload, address, capability, key, origin=origin)
+        return StepRequest(kind, scope, name, payload, address, capability, key, origin=origin)
 
     def _asked(
         self,
@@ -455,8 +455,8 @@ class DurableTurn:
         capability: str = "",
         key: str = "",
         request: Any = None,
-    ) -> Asked:
-        return Asked(
+    ) -> StepRequest:
+        return StepRequest(
             kind,
             self.turn.keys.scope(),
             name,
@@ -467,27 +467,29 @@ class DurableTurn:
             origin=self._code.origin(action=request),
         )
 
-    def _effect(self, name: str, request: Any, key: str | None, action: Any) -> Asked:
+    def _effect(self, name: str, request: Any, key: str | None, action: Any) -> StepRequest:
         turn, origin = self.turn, self._code.origin(key, action)
         payload = origin.arguments if callable(action) else codec.encode(request, turn.cell.limits)
         key = key or turn.idempotency_key
-        return Asked("effect", turn.keys.scope(), f"effect {name}", payload, "", name, key, False, origin)
+        return StepRequest(
+            "effect", turn.keys.scope(), f"effect {name}", payload, "", name, key, False, origin
+        )
 
-    def _known_by(self, asked: Asked, *values: Any, **more: Any) -> None:
+    def _known_by(self, asked: StepRequest, *values: Any, **more: Any) -> None:
         """Give the step `asked` a fingerprint of `values`. A replay recognises a step without a function by this fingerprint."""
         fingerprint = self.keys.rules.fingerprint({"": values})
         if self.keys.is_explicit and asked.event:  # Stop a replay that waits for a different event.
             more["values"] = msgspec.structs.replace(asked.origin.values or Values(), given=fingerprint)
         asked.origin = msgspec.structs.replace(asked.origin, fingerprint=fingerprint, **more)
 
-    def _caller(self, asked: Asked) -> Actions:
+    def _caller(self, asked: StepRequest) -> Actions:
         turn = self.turn
         if not asked.diverged and not asked.cancels:
             return self._actions
         labels = ((CANCEL, "1") if asked.cancels else (DIVERGED, asked.diverged), *turn.envelope.labels)
         return Actions(PartTurn(turn, msgspec.structs.replace(turn.envelope, labels=labels)))
 
-    async def _step(self, asked: Asked, make: Make, action: Action | None = None) -> Any:
+    async def _step(self, asked: StepRequest, make: Make, action: Action | None = None) -> Any:
         async def send(_: Origin, function: Any) -> Any:
             async def encoded(target: str, key: str) -> bytes:
                 try:
@@ -511,7 +513,7 @@ class DurableTurn:
     def _unapproved(self, needed: ApprovalNeeded) -> Exception:
         return approval.in_durable_work(needed, decode_answers(self.turn.envelope.answers))
 
-    def _check(self, asked: Asked) -> None:
+    def _check(self, asked: StepRequest) -> None:
         self.turn.check_orders(asked.target, asked.capability)
 
 
@@ -524,6 +526,6 @@ def _counted(key: str) -> tuple[str, int]:
     return name, -int(number.partition("~")[2]) if "~" in number else int(number)
 
 
-def _raw(asked: Asked) -> Any:
+def _raw(asked: StepRequest) -> Any:
     """Return a step's arguments as they were encoded when it was requested. The agent may have mutated the objects since."""
     return msgspec.Raw(asked.payload)

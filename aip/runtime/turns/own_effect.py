@@ -9,7 +9,7 @@ raises any other exception            raised              that exception; a retr
 There is no usable outcome if the response is lost (`unknown_outcome.py`), the function is interrupted, or its result cannot be
 recorded.
 
-An attempt that raised still counts in the totals of rules, and the next attempt needs its own approval (`tries.py`). Under
+An attempt that raised still counts in the totals of rules, and the next attempt needs its own approval (`effect_attempts.py`). Under
 `aip/v1` such an attempt has no record, and an action that sent no request, or that waits, counts as failed.
 """
 
@@ -54,8 +54,8 @@ from ..terms import PLAIN, Terms
 from ..transcripts.transcript import StepsDiverged
 from ..unknown_outcome import UNKNOWN, leaves_unknown, was_never_sent
 from ..waits import WAITS
+from .effect_attempts import count
 from .rules import judge_effect
-from .tries import count
 from .turn import CURRENT, CellTurn, NoteRaised, person_detail
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...errors import AIPError, Killed
-from ..durable.asked import kind_of
+from ..durable.step_request import kind_of
 from ..outages import CALLEE, PROBED, RESTARTS, outside_cause
 from ..transcripts.transcript import EMBED
 from .actions import Actions

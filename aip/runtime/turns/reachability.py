@@ -1,6 +1,6 @@
 """Finds what user code can reach by name: closures, globals, imports, and the values inside them.
 
-`held_code.py` does a narrower search: records identify its results by their order, so it follows only references that are equal
+`tool_functions.py` does a narrower search: records identify its results by their order, so it follows only references that are equal
 in every attempt. This search also follows references that may differ. It stops at a tool, whose call passes the guard anyway,
 and skips the arguments of `bind_tools`, which only describes tools to a model. It does not enter libraries: any library that is
 not listed as harmless is assumed to have side effects.
@@ -23,8 +23,8 @@ from typing import Any, NamedTuple
 
 from ...agent import Agent
 from ..durable.introspection import CODES_MAX, by_class, function_of
-from .held_code import parts_with_code
 from .object_forms import attributes_of, form_of, is_authors
+from .tool_functions import parts_with_code
 
 REACHED_MAX = 2_048  # The maximum number of objects that one breadth-first search visits.
 _LOADS = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_DEREF")

@@ -27,7 +27,7 @@ from typing import Any
 from ...base.ids import capability_name, project_of
 from ...errors import AIPError, Fenced
 from .. import codec
-from ..durable.asked import Asked, Repeat
+from ..durable.step_request import Repeat, StepRequest
 from ..guard.credential import person_of
 from ..state.doubt import SAYS_CHARS_MAX, Doubt, doubt_id, report
 from ..transcripts.transcript import StepsDiverged
@@ -42,7 +42,7 @@ BEGUN = "aip.tools"  # The name of a dummy effect, recorded when non-durable wor
 HAPPENED = "done"
 
 
-async def result_on_record(turn: CellTurn, asked: Asked, repeat: Repeat) -> str | None:
+async def result_on_record(turn: CellTurn, asked: StepRequest, repeat: Repeat) -> str | None:
     """Return the result that a person supplied for the call, or None to run it. Raises `EffectInDoubt` until they decide."""
     cell, held = turn.cell, unlisted(repeat.tools, turn.repeated_tools)
     counted = [] if asked.kind == "call" else _counted(turn, repeat.tools)
@@ -147,7 +147,7 @@ def _would_repeat(tools: Sequence[str], counted: Sequence[str]) -> StepsDiverged
     )
 
 
-def _doubt(turn: CellTurn, asked: Asked, key: str, name: str, is_counted: bool) -> Doubt:
+def _doubt(turn: CellTurn, asked: StepRequest, key: str, name: str, is_counted: bool) -> Doubt:
     why = "a rule keeps a sum of it" if is_counted else f"the plan's `{KEY}` does not have it"
     envelope, approval = turn.envelope, asked.terms.approval if asked.terms else None
     return Doubt(

@@ -33,9 +33,9 @@ from ..guard.sessions import plan_rules
 from ..guard.totals import approved_total
 from ..terms import Approval, Function, Terms
 from ..unknown_outcome import was_never_sent
-from ..waits import WAITS, Asked, approval_needed
+from ..waits import WAITS, WaitRequest, approval_needed
+from .effect_attempts import Tries
 from .rules import acts_once, judge_call, recall_call
-from .tries import Tries
 from .turn import CellTurn, NoteRaised, PartTurn
 
 if TYPE_CHECKING:
@@ -237,7 +237,9 @@ class Review:
             decode_answers(self._sent.answers).items() if approval.has_denied_calls(self._sent) else ()
         ):
             if isinstance(answer, dict) and answer.get(approval.DENIED_CALL) == self._call:
-                asked = Asked(run=self._sent.run, digest=digest, question="", approvers=("role:operator",))
+                asked = WaitRequest(
+                    run=self._sent.run, digest=digest, question="", approvers=("role:operator",)
+                )
                 raise approval_needed(asked, f"the approval of {self._sent.capability} was not given")
 
     def _apply(self, correction: Correction) -> None:
@@ -304,7 +306,7 @@ class Review:
             totals = tuple(total._replace(is_binding=True) for total in totals)
         show = None if self._spec else lambda: bytes_as_links(arguments)[0]
 
-        def complete(asked: Asked) -> Asked:
+        def complete(asked: WaitRequest) -> WaitRequest:
             if self._spec and not mark:
                 self._refuse_changing_values()
             labels = self._turn.seen_labels(()) or services.seen_labels(envelope, ())
@@ -365,7 +367,7 @@ class Review:
                 return ""
         return own.when
 
-    def _correctable(self, asked: Asked) -> Asked:
+    def _correctable(self, asked: WaitRequest) -> WaitRequest:
         """Add to a request the fields that a correction of its arguments needs."""
         schema = self._spec.input_schema() if self._spec else self._terms.schema
         return msgspec.structs.replace(

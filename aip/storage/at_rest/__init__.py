@@ -5,7 +5,7 @@ In this package's names, to *seal* is to encrypt, and to *open* is to decrypt.
     `at_rest: {key: secret:HOME_KEY}` in aip.yaml     encrypts the files at the next start, or at once with `aip keys seal`
     `aip keys open`                                   decrypts them again
 
-    places.py        lists the files
+    encrypted_files.py        lists the files
     sealing.py       encrypts and decrypts bytes
     conversion.py    encrypts and decrypts a data directory
     lines.py         encrypts logs line by line
@@ -127,7 +127,7 @@ def cipher_at(path: Path) -> Cipher | None:
     sealing = None if home is None else sealing_of(home)
     if home is None or sealing is None or not sealing.seals_new:
         return None
-    from .places import is_listed  # Imported late, since most data directories are not encrypted.
+    from .encrypted_files import is_listed  # Imported late, since most data directories are not encrypted.
 
     if not is_listed(path.relative_to(home.root)):
         return None

@@ -30,8 +30,8 @@ from ...errors import Denied, UsageError
 from ..settings import Home
 from ..settings.secret_names import file_of
 from . import NODES, Sealing, another_key, held, place_of, record_path, seal_of, seal_under, sealing_of
+from .encrypted_files import REST, SEALED, SECRETS, STAMP_KEY, Patterns
 from .lines import bound_to, has_sealed, line_opener, sealed_lines
-from .places import REST, SEALED, SECRETS, STAMP_KEY, Patterns
 from .sealing import OVERHEAD_BYTES, Seal, is_sealed
 from .settings import key_name
 

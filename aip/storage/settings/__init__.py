@@ -63,7 +63,7 @@ class Limits:
     agent_restarts_max: int = 5
     agent_restart_window_s: float = 60.0  # The time in which failed starts are counted.
     idle_stop_s: float = 1_800.0  # A platform that is unused this long stops itself; 0 means never.
-    # The orchestrator restarts after this many child exits, since Ray keeps about 15 KB for each (`root/leftovers.py`).
+    # The orchestrator restarts after this many child exits, since Ray keeps about 15 KB for each (`root/cleanup.py`).
     ended_processes_max: int = 10_000
     # Plans
     idle_run_s: float = 15.0  # A run that has only waited for a person this long releases its processes.

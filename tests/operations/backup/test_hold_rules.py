@@ -12,10 +12,10 @@ from aip.orchestration import platform_ledger, schedules
 from aip.orchestration import run_messages as msg
 from aip.orchestration.parse import parse
 from aip.orchestration.run import RunMachine
-from aip.runtime.guard.restore_note import Restore
+from aip.runtime.guard.restore_record import Restore
 from aip.runtime.journal.records import Record
 from aip.runtime.new_message import Timer
-from aip.runtime.waits import Asked
+from aip.runtime.waits import WaitRequest
 
 DAY_S = 86_400.0
 RESTORE = Restore(taken_at_s=100.0, restored_at_s=200.0, held_before_s=200.0)
@@ -42,7 +42,9 @@ def test_held_message_pauses_its_deadlines_and_does_not_block_later_ones():
     line = broker.send("m-1", within_s=70.0).line
     broker.send("m-2")
     broker.keep(broker.begin("m-2", 60.0))
-    asked = Asked(run="", digest="d" * 40, question="Pay?", approvers=("role:operator",), expires_s=50.0)
+    asked = WaitRequest(
+        run="", digest="d" * 40, question="Pay?", approvers=("role:operator",), expires_s=50.0
+    )
     error = to_record(ApprovalNeeded("ask", approval=msgspec.to_builtins(asked)))
     broker.keep(approvals.hold(broker, "m-2", error, broker.get("m-2")[1], 60.0))
     broker, late = broker.restarted(210.0).restarted(220.0), 30 * DAY_S

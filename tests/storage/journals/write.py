@@ -57,7 +57,7 @@ from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.platform_ledger import Account, Change, Forget, Hold, Refused, Settle, Terms, Used
 from aip.orchestration.schedules import Progress, Schedule
 from aip.runtime.guard.approval import DIGEST_CHARS
-from aip.runtime.guard.restore_note import Restore
+from aip.runtime.guard.restore_record import Restore
 from aip.runtime.guard.transitions import Decision
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
@@ -68,7 +68,7 @@ from aip.runtime.spending import Charge
 from aip.runtime.state import checkpoint, passivated_agents
 from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.transcripts import step_log
-from aip.runtime.waits import Asked
+from aip.runtime.waits import WaitRequest
 
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parents[1] / "orchestration"))
@@ -112,7 +112,7 @@ def run(journal: Journal) -> None:
     world.take(world.machine.accept("r-01jd5x0000abcdefgh", PLAN, encode({}), "user:ada", world.now_s))
     fetched = world.open.pop(world.asked("fetch").lease)
     world.tell(inp.Succeeded(fetched.attempt, fetched.lease, ArtifactRef("b" * 64, 5_000), {}))
-    asked = Asked(
+    asked = WaitRequest(
         digest="a" * DIGEST_CHARS, run="r-01jd5x0000abcdefgh", question="Open it?", approvers=("user:ada",)
     )
     wanted = {"approval": msgspec.to_builtins(asked)}
@@ -347,7 +347,7 @@ def letters(journal: Journal) -> None:
     for number in (6, 7):
         keep(*held.accept(Message(f"m-{number}", "client/eve", to, "read", b"\x80", 1_018.0)))
         keep(held.begin(f"m-{number}", 1_019.0))
-        asked = Asked(run="", digest="d" * 40, question="May it?", approvers=("role:editor",))
+        asked = WaitRequest(run="", digest="d" * 40, question="May it?", approvers=("role:editor",))
         error = to_record(ApprovalNeeded("ask", approval=msgspec.to_builtins(asked)))
         keep(approvals.hold(held, f"m-{number}", error, held.get(f"m-{number}")[1], 1_020.0))
     keep(approvals.decide(held, "m-7", asked.digest, Decision(True, "user:ada", ["editor"]), 1_021.0))

@@ -54,7 +54,7 @@ from ....orchestration.stored_runs.transcript_reader import LISTED_MAX
 from ....orchestration.stored_runs.transcripts import transcript_reader
 from ....runtime.durable.blocked_io import ATTEMPTS_MAX, BLOCKED_HINT, Watch, watching
 from ....runtime.durable.playback import NotReplayed, Player, is_of_older_release
-from ....runtime.durable.recorder import Asked
+from ....runtime.durable.recorder import StepRequest
 from ....runtime.guard.credential import Claims
 from ....runtime.ports import Activated, Checkpoints, EffectGrant
 from ....runtime.state.checkpoint import CheckpointTable
@@ -440,7 +440,7 @@ def _player(saved: Mapping[str, Any], attempt: Attempt, name: str) -> Player:
     steps = [step for step in saved["steps"] if step["attempt"] in numbers or not step["dropped"]]
     denied = {step["key"] for step in steps if (step["error"] or {}).get("code", "").startswith(Refused.code)}
 
-    def is_live(asked: Asked) -> bool:
+    def is_live(asked: StepRequest) -> bool:
         is_own = asked.kind == "call" and asked.is_exact and asked.target == attempt.address
         return is_own and asked.key not in denied
 
@@ -502,7 +502,7 @@ async def replay_transcript(
         or (step["error"] and "traceback" in step["error"]["details"] and not step["approvals"])
     }
 
-    def is_live(asked: Asked) -> bool:
+    def is_live(asked: StepRequest) -> bool:
         spec = kind.capabilities.get(asked.capability)
         return (
             asked.kind == "call"

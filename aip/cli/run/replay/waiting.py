@@ -32,7 +32,7 @@ from ....client.deployment.update_check import Request, Verdict
 from ....errors import AIPError, Sleeping
 from ....orchestration.parse import parse
 from ....orchestration.stored_runs.transcripts import transcript_reader
-from ....runtime.durable.recorder import Asked, Recorder
+from ....runtime.durable.recorder import Recorder, StepRequest
 from ....runtime.guard.credential import Claims
 from ....runtime.state.checkpoint import CheckpointTable
 from ....runtime.transcripts.step_log import Log
@@ -73,7 +73,7 @@ class _StoredSteps:
         (done := asyncio.get_running_loop().create_future()).set_result(None)
         return done
 
-    async def _make(self, asked: Asked, make: Callable[..., Awaitable[bytes]], *given: Any) -> bytes:
+    async def _make(self, asked: StepRequest, make: Callable[..., Awaitable[bytes]], *given: Any) -> bytes:
         if asked.diverged:
             raise StepsDiverged(asked.diverged)
         recorder = (turn := CURRENT.get()) and turn.recording

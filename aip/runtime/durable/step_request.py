@@ -44,7 +44,7 @@ class Repeat:
 
 
 @dataclass(slots=True)
-class Asked:
+class StepRequest:
     """A step that the agent's code requests.
 
     `is_exact` means that the step can fail only with AIP's own errors, which are recorded without loss.
@@ -95,7 +95,7 @@ def kind_of(target: str, capability: str) -> StepKind:
     return "model" if is_model and capability in MODEL_CAPABILITIES else "call"
 
 
-def identity_of(asked: Asked, is_explicit: bool = False) -> Identity:
+def identity_of(asked: StepRequest, is_explicit: bool = False) -> Identity:
     kind, scope, origin = asked.kind, asked.scope, asked.origin
     content = b"" if kind == "step" else asked.key.encode() if kind in ("effect", "update") else asked.payload
     digest = hashlib.sha256(content).digest()[:DIGEST_BYTES]
@@ -125,7 +125,7 @@ def identity_of(asked: Asked, is_explicit: bool = False) -> Identity:
     return Identity(kind, family, known_by, origin, is_loose, is_single, (name, digest), older)
 
 
-def _older_forms(asked: Asked) -> set[bytes]:
+def _older_forms(asked: StepRequest) -> set[bytes]:
     """Return the other arguments under which an earlier release may have recorded this step."""
     if asked.kind not in ("model", "call"):
         return set()
@@ -135,7 +135,7 @@ def _older_forms(asked: Asked) -> set[bytes]:
     return forms - {asked.payload}
 
 
-def difference(step: Step, asked: Asked) -> str:
+def difference(step: Step, asked: StepRequest) -> str:
     """Describe how the requested step differs from the recorded step."""
     if not step.begun.name.endswith(asked.name):
         how = f"{asked.name} in its place"
@@ -147,7 +147,7 @@ def difference(step: Step, asked: Asked) -> str:
     return f"step {step.begun.number} ({step.begun.name}) with {how}{lines_of(step, asked)}"
 
 
-def lines_of(step: Step, asked: Asked | None = None) -> str:
+def lines_of(step: Step, asked: StepRequest | None = None) -> str:
     then, now = (
         values.where if values else "" for values in (step.begun.values, asked and asked.origin.values)
     )

@@ -27,7 +27,7 @@ import msgspec
 from ..base.ids import type_of
 from ..errors import AgentLost, AIPError
 from ..runtime import codec
-from ..runtime.durable.recorder import Asked, kind_of
+from ..runtime.durable.recorder import StepRequest, kind_of
 from ..runtime.envelope import Envelope
 from ..runtime.hosting.cell import Cell
 from ..runtime.new_message import NewMessage
@@ -44,7 +44,7 @@ Steps = dict[tuple[Any, ...], bytes]
 
 _ENDS = {"waiting": "before its wait", "succeeded": "before its end"}
 _SLEEP = re.compile(r"(^|/)sleep-\d+\Z")
-_EFFECT: ContextVar[Asked | None] = ContextVar("aip_effect", default=None)
+_EFFECT: ContextVar[StepRequest | None] = ContextVar("aip_effect", default=None)
 
 
 @dataclass(slots=True)
@@ -190,7 +190,7 @@ class Trial(LocalPlatform):
 
     # Acts -----------------------------------------------------------------------------------------------------------
 
-    async def make(self, asked: Asked, make: Callable[..., Awaitable[bytes]], *given: Any) -> bytes:
+    async def make(self, asked: StepRequest, make: Callable[..., Awaitable[bytes]], *given: Any) -> bytes:
         """Execute a step that has no recorded result. A `ctx.step` returns its result from the first run."""
         turn = CURRENT.get()
         token = _EFFECT.set(asked if asked.kind == "effect" else None)
