@@ -435,6 +435,8 @@ def main(
     strict: bool,
 ) -> None:
     """Measure the platform. Numbers of a busy machine say little: compare ratios."""
+    if commit and name not in ("service", "steady", "all"):
+        raise click.UsageError(f"--commit applies only to service and steady, and not to {name}")
     found: list[Plain] = []
     began = time.monotonic()
     for bench in ALL if name == "all" else (name,):

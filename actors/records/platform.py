@@ -31,7 +31,9 @@ MARKER = "AIP_PLATFORM_ID"
 EMBEDDED = "embedded:"  # A platform inside an application has the address `embedded:PID:START_TIME`.
 LOOPBACK = "127.0.0.1"
 TLS_SETTINGS = ("RAY_USE_TLS", "RAY_TLS_SERVER_CERT", "RAY_TLS_SERVER_KEY", "RAY_TLS_CA_CERT")
-LOCK_WAIT_S = 120.0  # The timeout for the launch lock, longer than any successful start or stop.
+LOCK_WAIT_S = (
+    120.0  # The timeout for the launch lock. A start that waits for a cloud's nodes may take longer.
+)
 POLL_S = 0.02
 RESTORING = ".restoring"  # This folder exists in the data directory until `aip restore` finishes.
 # Ray stores an agent's port in the session folder, in a file with this name followed by `_<node id>`.

@@ -379,13 +379,13 @@ class CheckpointShard(Process):
         await self._journal.close(snapshot=True)
 
 
-def _only(agent: str, *names: str) -> None:
-    """Raise `SenderNotAllowed` unless the calling process is one of `names`.
+def _only(subject: str, *names: str) -> None:
+    """Raise `SenderNotAllowed` unless the calling process is one of `names`. `subject` names the requested state.
 
-    Check the agent's incarnation before calling this, since that check gives a more specific error.
+    Check an agent's incarnation before calling this, since that check gives a more specific error.
     """
     peer = PEER.get()
     if peer is not None and peer.name not in names:
         raise SenderNotAllowed(
-            f"request refused: the process {peer} does not hold {agent}, so it may not act for that agent"
+            f"request refused: the process {peer} does not hold {subject}, so it may not read or change that state"
         )

@@ -186,9 +186,9 @@ class PlanModel(BaseChatModel):
         self, schema: dict[str, Any] | type, *, include_raw: bool = False, **kwargs: Any
     ) -> Runnable[Any, Any]:
         """Request output that matches a schema. The model agent validates the output and allows one repair attempt."""
-        if include_raw or kwargs:
+        if options := ["include_raw", *kwargs] if include_raw else list(kwargs):
             raise UsageError(
-                f"with_structured_output: the plan's model takes only a schema, not the options {['include_raw', *kwargs]}"
+                f"with_structured_output: the plan's model takes only a schema, not the options {options}"
             )
         json_schema = convert_to_json_schema(schema)
         parser: Any = JsonOutputParser()

@@ -1,6 +1,6 @@
-"""Turns a slow JSON response into an event stream with periodic keep-alive comments.
+"""Escapes line separators in event streams, and turns a slow JSON response into an event stream with keep-alive comments.
 
-Proxies close idle connections, often after a minute.
+The comments are needed because proxies close idle connections, often after a minute.
 """
 
 from __future__ import annotations
@@ -15,6 +15,21 @@ HEADERS = [
     (b"cache-control", b"no-cache, no-transform"),
     (b"x-accel-buffering", b"no"),  # Without this, nginx would buffer the stream's keep-alive comments.
 ]
+# JSON allows these characters in strings, but clients such as `httpx.iter_lines` end a line at them.
+_LINE_SEPARATORS = tuple((chr(code).encode(), b"\\u%04x" % code) for code in (0x85, 0x2028, 0x2029))
+
+
+def is_event_stream(start: Message) -> bool:
+    """Return whether the ASGI message that starts a response announces an event stream."""
+    return bool(dict(start.get("headers", ())).get(b"content-type", b"").startswith(b"text/event-stream"))
+
+
+def escape_separators(events: bytes) -> bytes:
+    """Replace the Unicode line separators in events that hold JSON with their JSON escapes."""
+    if not events.isascii():
+        for separator, escape in _LINE_SEPARATORS:
+            events = events.replace(separator, escape)
+    return events
 
 
 class LateAnswer:

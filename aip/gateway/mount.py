@@ -38,6 +38,7 @@ from ..errors import AIPError, PlatformUnavailable
 from ..storage.settings import DEFAULT_LIMITS
 from .auth import Caller, NotAllowed, refusal_of
 from .body import BODY_S, check_nesting, read_bytes
+from .event_stream import escape_separators, is_event_stream
 from .problem import ForeignHost, problem_response, shown_error
 
 if TYPE_CHECKING:
@@ -151,11 +152,14 @@ class Mounted:
             await keeping
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        is_answered = False
+        is_answered = is_stream = False
 
         async def answer(message: Message) -> None:
-            nonlocal is_answered
-            is_answered = True
+            nonlocal is_answered, is_stream
+            if not is_answered:
+                is_answered, is_stream = True, is_event_stream(message)
+            elif is_stream and "body" in message:
+                message = {**message, "body": escape_separators(message["body"])}
             await send(message)
 
         request = Request(scope, receive)

@@ -28,7 +28,7 @@ from ..runtime import codec
 from .auth import Caller
 from .body import read_bytes
 from .disconnect import while_connected
-from .event_stream import HEADERS
+from .event_stream import HEADERS, escape_separators
 from .openapi import Parameter
 from .problem import Malformed, MediaType, problem_response
 from .service import Service
@@ -36,8 +36,6 @@ from .service import Service
 BEAT_S = 15.0  # The keep-alive interval, which is shorter than proxies' idle timeouts.
 EVENTS = "text/event-stream"
 BEAT, END = b": still here\n\n", b"event: end\ndata: {}\n\n"
-# JSON allows these characters in strings, but clients such as `httpx.iter_lines` end a line at them.
-_LINE_SEPARATORS = tuple((chr(code).encode(), b"\\u%04x" % code) for code in (0x85, 0x2028, 0x2029))
 
 LISTED_MAX = 10_000
 
@@ -265,9 +263,7 @@ class PartStream(Response):
             await self._write(send, BEAT)
 
     async def _write(self, send: Send, event: bytes, *, more: bool = True) -> None:
-        if not event.isascii():
-            for separator, escape in _LINE_SEPARATORS:
-                event = event.replace(separator, escape)
+        event = escape_separators(event)
         async with self._writing:
             if not self._has_begun:
                 await send({"type": "http.response.start", "status": 200, "headers": HEADERS})

@@ -126,7 +126,9 @@ def time_of(text: object) -> float:
     except (ValueError, OverflowError):
         pass
     raise ProofRefused(
-        f"not a time with a zone: {str(text)[:60]!r}", reason="form", hint="2027-01-31T12:00:00Z"
+        f"not a time with a zone: {str(text)[:60]!r}",
+        reason="form",
+        hint="write it like 2027-01-31T12:00:00Z",
     )
 
 

@@ -74,7 +74,8 @@ def _compiled(schema: Mapping[str, Any]) -> UntrustedSchema:
         return UntrustedSchema(dict(schema), patterns=True)
     except SchemaUnusable as why:
         raise InvalidPayload(
-            f"the schema is unusable: {why}", hint="a $ref may point only to the schema's own $defs"
+            f"the schema is unusable: {why}",
+            hint="send a valid JSON Schema within the limits, in which a $ref points only to its own $defs",
         ) from None
 
 

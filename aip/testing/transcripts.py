@@ -77,7 +77,9 @@ async def play(
             f"I/O was blocked ({blocked[0]}): move that into a tool or a `ctx.step`, whose result is recorded"
         )
     if blocked:
-        warnings.warn(f"{blocked[0]}, and was let do so: `block_io=True` refuses that", stacklevel=2)
+        warnings.warn(
+            f"{blocked[0]}, which was allowed: pass `block_io=True` to refuse such I/O", stacklevel=2
+        )
     differences = [text for text in player.differences if exact or not text.startswith("step ")]
     if not differences:
         differences = [*other_end(saved, outcome, cls), *player.skipped()]

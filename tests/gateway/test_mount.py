@@ -21,7 +21,7 @@ from fastapi import FastAPI
 from hypothesis import example, given
 from hypothesis import strategies as st
 from starlette.requests import Request
-from starlette.responses import JSONResponse, Response
+from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from aip.errors import NotFound, to_record
@@ -45,6 +45,10 @@ async def told(scope: Scope, receive: Receive, send: Send) -> None:
         raise ValueError("a secret")
     caller = getattr(request.state, "caller", None)
     body = (await request.body()).decode()
+    if request.url.path == "/test/events":
+        events = iter([f"data: {body}\n\n"])
+        await StreamingResponse(events, media_type="text/event-stream")(scope, receive, send)
+        return
     await JSONResponse([caller and caller.person, body])(scope, receive, send)
 
 
@@ -115,6 +119,13 @@ async def test_a_mount_lives_as_long_as_the_app_and_finds_its_caller(app: FastAP
             for path in ("/test", "/test/", "/test/a/b"):
                 assert (await http.post(path, content=b"[1]")).json() == ["user:ada", "[1]"]
         assert LIFE == ["opened", "closed"]
+
+
+async def test_line_separators_do_not_split_the_events_of_a_mount(app: FastAPI, home: Home) -> None:
+    text = "a\u2028b\u2029c\x85ü"
+    async with client(app, headers=key(home)) as http, app.router.lifespan_context(app):
+        response = await http.post("/test/events", content=json.dumps(text, ensure_ascii=False))
+    assert json.loads(response.text.splitlines()[0].removeprefix("data: ")) == text
 
 
 @pytest.mark.parametrize(

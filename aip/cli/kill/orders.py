@@ -43,7 +43,8 @@ def target_of(typed: str | None, everything: bool) -> str:
     """Convert a command-line target to the kill switch's form. The prefix `run/` is optional for a run id or `last`."""
     if everything == (typed is not None):
         raise UsageError(
-            "a target is missing", hint="name one, such as reviewer, run/last or plan:NAME, or add --all"
+            "a target and --all exclude each other" if everything else "a target is missing",
+            hint="either name a target, such as reviewer, run/last or plan:NAME, or pass --all",
         )
     if typed is None:
         return "platform"

@@ -28,10 +28,10 @@ export function runsPage(app) {
     const asked = query()
     const wanted = new URLSearchParams({limit: PAGE})
     for (const name of ['state', 'search', 'by', 'before']) if (asked.get(name)) wanted.set(name, asked.get(name))
-    const day = asked.get('day') && new Date(`${asked.get('day')}T00:00`).getTime() / 1000
-    if (day) {
-      wanted.set('since_s', day)
-      wanted.set('until_s', day + 86_400)
+    const day = new Date(`${asked.get('day')}T00:00`)
+    if (asked.get('day') && day.getTime()) {
+      wanted.set('since_s', day.getTime() / 1000)
+      wanted.set('until_s', day.setDate(day.getDate() + 1) / 1000)
     }
     const [answer, waiting] = await Promise.all([
       request(`/runs?${wanted}`, {signal}), request(`/approvals?all=true&failed=true&limit=${state.shown}`, {signal}),

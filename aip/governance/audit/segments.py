@@ -340,7 +340,9 @@ class Retention:
     short: bool = False
 
     def __post_init__(self) -> None:
-        if self.keep_days < 0 or (self.keep_days < KEEP_DAYS_MIN and not self.short):
+        if self.keep_days < 0:
+            raise UsageError(f"the retention cannot be negative: keep_days is {self.keep_days:g}")
+        if self.keep_days < KEEP_DAYS_MIN and not self.short:
             raise UsageError(
                 f"the retention is too short: keep_days: {self.keep_days:g} is less than {KEEP_DAYS_MIN}, the minimum",
                 hint="the EU AI Act requires six months; set the option `short` if that law does not apply to you",

@@ -155,7 +155,7 @@ def check_target(target: str) -> str:
     if colon and kind in _SAME:
         return check_target(_SAME[kind] + name)
     if kind == "plan" and RUN.match(name):
-        raise UsageError(f"{name} is a run, not a plan", hint=f"run/{name}")
+        raise UsageError(f"{name} is a run, not a plan", hint=f"name the target as run/{name}")
     if colon and kind in TARGET_KINDS and TARGET_KINDS[kind].match(name):
         return CAPABILITY + normal_name(name) if kind == "capability" else target
     if target == PLATFORM or TYPE.match(target):

@@ -1,4 +1,4 @@
-"""Requests and verifies a person's approval of one message. The request is an `WaitRequest`, and the decision returns as `Grants`.
+"""Requests and verifies a person's approval of one message. The request is a `WaitRequest`, and the decision returns as `Grants`.
 
 1. A guard refuses the message with `approval_needed(asked)`, an error that carries the question and its approvers.
 2. The run reads the request with `approval_in`, waits for the decision, and resends the message with the approver's grants.
@@ -14,9 +14,9 @@ counts as its parent.
 A capability with an `Approval` of its own is refused in the same way, by the cell that hosts it, after the guard has admitted the
 message (`demand`). Its digest also covers the approvers, and the idempotency key that an agent gave the call.
 
-Durable work continues after a denial (`WaitRequest.goes_on`). Its message is sent again with a `denial` in `Envelope.answers`, under
-the digest, and the step that needed approval fails with `ApprovalDenied`. Any caller can write that field, so any caller can
-deny a request, but cannot approve it.
+Durable work continues after a denial (`WaitRequest.goes_on`). Its message is sent again with a `denial` in `Envelope.answers`,
+under the digest, and the step that needed approval fails with `ApprovalDenied`. Any caller can write that field, so any caller
+can deny a request, but cannot approve it.
 """
 
 from __future__ import annotations

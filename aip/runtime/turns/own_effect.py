@@ -9,8 +9,8 @@ raises any other exception            raised              that exception; a retr
 There is no usable outcome if the response is lost (`unknown_outcome.py`), the function is interrupted, or its result cannot be
 recorded.
 
-An attempt that raised still counts in the totals of rules, and the next attempt needs its own approval (`effect_attempts.py`). Under
-`aip/v1` such an attempt has no record, and an action that sent no request, or that waits, counts as failed.
+An attempt that raised still counts in the totals of rules, and the next attempt needs its own approval (`effect_attempts.py`).
+Under `aip/v1` such an attempt has no record, and an action that sent no request, or that waits, counts as failed.
 """
 
 from __future__ import annotations

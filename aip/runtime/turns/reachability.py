@@ -1,9 +1,9 @@
 """Finds what user code can reach by name: closures, globals, imports, and the values inside them.
 
-`tool_functions.py` does a narrower search: records identify its results by their order, so it follows only references that are equal
-in every attempt. This search also follows references that may differ. It stops at a tool, whose call passes the guard anyway,
-and skips the arguments of `bind_tools`, which only describes tools to a model. It does not enter libraries: any library that is
-not listed as harmless is assumed to have side effects.
+`tool_functions.py` does a narrower search: records identify its results by their order, so it follows only references that are
+equal in every attempt. This search also follows references that may differ. It stops at a tool, whose call passes the guard
+anyway, and skips the arguments of `bind_tools`, which only describes tools to a model. It does not enter libraries: any library
+that is not listed as harmless is assumed to have side effects.
 """
 
 from __future__ import annotations

@@ -6,7 +6,8 @@
     table.py       generates the manual's table (`scripts/commands`)
 
     field            what it controls
-    files            encryption (`at_rest/encrypted_files.py`), replicas (`consensus/replication_rules.py`), backups (`backup/contents.py`)
+    files            encryption (`at_rest/encrypted_files.py`), replicas (`consensus/replication_rules.py`),
+                     backups (`backup/contents.py`)
     readable         the list of plaintext in `aip doctor`
     version          the refusal of newer data directories, and the sample files that `tests/storage/journals` requires
     erasure          the steps of `aip erase`, and the data that it reports as remaining
