@@ -31,7 +31,7 @@
 #  workspace_files_max: 20000             # Files and folders of one workspace. [16 to 200000]
 #  workspace_commands_max: 8              # Commands at a time in one process of agents. [1 to 256]
 
-# Signers who may lower a kill order, and conditions that issue one automatically. Changes apply within a second.
+# How many operators must sign to lower a kill order, and what issues one automatically. Changes apply within a second.
 #kill:
 #  reset_signers:                         # Operators who must sign before an order is lowered. Without it 2 on a cluster, else 1. [1 to 16]
 #  triggers:                              # Conditions that issue a kill order automatically.
@@ -46,12 +46,12 @@
 #      per_minute: {}                     # The most of each unit that one run may spend: {tokens: 100000}.
 #      level: pause                       # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]
 #      rate: 1                            # The rate of a throttle, in turns a second. [more than 0]
-#    audit_failure:                       # Triggers when the audit log does not answer. Effects wait for the log anyway; the kill order stops them piling up.
+#    audit_failure:                       # Triggers when the audit log does not answer. Effects cannot start without the log, so the kill order keeps waiting effects from piling up.
 #      enabled: true                      # Whether this trigger is on.
 #      after_s: 30                        # How long the audit log may not answer. [more than 0, at most 86400]
 #      level: quarantine                  # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]
 #      rate: 1                            # The rate of a throttle, in turns a second. [more than 0]
-#    lost_quorum:                         # Triggers when the replicas lose their majority. Durable work waits anyway. The kill order also holds back other work until the majority is restored.
+#    lost_quorum:                         # Triggers when a majority of the platform's replicas is no longer reachable. Work that needs durable writes cannot continue then. The kill order holds back all other work too, until the majority is restored.
 #      enabled: false                     # Whether this trigger is on; it needs several replicas.
 #      after_s: 10                        # How long the majority may be lost. [more than 0, at most 86400]
 #      level: quarantine                  # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]
@@ -95,7 +95,7 @@
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]
 #      from_level: pause                  # The lowest level that is reported; lowered orders are always reported. [one of throttle, pause, quarantine, drain, terminate, revoke, lockdown]
 
-# Settings of the records that are kept beside the audit log. Changes apply within a second.
+# Settings for the audit log's per-message records, which are stored in separate files. Changes apply within a second.
 #audit:
 #  keep_messages_mib: 1024                # MiB of admitted messages, the latest; 0 keeps none. [0 to 1048576]
 
@@ -147,10 +147,10 @@
 
 # The nodes that must pass attestation to get the platform's keys. A changed setting applies to nodes that join later.
 #nodes:
-#  confidential:                          # A kind of node, by the name of its slots: `confidential` for `confidential_slots`, `agent` for ordinary nodes.
+#  confidential:                          # The attestation settings of one kind of node. The kind `agent` means ordinary nodes. Other kinds are named after their slots: `confidential` has `confidential_slots`.
 #    attest: rules.yaml                   # Rules for its evidence, a file in AIP_HOME (docs/operate/security.md).
 
-# An HTTP proxy for effects, webhooks, A2A, notifications and payments (docs/operate/cluster.md), for new connections.
+# An HTTP proxy for effects, webhooks, A2A, notifications and payments (docs/operate/cluster.md). A change applies to new connections.
 #proxy:
 #  url: ""                                # http://HOST:PORT; empty: connections are direct.
 #  user: ""                               # For a proxy that needs a login (Basic).
@@ -158,7 +158,7 @@
 #  by_name: []                            # Hosts of https URLs that the proxy resolves; for all others it gets a checked address.
 #  direct: []                             # Ranges of public addresses that are reached without it, as private ones are.
 
-# The login at the facilitator of payments that gateway.yaml names (docs/advanced/economy.md), read for each request.
+# The credentials for the payment facilitator named in gateway.yaml (docs/advanced/economy.md). Each request rereads them.
 #facilitator:
 #  url: ""                                # The facilitator, as in gateway.yaml. No other gets this login.
 #  headers: {}                            # Sent with each request; values may contain secret:NAME.
