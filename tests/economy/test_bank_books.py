@@ -88,7 +88,7 @@ def test_hold_expires_at_its_deadline() -> None:
     assert books.outdated(9.9) == []
     assert do(books, books.outdated(10.0)) == 1
     assert books.balance(ACME).held == 0
-    with pytest.raises(UsageError, match="0 micro-dollars were paid"):
+    with pytest.raises(UsageError, match="different amount paid: 0 micro-dollars"):
         books.post("h", 700, 11.0)
 
 
