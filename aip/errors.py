@@ -30,8 +30,8 @@ import msgspec
 
 # Error texts are capped, because a payload quoted in an error would leak data and flood the logs.
 TEXT_CHARS_MAX = 8_000
-# This key in `details` marks an error from an effect or tool of a plan in the format `aip/v2`. The effect may already have
-# happened, so the call must not be retried.
+# In a plan of the format `aip/v2`, this key in `details` marks an error from an effect or tool. The failed call may already
+# have changed something, so it must not be retried.
 MAY_HAVE_ACTED = "may_have_acted"
 
 
@@ -248,7 +248,10 @@ class PlatformUnavailable(Undelivered):
 
 
 class NoMajority(PlatformUnavailable):
-    """Too few replicas respond. The request is stored on the control node, and may take effect when they recover."""
+    """Too few replicas of the data directory respond.
+
+    The request is stored on the control node, and may still take effect when enough replicas recover.
+    """
 
     code = "platform.unavailable.no_majority"
     default_hint = "`aip consensus status` shows which members are missing"
@@ -307,8 +310,8 @@ class EffectFailed(AIPError):
     """An effect has failed and changed nothing, so it may be tried again under the same idempotency key.
 
     Raise this error in an effect that has not acted. After any other exception, the effect still counts towards policy limits
-    and uses up its approval. In a plan of the format `aip/v2`, it then runs again only if a person confirms that it did not
-    happen.
+    and uses up its approval. Plans in the format `aip/v2` also do not retry the effect after another exception. A person must
+    first confirm that the effect did not happen.
     """
 
     code = "effect.failed"
@@ -360,7 +363,8 @@ def from_record(record: ErrorRecord) -> AIPError:
     AIPError.__init__(error, record.message, hint=record.hint)
     error.details = dict(record.details)
     if exact is None:
-        # Keep the original code and retry flag, in case the error is forwarded to a process that has the class.
+        # This process lacks the error's class. Keep the original code and retry flag, since the error may be forwarded to a
+        # process that knows the class.
         vars(error).update(code=record.code, retryable=record.retryable)
         error.details.setdefault("code", record.code)
     if record.details.get(MAY_HAVE_ACTED):

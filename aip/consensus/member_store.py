@@ -1,8 +1,11 @@
-"""A member's storage: its Raft log in a journal, and the blobs of the file table.
+"""A Raft member's storage: a journal for its log, and blobs for the content of the replicated files.
 
-    journal/    a snapshot (the member's id, its vote, the file table and later entries), then a record per entry or vote;
-                an entry at an existing index truncates the log there
-    blobs/N     the bytes of files (`file_table.py`)
+    path        content
+    journal/    A snapshot, followed by one record per log entry or vote.
+    blobs/N     The bytes of one replicated file. A table maps each file's path to its blob (`file_table.py`).
+
+The snapshot holds the member's id, its vote, the table of files, and the entries that the table does not yet reflect. If a
+record repeats an index, its entry replaces the log from that index on.
 
 Only the journal is synced on each write. Blobs are synced before a snapshot; until then they can be rewritten from the log.
 

@@ -207,7 +207,10 @@ class Raft:
             peer.probe()
 
     def snapshot_sent(self, member: int, *, is_there: bool) -> None:
-        """Report whether a snapshot reached a member. The next append waits for a response or a heartbeat."""
+        """Report whether a snapshot reached `member`.
+
+        The leader then sends that member no entries until the member responds, for example to a heartbeat.
+        """
         if self.role is Role.LEADER and (peer := self.progress.get(member)) and peer.flow is Flow.SNAPSHOT:
             if not is_there:
                 peer.pending_snapshot = 0
@@ -298,10 +301,12 @@ class Raft:
             self._step(message)
 
     def _written_answer(self, snapshot: Snapshot | None) -> Message:
-        """Build the message with which the disk will acknowledge a write. It names the log's last entry and the current term.
+        """Build the message with which the disk will acknowledge a write.
 
-        An acknowledgement from an earlier term is ignored, because another leader may have replaced the entries during the
-        write. To make up for ignored acknowledgements, each one covers the whole log.
+        The message names the last entry and the current term.
+
+        This member ignores an acknowledgement from an earlier term, because another leader may have replaced the entries
+        meanwhile. So each acknowledgement covers the whole log, which makes up for any ignored ones.
         """
         index, term = (self.log.last, self.log.last_term) if self.log.new else (0, 0)
         return Message(
@@ -759,7 +764,10 @@ class Raft:
 
 
 class _Reads:
-    """Reads that wait for a quorum. Heartbeats carry the newest read's number, and a response confirms all reads up to it."""
+    """The numbered read requests that wait until a majority confirms this member as leader.
+
+    Each heartbeat carries the number of the newest read. A response to that heartbeat confirms all reads up to that number.
+    """
 
     def __init__(self) -> None:
         self._waiting: list[tuple[int, Message]] = []

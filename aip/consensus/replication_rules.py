@@ -14,7 +14,8 @@ class Treatment(Enum):
     # A secret key file. Only its name is replicated, so that a restore can report it as missing.
     PRIVATE = "private"
     WHOLE = "whole"
-    GROWS = "grows"  # An append-only file whose new lines are replicated no later than other files' changes.
+    # An append-only file. New lines are replicated before, or along with, later changes to other files.
+    GROWS = "grows"
     LOG = "log"  # An append-only file whose writer calls `flush` when something depends on it.
 
 
@@ -24,7 +25,7 @@ _TREATMENTS: dict[Copy | None, Treatment] = {
     Copy.LOG: Treatment.LOG,
     Copy.KEY: Treatment.PRIVATE,
 }
-# Matches the folders of runs, code and memories. Their number is unbounded, and most never change again.
+# Matches the folder of a run, a code bundle or a memory. There can be any number of these, and most never change again.
 _RESTING = re.compile(r"(runs/[^/]+|code/[^/]+|memory/[^/]+/[^/]+)/")
 
 

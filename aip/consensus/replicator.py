@@ -3,14 +3,15 @@
 Guarantees
   - When `flush` returns, a majority has synced all that was written to the files before the call. Callers that wait together
     share one entry of the log.
-  - The replicas always hold a state that a power cut could have left. Changes are sent in rounds, each of which becomes visible
-    atomically. A round rereads changed files until the only new changes are appends to journals and logs. So a file is
-    replicated no later than the journal record that refers to it, and a journal segment is complete before the next one exists.
+  - The replicas always hold a state that a power cut could have left on the local disk. Changes are sent in rounds, and each
+    round becomes visible atomically. Files can change during a round, so the round then reads them again. Only appends to
+    journals and logs may wait for the next round. So a journal record is never replicated before a file that it refers to.
+    Likewise, a journal segment is complete before the next one exists.
   - Changes that no caller waits for are sent after `SEND_EVERY_S`.
   - The cost of a round depends only on the changes: when a file grows, only its new bytes are read and sent.
 
-A new replicator compares all files with the group's file table. So the only state that it stores is the token of its last
-`Claim`, the request that makes it the group's only writer.
+A new replicator compares all files with the group's table of replicated files, so it needs no record of its progress. It stores
+only the token of its last `Claim`. A `Claim` is a request to become the group's only writer.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ from .file_table import EMPTY, REMOVED, Batch, Claim, File, Write, checksum_of
 from .requests import PART_BYTES_MAX, PART_FILES_MAX
 
 SEND_EVERY_S = 0.05
-# How often the writer replaces its write token. An older copy of the data directory then holds a stale token, and cannot
-# overwrite the replicas.
+# How often the replicator replaces the token that lets it write to the Raft group. The token is stored in the data directory.
+# So an older copy of that directory has a stale token, and cannot overwrite the replicas.
 CLAIM_EVERY_S = 300.0
 # The maximum number of files, since each member keeps the file table in memory and writes it every minute.
 FILES_MAX = 1_000_000
@@ -63,7 +64,8 @@ class Source(Protocol):
     def changes(self, *, settling: bool = False) -> Mapping[str, Changed]:
         """Return the paths that changed since the last call, each with its kind of change.
 
-        With `settling`, if only log files have grown, return nothing and report those files in a later call.
+        The replicator passes `settling` when it checks for further changes before it finishes a batch. Appends to log files
+        must not prolong the batch. If they are the only changes, this call returns nothing and a later call reports them.
         """
 
     def open(self, path: str) -> AbstractContextManager[OpenFile | None]:

@@ -32,7 +32,10 @@ UNANSWERED = (NotSent, CellLost, TimeoutError, NotNow)
 
 
 class Deliver(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Delivers Raft messages. The response carries the messages for the sender, so an append costs one call."""
+    """Delivers Raft messages to a member.
+
+    The response carries that member's pending messages to `sender`. So an append and its acknowledgement need only one call.
+    """
 
     sender: int
     messages: list[Message]

@@ -62,7 +62,8 @@ class GroupRecord(msgspec.Struct, frozen=True):
     group: str
     replicas: int
     folder: str = ""
-    # The tokens by which the Raft group may know its only writer: the last one that it confirmed, and any sent since.
+    # The Raft group identifies its only writer by a token. This holds the last confirmed token, and every token sent since. The
+    # group's current token can be any of them.
     tokens: tuple[str, ...] = ("",)
     unfinished: str = ""  # The setup step in progress, such as "found" (create the group); empty once done.
 

@@ -1,15 +1,15 @@
 """Detects file changes in the data directory with inotify(7). This is the replicator's `Source`.
 
-The kernel queues an event before the writer's system call returns. So reading the queue finds every change that was made before,
-by any process, and writers need not report theirs. If the queue overflows, all folders are scanned.
+The kernel queues an event before the writer's system call returns. So the queue shows all earlier changes by any process, and
+writers need not report their changes. If the queue overflows, all folders are scanned.
 
-The number of watches per user is limited (`fs.inotify.max_user_watches`). So the folder of a run, a memory or a code bundle is
-no longer watched after `REST_AFTER_S` without a change. Before a journal writes to such a folder again, it updates the folder's
-timestamp (`aip/runtime/journal/replicated.py`), and the watch on the parent folder reports that. Idle folders are also scanned
+The number of watches per user is limited (`fs.inotify.max_user_watches`). So the folder of a run, a memory or a code bundle
+loses its watch after `REST_AFTER_S` without a change. A journal updates such a folder's timestamp before writing there again
+(`aip/runtime/journal/replicated.py`). The watch on the parent folder reports the new timestamp. Idle folders are also scanned
 round-robin.
 
-For an append-only file, normally only the new bytes are read. A writer that truncates such a file also updates its timestamp
-(`cut_file`), which makes the replicator compare the whole file.
+The replicator normally reads only the new bytes of an append-only file. So `cut_file` updates a file's timestamp when it
+truncates the file. The new timestamp makes the replicator compare the whole file.
 """
 
 from __future__ import annotations

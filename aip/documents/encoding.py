@@ -3,9 +3,9 @@
 Unicode is recognizable from the bytes, and mail, HTML and XML may declare their encoding. The code page of any other file
 cannot be determined reliably, so the file is read as Windows-1252, with a warning.
 
-That can yield "odd" words, which no Western language spells that way but another code page explains: `Łódź` in Windows-1250
-becomes `£ódŸ`. One or two odd words may be typos, so the warning only names that code page. A file with more odd words, or with
-entirely non-ASCII words, is refused.
+A wrong code page yields "odd" words, whose spelling fits no Western language. For example, `Łódź` in Windows-1250 becomes
+`£ódŸ`. Another code page may turn the odd words into plausible ones. With one or two odd words, which may be typos, the warning
+just suggests that code page. With more odd words, or with entirely non-ASCII words, the file is refused.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ _TURKISH_OR_BALTIC = re.compile(r"ý.*ý|^ð|[aeiouöüý]þ|þ$")
 _BEYOND_LATIN = re.compile("[^\0-\u017f\u2010-\u2122\ufffd]")
 _LETTER = "[a-zA-ZÀ-ÖØ-öø-ÿŠšŒœŽžŸ]"
 _WORD = re.compile(r"(?<![^\0-@\[-`{-\x7f])[A-Za-z]{0,40}[^\0-\x7f][^\0-@\[-`{-\x7f]{0,40}")
-# Matches symbols and accents in positions that are unusual in Western languages but suggest letters of another code page.
+# Matches symbols and accents in positions that are unusual in Western languages. A match suggests the wrong code page.
 _ODD = re.compile(
     rf"""(?x) [\ufffd¤ƒ] | [ÂÃ][\xa0-¿] | â€ | i—n\b | [a-zß-ÿ][À-ÖØ-ÞŠŒŽŸ] | [ß-ÿ]{{4}} | (?!ÅÅÅÅ|ÁÁÁÁ)[À-ÖØ-Þ]{{4}}
     | {_LETTER}[£¥¢¯¼¾¿¡§±¶¬¦¨¸ˆ˜‰‚„] | [£¥¢¯¼¾§¹³¨¸ˆ˜‰†‡](?!bn\b|mn\b){_LETTER}{{2}} | [¹³]{_LETTER}
@@ -150,8 +150,8 @@ def _decode(data: bytes, named: str) -> Decoded:
             return Decoded(data.decode(_WIDER.get(name, name)))
     if not invalid:
         return Decoded(text)
-    # Accept UTF-8 with a few invalid bytes. Allow more of them in Latin text: parts of a text in an Asian code page are often
-    # valid UTF-8 by chance, but seldom decode to Latin letters.
+    # Accept UTF-8 with a few invalid bytes. Text in an Asian code page is often partly valid UTF-8 by chance, but it seldom
+    # decodes to Latin letters. So tolerate more invalid bytes if all decoded letters are Latin.
     if 3 * invalid <= valid or (invalid <= valid and not _BEYOND_LATIN.search(text)):
         return Decoded(text, doubt=BROKEN)
     text = data.decode("cp1252", "replace")
@@ -195,7 +195,10 @@ def _has_long_runs(text: str) -> bool:
 
 
 def _rival(data: bytes, words: list[str], odd: list[str]) -> str:
-    """Return a phrase that names other encodings in which the misspelled words `odd` would make sense, or "" if there is none."""
+    """Return a phrase that suggests better encodings for `data`, or "" if there are none.
+
+    `words` holds the non-ASCII words as decoded with Windows-1252. `odd` holds those among them that look misspelled.
+    """
     if _has_long_runs(" ".join(words)):
         return OTHER_SCRIPT
     readings: dict[str, str] = {}

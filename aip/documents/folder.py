@@ -24,7 +24,7 @@ _HIDDEN = "it is hidden"
 _NOT_COPIED = (
     "it is not copied with the code, as what .aipignore lists, keys and virtual environments are not"
 )
-# Two reasons for skipping a file. A model is never told the name of a file that was skipped for either.
+# If a file was skipped for one of these reasons, its name is never shown to a model.
 OF_OWNER = _HIDDEN, _NOT_COPIED
 
 
@@ -43,7 +43,8 @@ def _name(path: Path, folder: Path) -> str:
 def skipped_in(folder: Path, served: Collection[str], names: Collection[str] = ()) -> dict[str, str]:
     """Map the name of each skipped file or subfolder of `folder` to the reason why it was skipped.
 
-    `served` holds the names of the files that were included. `names` are the folder names that code bundles always exclude.
+    `served` holds the names of the included files. `names` holds folder names that are never deployed with the code. A
+    subfolder with such a name gets a more specific reason.
     """
     entered = {name.rsplit("/", depth)[0] for name in served for depth in range(1, name.count("/") + 1)}
 

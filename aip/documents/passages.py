@@ -155,7 +155,10 @@ def _break(text: str, first: int, last: int) -> int:
 
 
 def citations(tool: str, result: str) -> list[dict[str, Any]]:
-    """Return the citations in a search result, each with a readable `title`. Weak hits are used only if all hits are weak."""
+    """Return the citations in a search result, each with a readable `title`.
+
+    A hit with the flag `weak` matches the query poorly. Such hits are cited only if there are no better ones.
+    """
     try:
         hits = msgspec.json.decode(result, type=list[Passage]) if tool.endswith(SEARCH) else []
     # The result is an error message, or came from another tool.

@@ -11,11 +11,15 @@ from aip.documents.mime import PDF, TAKEN_PICTURES, mime_of
 from aip.documents.reader import Reader, Unreadable
 
 TEXT_CHARS_MAX = 8_000_000  # This is about two million tokens.
-LINKS_MAX = 200  # Listing and search cover only this many of the newest files, but any file can be opened.
+# A model can list and search at most this many files, the newest ones. It can still open older files.
+LINKS_MAX = 200
 
 
 class View(msgspec.Struct, frozen=True):
-    """A file prepared for a model. An image counts as a document of scanned pages. `problem` says why a file is unreadable."""
+    """A file's content, prepared for a model.
+
+    An image file becomes a `document` whose pages are marked as scans. If the file is unreadable, `problem` holds the reason.
+    """
 
     document: Document
     picture: bytes = b""
@@ -36,7 +40,7 @@ class View(msgspec.Struct, frozen=True):
 
 
 class FilesCall(msgspec.Struct, frozen=True):
-    """A model's call of a file-reading tool. `links` maps the names of the relevant files to their links."""
+    """A model's call of a tool that reads files. `links` maps the name of each file to read to its `aip-file:` link."""
 
     tool: str
     links: dict[str, str]

@@ -1,18 +1,23 @@
 """The bank's ledger: who owes whom, in whole micro-dollars.
 
+    operation        what it does
     transfer         moves money from one account to another
     hold             reserves an account's money for another account, until an expiry time; the reservation is a "hold"
       post           pays all or part of a hold, and releases the rest
       void           releases the whole hold, as expiry does
       settle         records a payment request to an outside party; the hold stays until the outcome is known
 
-The accounts are `project:NAME`; `stake:PROJECT/OFFER`, a seller's deposit for paying penalties; `slots:KIND`, which receives
-what runs pay for slots on nodes of that kind (`slots.py`); and `outside:NAME`, through which money enters and leaves. Budgets
-and quotas limit what may be spent; the bank records who owes whom.
+    account               purpose
+    project:NAME          holds a project's money
+    stake:PROJECT/OFFER   holds a seller's deposit for paying penalties
+    slots:KIND            receives the runs' payments for execution slots on nodes of that kind (`slots.py`)
+    outside:NAME          lets money enter and leave the platform
+
+Budgets and quotas limit what may be spent; the bank records who owes whom.
 
 Guarantees
   - Double entry: the balances of all accounts add up to 0 after each record.
-  - An account is never overdrawn by more than its credit, which is 0 unless the owner sets it. `outside` accounts have no limit.
+  - An account is never overdrawn by more than its credit limit, which defaults to 0. `outside` accounts have no limit.
   - Each operation has an id from its caller. Repeating an id moves no money; reusing it for a different operation is refused.
 
 `Books` does no I/O. Its methods return changes as journal records, which the caller writes and then passes to `apply`.
@@ -45,7 +50,8 @@ ACCOUNTS_MAX = 100_000
 HOLDS_MAX = 100_000  # The maximum number of open reservations of money. Each paid call in progress has one.
 SETTLEMENTS_MAX = 1_000  # New settlements are refused while this many are unresolved.
 REMEMBERED_MAX = 250_000  # The maximum finished operations kept to detect repeats (about 95 MB).
-# The maximum number of statement lines per day. Further payments share one line per pair of accounts.
+# The maximum number of statement lines per day. A line normally sums the payments between two accounts for one purpose. Beyond
+# the limit, payments with new purposes share one line per pair of accounts.
 LINES_MAX = 100_000
 DAYS_KEPT = 400  # Statements are kept for a year, plus time to read them.
 DAY_S = 86_400
@@ -190,7 +196,10 @@ def account_of(project: str) -> str:
 
 
 def stake_of(offer: str) -> str:
-    """Return the name of the deposit account from which the seller of offer PROJECT/NAME pays for broken promises."""
+    """Return the name of the account with the seller's deposit for `offer` (PROJECT/NAME).
+
+    The deposit compensates a buyer if an answer is late or does not match its schema.
+    """
     return f"{STAKE}{offer}"
 
 
@@ -204,7 +213,7 @@ class Books:
         self._ended: OrderedDict[str, Ended] = OrderedDict()
         self._days: dict[int, dict[Pair, tuple[int, int]]] = {}  # The count and sum of payments per day.
         # The requests to outside payment services, by reservation id, oldest first. A request stays here until its outcome is
-        # known and, if it was paid, until the payer has the call's response.
+        # known. After a successful payment, it stays until the payer has received the response to the paid call.
         self.settlements: dict[str, Settlement] = {}
 
     # Queries ----- --------------------------------------------------------------------------------------------------
@@ -290,7 +299,10 @@ class Books:
         return self.post(id, 0, now)
 
     def settle(self, settlement: Settlement) -> list[Written]:
-        """Record that an outside service was asked to pay a reservation, which then lasts until `post` or `void` ends it."""
+        """Return the journal record for a request to an outside payment service.
+
+        The service is asked to pay a reserved amount. That reservation no longer expires; only `post` or `void` ends it.
+        """
         if settlement.id not in self.held:
             raise NotFound(f"cannot settle the payment: there is no reservation {settlement.id!r}")
         if len(self.settlements) >= SETTLEMENTS_MAX:
@@ -305,7 +317,10 @@ class Books:
         return [(_CLOSED, _encode(id))] if id in self.settlements else []
 
     def outdated(self, now: float) -> list[Written]:
-        """Return the journal records that release expired reservations, and forget paid calls whose response nobody fetched."""
+        """Return the journal records that release expired reservations and remove old settlements.
+
+        A settlement is old if its payer has not fetched the response to the paid call within `COLLECT_S`.
+        """
         freed = [
             (_SETTLED, _encode((id, 0, now)))
             for id, held in self.held.items()

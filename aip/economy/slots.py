@@ -1,8 +1,9 @@
-"""Charges runs for execution slots on nodes of a priced kind. `aip.governance.projects.slot_market` sets the prices.
+"""Charges runs for execution slots on nodes that have a price. `aip.governance.projects.slot_market` sets the prices.
 
-A hold reserves the price of the time until the run's deadline. When the run ends or goes idle, it pays for the time used. If it
-is still running at its deadline, it pays the whole reserved amount and nothing more. A run has one hold at a time, so retries
-after a crash never pay twice for the same time. A hold that expired while the bank was down is released.
+First, the bank reserves enough money to pay for a run's slots until the run's deadline. A run that ends or goes idle earlier
+pays for the time used. A run that reaches its deadline pays the whole reserved amount and nothing more. Each run has one
+reservation at a time, so retries after a crash never pay twice for the same time. If a reservation expires while the bank is
+down, the money is released.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Collection
 
 from .bank import Books, Entry, Written, account_of
 
-# The prefix of the accounts that receive slot payments. The ids of slot reservations have it too.
+# Runs pay for execution slots on nodes. This prefix begins the names of the receiving accounts and the reservations' ids.
 SLOTS = "slots:"
 
 
@@ -34,7 +35,10 @@ def hold(
 
 
 def pay_others(books: Books, running: Collection[str], now: float) -> list[Written]:
-    """Charge each run that is not in `running` for the time that it occupied slots, and release the rest of its reservation."""
+    """Return the journal records that charge stopped runs for their execution slots. `running` holds the runs to skip.
+
+    Each stopped run pays for the time that it used. The rest of its reserved money is released.
+    """
     return [
         written
         for id, held in books.held.items()
@@ -44,7 +48,7 @@ def pay_others(books: Books, running: Collection[str], now: float) -> list[Writt
 
 
 def pay_ended(books: Books, now: float) -> list[Written]:
-    """Return the journal records that charge each run whose deadline has passed the full amount reserved for its slots."""
+    """Return the journal records that charge the runs past their deadline. Each pays the full amount reserved for its slots."""
     return [
         written
         for id, held in books.held.items()
@@ -54,6 +58,6 @@ def pay_ended(books: Books, now: float) -> list[Written]:
 
 
 def _used(held: Entry, now: float) -> int:
-    """Return the part of the reserved amount `held` that is due for the time up to `now`, rounded up to whole micro-dollars."""
+    """Return how much of the reservation `held` is due at `now`, in proportion to the elapsed time. Rounds up."""
     used_ms, whole_ms = (max(0, round((at - held.at) * 1_000)) for at in (now, held.until))
     return min(held.usd_micro, -(-held.usd_micro * used_ms // max(1, whole_ms)))

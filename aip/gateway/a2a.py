@@ -6,16 +6,16 @@
     /a2a/greeter/.well-known/agent-card.json    the agent card, which needs no key if the type is public
     /.well-known/agent-card.json                the card of the first public type in gateway.yaml
 
-A trailing slash is ignored. `aip.protocols.a2a` implements the protocol. This module connects it to HTTP, through the SDK's
-dispatchers, and to the caller's messages.
+A trailing slash is ignored. `aip.protocols.a2a` implements the protocol. This module connects that implementation to the
+caller's messages, and to HTTP through the A2A SDK's dispatchers.
 
-**Cards** contain the URL from gateway.yaml, or else the address that the request was sent to. The platform signs a card only
-for its own address, because a request can name any host.
+**Cards** contain the URL from gateway.yaml, or else the address that the request was sent to. A request can name any host. So
+the platform signs a card only if the card's URL is known to be the gateway's own.
 
-**Versions.** A request without a version means 0.3 (A2A 1.0, 3.6.2). Clients of 1.0 often fetch the card without a version, so
-the card under `/a2a/TYPE` then has the fields of both versions, and two signatures: one over the full card and one over the 1.0
-fields. The card at the host's root has the 0.3 fields only if the request names that version, because A2A's conformance tests
-reject extra fields there.
+**Versions.** A request without a version means 0.3 (A2A 1.0, 3.6.2). But clients of 1.0 often fetch the card without a version
+too. For such a request, the card under `/a2a/TYPE` has the fields of both versions. It also has two signatures: one over the
+full card, and one over the 1.0 fields. The card at the host's root differs, because A2A's conformance tests reject extra fields
+in it. It has the 0.3 fields only if the request names 0.3.
 
 **Content types.** HTTP+JSON responses are `application/a2a+json` for clients that send or accept that type. Other clients, such
 as those of A2A 1.0.0, get `application/json`.
@@ -302,7 +302,7 @@ class AgentApp:
         return response
 
     async def _card(self, request: Request, kind: str, place: Place, caller: Caller | None) -> Response:
-        """Return the card of type `kind`, or of the first public type if `kind` is empty. Raises `NotFound`."""
+        """Return the A2A card of the agent type `kind`. An empty `kind` means the first public type. Raises `NotFound`."""
         if caller is not None:
             types = await self._service.offered(caller, kind)
         else:

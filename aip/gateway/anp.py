@@ -1,12 +1,17 @@
-"""ANP over HTTP: anyone can discover the public agents, and agents of other platforms can call them and announce themselves.
+"""The Agent Network Protocol (ANP) over HTTP.
 
-    GET  /.well-known/agent-descriptions      the public types of gateway.yaml, in pages
-    GET  /anp/TYPE/ad.json                    the description of a type; without a key for public ones
-    POST /anp/TYPE                            a call of one of its capabilities, by JSON-RPC 2.0
-    GET  /anp/ad.json, POST /anp              the same for the registry, which is served as an agent: `REGISTRY`
+Anyone can discover the public agents. Agents of other platforms can call those agents, and can add themselves to this
+platform's registry of agents.
 
-`aip.protocols.anp` implements the documents and JSON-RPC. Callers send a key or sign their requests (`signatures.py`). The
-registry is public if gateway.yaml lists allowed `dids`. An agent that signs its request is announced under its own DID.
+    route                                     purpose
+    GET  /.well-known/agent-descriptions      lists the public agent types of gateway.yaml, in pages
+    GET  /anp/TYPE/ad.json                    describes an agent type; needs no key if the type is public
+    POST /anp/TYPE                            calls a capability of that type, by JSON-RPC 2.0
+    GET  /anp/ad.json, POST /anp              describe and call the registry, as if it were an agent (`REGISTRY`)
+
+`aip.protocols.anp` implements ANP's JSON documents and JSON-RPC. Callers send a key, or sign their requests with a
+decentralized identifier (DID; see `signatures.py`). The registry is public if gateway.yaml lists allowed `dids`. An agent that
+signs its request is registered under its own DID.
 """
 
 from __future__ import annotations

@@ -87,7 +87,8 @@ def of_task(home: Home, tenant: str, row: Mapping[str, Any]) -> Context:
     items: dict[str, list[TranscriptView]] = {}
     for item, work in _works(transcript_reader(home, Viewer(tenant, "")), run=run, task=task):
         items.setdefault(item, []).append(work)
-    # Two items of a `for_each` may be waiting on identical calls, and showing the wrong item's steps would mislead.
+    # A `for_each` task runs once per item, and two items may wait for approval of identical calls. Show an item's steps only if
+    # no other item matches, since the wrong steps would mislead the approver.
     asking = [works for works in items.values() if any(_waits_for(work, row) for work in works)]
     if len(asking) != 1:
         return _context(msgspec.msgpack.decode(read_spec(home, run).inputs), earlier, [])
@@ -100,7 +101,10 @@ def _shows_steps(home: Home, run: str) -> bool:
 
 
 def _works(reader: TranscriptReader, **named: Any) -> Iterator[tuple[str, TranscriptView]]:
-    """Yield (task item name, transcript) for each waiting transcript that matches the filters in `named`."""
+    """Yield (item, transcript) for each transcript in the state `waiting`. `named` holds further filters, such as `run`.
+
+    `item` names the task that wrote the transcript, including its item if the task has a `for_each`.
+    """
     for row in reader.transcripts(state="waiting", limit=LISTED_MAX, **named)["transcripts"]:
         if log := reader.log(row["id"]):
             yield log.work.labels.get("attempt", "").rpartition(".")[0], view(log)
@@ -137,8 +141,8 @@ def _context(request: Any, earlier: list[Step], works: Sequence[TranscriptView])
 def _step(step: StepView, agent: str) -> Step | None:
     """Convert a transcript step for approvers, or return None to omit it.
 
-    A model step shows only its text, because its tool calls are separate steps. Memory steps and the code's own steps show no
-    data, because they may contain earlier turns.
+    A model call shows only the model's text, because its tool calls are separate steps. Steps of the kinds `memory` and `step`
+    (`ctx.step`) show no arguments or result, because those may contain earlier turns.
     """
     arguments, result = step["request"], step["result"]
     if step["kind"] == "model":

@@ -53,7 +53,11 @@ class HoldDecision(RequestBody):
 
 
 async def approvals(request: Request) -> Response:
-    """List waiting items. The header `AIP-Total` counts all matches, and `AIP-Next` is the `after` value for the next page."""
+    """List the approvals, questions and other requests that wait for a person.
+
+    The response header `AIP-Total` counts all matches. To get the next page, pass the header `AIP-Next` as the parameter
+    `after`.
+    """
     params = request.query_params
     query = WaitQuery.of(
         filter(None, params.get("kind", "").split(",")),

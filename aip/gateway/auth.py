@@ -5,9 +5,9 @@
     Authorization: Bearer eyJ…    The person named in this JSON Web Token from a trusted issuer.
     a client certificate only     The person named in the certificate (`--client-ca`).
 
-A person who is a member of several projects selects one with the header `AIP-Project: NAME`. An application acts for one of its
-users by sending its key with `AIP-User: NAME`. It may add `AIP-Role` to choose the user's role among those that the key allows,
-and `AIP-App` to assert which application the key belongs to.
+A member of several projects selects one with the header `AIP-Project: NAME`. An application acts for one of its users by
+sending its key with `AIP-User: NAME`. The header `AIP-Role` selects that user's role, among the roles that the key allows. With
+`AIP-App: NAME`, the request is refused unless the key belongs to that application.
 
 A request without credentials may instead be paid for, if the capability is sold to anonymous clients (`paid_calls.py`). Such a
 request has a `Stranger` in `scope["state"]["stranger"]`, and no caller.
@@ -15,21 +15,24 @@ request has a `Stranger` in `scope["state"]["stranger"]`, and no caller.
 These paths need no authentication: the health and readiness checks, the public key of agent identities, and the public paths of
 the documentation and of mounts (`mount.py`). The public paths are rate-limited per client address.
 
-**Tokens** (RFC 7519) are verified by PyJWT, with the key that their issuer and key id select. Only asymmetric signatures are
+**Tokens** (RFC 7519) are verified by PyJWT. A token's issuer and key id select the public key. Only asymmetric signatures are
 accepted, so that a verifier cannot sign. A token needs a subject, an audience and an expiry; `claims.py` extracts the person.
-An unknown key id triggers a new fetch of the keys, at most every `AGAIN_S`, so that made-up ids cannot flood the issuer. While
-the keys cannot be fetched, a token gets 503 rather than 401, which would make the client discard the token and log in again.
+An unknown key id makes the gateway fetch the issuer's keys again. That happens at most every `AGAIN_S`, so that made-up ids
+cannot flood the issuer. While the keys cannot be fetched, a token gets 503. A 401 would make the client discard the token and
+log in again.
 
-**Certificates** are verified by the TLS handshake, before the request is read. The person is the first name present among the
-subject's common name and the email address, URI and DNS name of its alternative names (RFC 5280, 4.1.2.6 and 4.2.1.6).
+**Certificates** are verified by the TLS handshake, before the request is read. The subject's common name identifies the person.
+If it is missing, an alternative name is used: an email address, else a URI, else a DNS name (RFC 5280, 4.1.2.6 and 4.2.1.6).
 
-**End users** and approvers can reach only the paths that `end_users.py` lists. With an issuer that has `role: user`, every
-person who is not a project member is an end user.
+**End users** and approvers can reach only the paths that `end_users.py` lists. An issuer can have the setting `role: user`.
+Anyone with that issuer's token is then an end user, unless they are a project member.
 
-**Rate limits** are enforced here (`rate_limits.py`). **Refusals** are aggregated, so that a retrying client cannot fill the
-audit log. Every `TELL_EVERY_S`, refusals with the same code and client become one entry with a count. Beyond `NAMED_MAX` such
-groups, the rest share one entry that counts them by person. A replica thus adds at most about one entry a second. An entry
-names the person if the request identified one, even through a key that is no longer valid.
+**Rate limits** are enforced here (`rate_limits.py`).
+
+**Refusals** are aggregated, so that a retrying client cannot fill the audit log. Every `TELL_EVERY_S`, refusals with the same
+code and client become one entry with a count. There are at most `NAMED_MAX` such entries per interval. All further refusals
+share one entry, which counts them by person. A replica thus adds at most about one entry a second. An entry names the person if
+the request identified one, even through a key that is no longer valid.
 """
 
 from __future__ import annotations
@@ -91,7 +94,7 @@ REFUSED = "gateway.refused"
 TELL_EVERY_S = 10.0
 NAMED_MAX = 9
 OTHERS = "others"
-# The maximum number of persons named in the audit entry that sums up further refusals. Audit entries have a size limit.
+# Refusals beyond `NAMED_MAX` share one audit entry. It names at most this many people, since entries have a size limit.
 PERSONS_MAX = 100
 
 Note = Callable[[str, str, Mapping[str, Any]], None]
@@ -169,7 +172,7 @@ class Stranger:
     """A client without a credential, who may pay for this request."""
 
     address: str
-    # Call this once the client has paid. Until then, the request counts against the rate limit for failed logins.
+    # Call this once the client has paid. Until then, the request counts against the rate limit for unauthenticated clients.
     paid: Callable[[], None]
 
 
@@ -339,9 +342,9 @@ class AuthMiddleware:
     def _member(
         self, person: str, headers: Headers, attributes: Mapping[str, Any], open_project: str = ""
     ) -> Caller:
-        """Return a `Caller` for the person, in the requested project or in their only project.
+        """Return a `Caller` for `person`, in the project that the header `AIP-Project` names, or else in their only project.
 
-        A non-member becomes an end user of `open_project`.
+        If `open_project` is set, that project admits non-members. They get the role `user`, which only allows chatting.
         """
         projects = [project for project in self._projects.page().all() if project.role_of(person) is not None]
         wanted = headers.get("aip-project")
@@ -407,7 +410,10 @@ class Tokens:
     """Verifies tokens of the issuers that gateway.yaml names."""
 
     def __init__(self, issuers: Sequence[Issuer], people: People | None = None) -> None:
-        """Trust the given issuers. More than one issuer requires `people`, which records each person's name."""
+        """Trust the tokens of `issuers`.
+
+        `people` is required with several issuers. It keeps apart users who have the same name at different issuers.
+        """
         if people is None and len(issuers) > 1:
             raise UsageError("the argument `people` is required when there is more than one token issuer")
         self._people = people
@@ -435,9 +441,10 @@ class Tokens:
         return await self.person_in(await keys.verified(text, keys.issuer.audience), keys.issuer)
 
     async def person_in(self, claims: Mapping[str, Any], issuer: Issuer) -> str:
-        """Return the person that verified claims identify.
+        """Return the user name of the person whom a token identifies. The token's `claims` must already be verified.
 
-        Raises `KeyRefused`, or `NotAllowed` if the name is bound to another account or its issuer was never recorded.
+        Raises `KeyRefused` for unusable claims. Raises `NotAllowed` if the name belongs to another account, or if an earlier
+        AIP version stored the name without its issuer.
         """
         account = account_in(claims, issuer)
         if self._people is None:

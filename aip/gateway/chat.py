@@ -35,7 +35,10 @@ class CallersChat:
         return CallersChat(self._service, caller)
 
     def _client(self) -> ChatClient:
-        """Return the caller's chat client. Raises `NotAllowed` for the wrong role; routes and mounts check key scopes."""
+        """Return the caller's chat client. Raises `NotAllowed` if the caller's role may not chat.
+
+        This does not check the scopes of the caller's key. Each route or protocol does that itself.
+        """
         caller = self._caller
         caller.may(caller.scopes[0] if caller.scopes else "", Role.USER)
         return self._service.chat_client(caller)

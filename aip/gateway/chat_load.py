@@ -16,8 +16,8 @@ RETRY_AFTER_S = 1.0
 # The default limits on open streams per person. Roles other than `user` get more, since a front end may share one key among all
 # its users.
 STREAMS_OF_END_USER, STREAMS_OF_OTHERS = 1_000, 10_000
-# The maximum number of chat messages being sent to the broker at once. The broker replies in order, so a longer queue would
-# delay approvals.
+# The maximum number of chat messages in flight to the broker. The broker replies to requests in order. So with more messages in
+# flight, a request about an approval would wait longer behind them.
 SENT_AT_ONCE = 128
 
 

@@ -1,11 +1,13 @@
 """Pure functions that extract a person's name, account and attributes from the verified claims of a token.
 
-**An email address** that the issuer marks as unverified is used neither as a name nor as an attribute. `email_verified` (OpenID
-Connect Core 1.0, 5.1) and Microsoft Entra's `xms_edov` apply to `email` and to every claim with the same value. `NAME_verified`
-applies to the claim `NAME`, such as `phone_number`. Without such a claim, the issuer's `trust_emails` setting decides.
+**An email address** is used neither as a name nor as an attribute if the issuer marks it as unverified. Two flags apply to the
+claim `email` and to every claim with the same value: `email_verified` (OpenID Connect Core 1.0, 5.1) and Microsoft Entra's
+`xms_edov`. The flag `NAME_verified` applies to the claim `NAME`, such as `phone_number`. If an address has no flag, the
+issuer's `trust_emails` setting decides whether it is used.
 
-**An account** is the identity that survives a change of name (5.7). Its id is `sub`, with two exceptions. Entra's `sub` differs
-per application, so `oid` is used. Okta's access tokens hold the login in `sub`, and the stable id in `uid`.
+**An account** is the identity that survives a change of name (OpenID Connect Core 1.0, 5.7). Its id is `sub`, with two
+exceptions. Entra's `sub` differs per application, so `oid` is used. Okta's access tokens hold the login in `sub`, and the
+stable id in `uid`.
 """
 
 from __future__ import annotations
@@ -20,7 +22,8 @@ from .settings import ADDRESS_CLAIMS, Issuer
 
 OF_EMAIL = ("email_verified", "xms_edov")
 VERIFIED = (True, "true", "True", "1")  # Some issuers send the flag as a string.
-# These claims identify one person, but can be reassigned. Other claims, such as a team name, may be shared on purpose.
+# The value of such a claim belongs to one person, but can later pass to another. So it is tied to a permanent account id. Other
+# claims are not tied to an account, since people may share a value on purpose, such as a team name.
 CHANGEABLE = (*ADDRESS_CLAIMS, "phone_number", "username", "cognito:username")
 
 
@@ -49,7 +52,10 @@ def is_verified(claims: Mapping[str, Any], name: str) -> bool | None:
 
 
 def _lacks_trust(claims: Mapping[str, Any], name: str, issuer: Issuer) -> bool:
-    """Return whether the claim is an email address without a verification flag, and `trust_emails` is false."""
+    """Return whether the issuer's setting `trust_emails: false` rules out the claim `name`.
+
+    The setting rules out an email address if the token does not say whether the address is verified.
+    """
     is_email = name == "email" or is_address(str(claim_in(claims, name)))
     return issuer.trust_emails is False and is_email and is_verified(claims, name) is None
 

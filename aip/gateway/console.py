@@ -82,7 +82,11 @@ class Callback(RequestBody):
 
 
 def callback_url(request: Request) -> str:
-    """Return the redirect URL for a browser's login: on the gateway, or on a tunnel on the browser's own machine."""
+    """Return the URL to which a browser is redirected after a login.
+
+    The URL has the gateway's origin. It can also have a localhost origin, for a browser that reaches the gateway through a
+    tunnel.
+    """
     gateway = origin_of(service_of(request).url or str(request.base_url))
     origin = origin_of(request.headers.get("origin", gateway))
     if origin != gateway and urlsplit(origin).hostname not in LOCAL:

@@ -30,7 +30,8 @@ class CrossOriginMiddleware:
             allow_headers=("*",),  # Each SDK sends its own custom headers.
             expose_headers=EXPOSED,
         )
-        # Let a public page call a gateway in a private network. Later Starlette versions use this flag; 0.50 needs the header.
+        # Let a public web page call a gateway in a private network. Starlette 0.50 needs the preflight header to be set
+        # directly. Later versions use the flag `allow_private_network`.
         self._allowing.allow_private_network = True
         self._allowing.preflight_headers["Access-Control-Allow-Private-Network"] = "true"
 

@@ -1,12 +1,15 @@
 """Issues access keys to agents of other platforms, in exchange for a verifiable credential (`POST /v1/keys`).
 
-The agent sends a presentation: a credential from its own platform, which the agent signs with its own key
-(`aip.identity.credential`). gateway.yaml lists the accepted issuers, each with the project, role and capabilities that its agents
-get. The response is an ordinary access key, which expires after `KEY_S`.
+The agent gets a credential from its own platform, and signs it with the agent's own key (`aip.identity.credential`). The signed
+result is a "presentation", which the agent sends to the gateway. gateway.yaml lists the accepted issuers of credentials. For
+each issuer, it sets the agents' project, role and capabilities. The response is an ordinary access key, which expires after
+`KEY_S`.
 
-A presentation can be used only once across all replicas: each key stores the digest of its presentation, and only one process
-at a time changes the key file. The issuer's revocation list is fetched for each request, from the address in gateway.yaml, but
-only after the issuer and the signature are verified. A key issued before a revocation stays valid until it expires.
+A presentation can be used only once, even with several replicas. Each issued key stores the digest of its presentation, and
+only one process at a time changes the file of keys.
+
+For each request, the gateway first verifies the issuer and the signature. Only then does it fetch the issuer's revocation list,
+from the address in gateway.yaml. A key issued before a revocation stays valid until it expires.
 """
 
 from __future__ import annotations
@@ -104,7 +107,10 @@ class CredentialExchange:
 
 
 def give_once(projects: ProjectStore, key: AccessKey, record: Record, now: float) -> None:
-    """Store a key, unless a replica has already issued one for the same presentation. Raises `ProofRefused` or `TooOften`."""
+    """Store `key`, which an outside agent gets in exchange for a signed credential (`key.presentation`).
+
+    Raises `ProofRefused` if any replica has already issued a key for that presentation. Raises `TooOften` at `GIVEN_MAX` keys.
+    """
     with projects.changed(record) as page:
         _forget_old(page.keys, now)
         issued = [other for other in page.keys.values() if other.presentation]

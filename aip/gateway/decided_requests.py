@@ -29,9 +29,10 @@ from ..storage.settings import Home
 
 
 def of_run(home: Home, run: str, gate: str, digest: str, until_s: float) -> Decided | None:
-    """Return the last approval request or question that was decided by the time `until_s`, in the waiting task named `gate`.
+    """Return the approval request or question of the task named `gate`, or None if none is found.
 
-    `digest` identifies the request. It is empty for a question, whose audit entry has no digest.
+    The task may have been decided several times. The last decision up to the time `until_s` counts. `digest` is the request's
+    digest from the audit entry. It is empty for a question, whose audit entry has no digest.
     """
     request, decided = None, None
     with suppress(NotFound, FileNotFoundError):  # The run may have been removed meanwhile.

@@ -1,8 +1,10 @@
 """Past decisions and their receipts, read from the audit log.
 
-A person can read their own decisions, and an admin all decisions of the project. The log holds no arguments, questions or
-answers; `decided_requests.py` reads those from the task or message, for one decision at a time. If another person decided, an
-admin sees these details and any corrected arguments only if they belong to no conversation, and never sees the comment.
+A person can read their own decisions. An admin can read all decisions of the project. The audit log holds no arguments,
+questions or answers. `decided_requests.py` reads those details from the task or message, for one decision at a time.
+
+An admin never sees the comment on another person's decision. If that decision belongs to a conversation, the admin also sees
+neither its details nor any corrected arguments.
 """
 
 from __future__ import annotations
@@ -40,7 +42,8 @@ LISTED_MAX = 500
 EXAMINED = 1_000  # The number of audit entries fetched per query of the audit index.
 # A page ends after this many audit entries were examined, even if it is not full. The next page continues from there.
 EXAMINED_MAX = 20_000
-# The kind of audit entry for an answer to a run's question. An approval writes both this kind and `DECIDED`.
+# The kind of audit entry for an answer to a run's question. A decision on a run's approval is logged twice: under this kind and
+# under `DECIDED`.
 ANSWERED = "run.decide"
 OF_MESSAGE = "question.answered"
 RESOLVED, RESOLUTION_VOID = "effect.resolved", "effect.resolution_void"

@@ -1,10 +1,11 @@
-"""End users: people with the role `user`, who chat with the agents that their project offers, and do nothing else.
+"""End users: people with the role `user`. They can only chat, and only with the agents that their project offers.
 
-    aip project grant acme chat:desk.support          offers an agent
-    aip project key acme --for user:bob --role user   lets a person in
+    aip project grant acme chat:desk.support          # Offer the agent desk.support to acme's end users.
+    aip project key acme --for user:bob --role user   # Issue an end user's key to Bob.
 
-`AuthMiddleware` refuses every end user's request that `ALLOWED` does not list, so new routes and mounts are closed by default.
-The listed routes expose only the caller's own conversations, and the agents for which `is_offered` is true.
+`ALLOWED` lists the routes that end users may reach, and `AuthMiddleware` refuses all others. So a new route or protocol is
+closed to end users by default. The listed routes expose only the caller's own conversations, and the agents for which
+`is_offered` is true.
 
 The role `approver` is confined in the same way, to `ALLOWED_TO_APPROVERS`.
 """

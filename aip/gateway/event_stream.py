@@ -33,7 +33,11 @@ def escape_separators(events: bytes) -> bytes:
 
 
 class LateAnswer:
-    """Forwards a response to `send`, and sends keep-alive comments while it is late. The body must arrive in one message."""
+    """Forwards an ASGI response to `send`, and keeps the connection alive if the response is slow.
+
+    After `PING_EVERY_S` without a response, this starts an event stream and sends keep-alive comments. The response's body then
+    becomes one event, so the body must arrive in one ASGI message.
+    """
 
     def __init__(self, send: Send) -> None:
         self._send = send

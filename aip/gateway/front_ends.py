@@ -93,8 +93,8 @@ async def _complete(chat: CallersChat, request: Request) -> ASGIApp:
     is_retry = request.headers.get("x-stainless-retry-count", "0") != "0"
     reply = await completion_turns.begin(chat, params, idempotency_key(request), is_retry, time.time())
     turn = reply.turns[-1]
-    # A disconnect stops the turn only for a stream without an idempotency key. In other cases it is usually a timeout, and the
-    # client will retry.
+    # A disconnect stops the turn only if the request streams and has no idempotency key. Any other client has probably timed
+    # out and will retry, so its turn keeps running.
     stops = bool(params.stream) and not idempotency_key(request)
     leave = partial(chat.leave, turn["conversation"], turn["turn"], stops=stops)
 

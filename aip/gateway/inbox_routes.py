@@ -2,8 +2,8 @@
 
 `approval_routes.py` lists and decides the approvals.
 
-A caller can read a file only while it is linked in the arguments of a pending approval that the caller may decide. Any other
-request gets the same response as for an approval that does not exist.
+The arguments of a pending approval can link to files. A caller who may decide the approval can read those files, until it is
+decided. Any other request for a file gets the same response as a request for an unknown approval.
 """
 
 from __future__ import annotations
@@ -83,9 +83,9 @@ async def file(request: Request) -> Response:
 
 
 async def file_of_any_wait(request: Request, sha256: str) -> Response | None:
-    """Return the file with the digest `sha256` as a download, or None unless a pending approval of the caller links to it.
+    """Return the file with the digest `sha256` as a download, if one of the caller's pending approvals links to it.
 
-    Only the oldest `SEARCHED_MAX` approvals are searched.
+    Otherwise return None. Only the oldest `SEARCHED_MAX` approvals are searched.
     """
     query = WaitQuery(kinds=("approval",), limit=SEARCHED_MAX)
     for wait in (await service_of(request).waits(_caller(request), query))["rows"]:
@@ -120,7 +120,10 @@ async def history(request: Request) -> Response:
 
 
 async def _request_of(request: Request, entry: Entry) -> tuple[Decided | None, bool]:
-    """Return the request behind a decision, and whether it belongs to a conversation."""
+    """Find the approval request or question whose decision the audit `entry` records.
+
+    Returns that request or None, and whether it is part of a private conversation.
+    """
     service, tenant = service_of(request), request.state.caller.project.tenant
     work, digest = entry["subject"], text_of(entry, "digest")
     if not is_of_message(work):

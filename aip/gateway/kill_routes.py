@@ -1,10 +1,12 @@
 """The kill switch over HTTP (`/v1/kill`).
 
-It is restricted to admins of the default project, since an order can target any project.
+Only admins of the default project may use it, since a kill order can target any project.
 
-By the time of the response, an order is on disk and in force. The audit log records it under the person's name, as it does for
-a local command. An order is lifted by a signed reset. The signing keys stay with the operators: the gateway returns the
-document to sign, and accepts it back with the signatures.
+When the gateway responds, the new kill order is on disk and in force. The audit log records the order under the caller's name,
+as it does for a local command.
+
+To lift an order, operators sign a reset document. Their signing keys stay with them: the gateway returns the unsigned document,
+and accepts it back with the signatures.
 """
 
 from __future__ import annotations
@@ -26,8 +28,8 @@ from .body import read_bytes
 from .openapi import ANY_OBJECT, Operation
 from .requests import RequestBody, caller_of, json_response, read_body, service_of
 
-# The gateway signs under this operator name when it lifts a kill order that needs only one signature. The name of the person
-# who asked is recorded too.
+# Lifting a kill order needs operators' signatures. If one signature is enough, the gateway itself signs under this operator
+# name. The caller's name is recorded too.
 OPERATOR = "gateway"
 
 KILL_BYTES_MAX = 16 * 2**10

@@ -37,7 +37,10 @@ def open_gateway(home: Home, opening: Opening) -> None:
 
 
 def close_gateway(home: Home) -> bool:
-    """Close the gateway permanently, even if no platform is running. Return whether it was open or recorded for reopening."""
+    """Close the gateway, and keep it from reopening when the platform restarts. This works without a running platform.
+
+    Returns True if the gateway was open or was set to reopen.
+    """
     was_recorded, was_open = _path(home).exists(), serving.read(home) is not None
     if was_recorded:
         _path(home).unlink(missing_ok=True)
@@ -57,7 +60,7 @@ def reopen_gateway(home: Home) -> str:
 
 
 def recorded(home: Home) -> Opening | None:
-    """Return the recorded options with which the gateway reopens, or None. Raises `Corrupt`."""
+    """Return the saved options for reopening the gateway after a restart, or None if none are saved. Raises `Corrupt`."""
     try:
         return msgspec.json.decode(_path(home).read_bytes(), type=Opening)
     except FileNotFoundError:

@@ -1,18 +1,20 @@
 """MCP over HTTP: `/mcp` offers all of the caller's agents, `/mcp/TYPE` those of one type.
 
-`aip.protocols.mcp.server` implements the protocol. This module connects it to HTTP, through the SDK's transport, and to the
-caller's agents.
+`aip.protocols.mcp.server` implements the protocol. This module connects that implementation to the caller's agents, and to HTTP
+through the MCP SDK's transport.
 
 **Versions.** Requests of version 2026-07-28 are stateless, so any replica can handle them. Older versions begin with a
-handshake, after which the client sends a session id. `replicas.py` forwards such requests, including answers to agents'
-questions, to the replica that holds the session. A session belongs to the caller who began it. An idle session is kept for a
-day, because several clients cannot start a new one. Above `SESSIONS_MAX`, the caller with the most sessions loses an idle one.
+handshake, after which the client sends a session id. `replicas.py` forwards each request with a session id to the replica that
+holds the session. That includes answers to agents' questions. A session belongs to the caller who began it. An idle session is
+kept for a day, because some MCP clients cannot recover from an expired session. Above `SESSIONS_MAX`, the caller with the most
+sessions loses an idle one.
 
-**Calls without notifications.** The SDK's transport starts two extra tasks per request, so that progress and log notifications
-can precede the result. Most requests need neither, and are handled directly (`_needs_stream`).
+**Calls without notifications.** The SDK's transport starts two extra asyncio tasks per request, so that progress and log
+notifications can precede the result. Most requests need no notifications, and are handled without these tasks
+(`_needs_stream`).
 
-**Errors** that occur before the protocol has read a message (no key, wrong host, body too large) are JSON-RPC errors without an
-id. They have the same status as in `/v1`, and their `data` holds AIP's code and hint.
+**Errors** can occur before the JSON-RPC message is read: a missing key, a wrong host, or too large a body. They are sent as
+JSON-RPC errors without an id. They have the same HTTP status as in `/v1`, and their `data` holds AIP's code and hint.
 """
 
 from __future__ import annotations

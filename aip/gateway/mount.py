@@ -55,16 +55,16 @@ Lifespan = Callable[["Service"], AbstractAsyncContextManager[ASGIApp]]
 class Mount:
     """A protocol that is served at `path` and below. `lifespan` is a context manager that yields the protocol's ASGI app.
 
-    The app starts with the gateway. If `imports` is set, it starts at its first request, after a thread has imported those
-    modules.
+    The app normally starts with the gateway. If `imports` lists modules, the app starts at its first request instead. A thread
+    imports those modules first.
     """
 
     path: str
     lifespan: Lifespan
     scopes: tuple[str, ...]  # A key that is limited to scopes needs one of these.
-    # Maps the paths that need no key, such as `/.well-known/…`, to their rate limit per client address. `{type}` expands to
-    # each public agent type in gateway.yaml. On public paths under `path`, a key that is sent is still checked, since the
-    # caller may mean their own project's agent type of the same name.
+    # Maps each path that needs no key, such as `/.well-known/…`, to its rate limit per client address. `{type}` expands to each
+    # public agent type in gateway.yaml. A caller's project may have its own type with the same name as a public type. So on
+    # public paths below `path`, the gateway still checks a key if the caller sends one.
     public: Mapping[str, float] = field(default_factory=dict)
     # The body becomes a message to an agent, so it has the same size and nesting limits.
     size_bytes_max: int = DEFAULT_LIMITS.payload_bytes_max
@@ -113,7 +113,10 @@ class Mounted:
 
     @asynccontextmanager
     async def _deferred(self, service: Service) -> AsyncIterator[ASGIApp]:
-        """Yield an app that starts the real app at its first request. One task starts and stops it, as task groups require."""
+        """Yield a wrapper app that starts the protocol's app at the first request.
+
+        One asyncio task both starts and stops the protocol's app, because a task group must exit in the task that entered it.
+        """
         is_wanted, is_tried, is_over = asyncio.Event(), asyncio.Event(), asyncio.Event()
         app: ASGIApp | None = None
 

@@ -27,7 +27,10 @@ LOOK_EVERY_S = 1.0
 
 
 class Joined:
-    """The gateway's app while it is connected to a platform. One task both starts and stops the app, as task groups require."""
+    """The gateway's app for one connection to a platform.
+
+    One asyncio task both starts and stops the app, because a task group must exit in the task that entered it.
+    """
 
     def __init__(self, home: Home, platform_id: str) -> None:
         self.platform_id = platform_id

@@ -27,8 +27,8 @@ SPARE_CONNECTIONS = 1_000  # Connections reserved for urgent requests and refusa
 OWN_FILES = 1_000
 RETRY_AFTER_S = 1.0
 BEGUN_IN_ROUND = 32  # The maximum requests started per event loop iteration. Each takes up to a millisecond.
-# From 1,000 concurrent requests on, full garbage collections run 10 times less often. With 10,000 open streams, each one pauses
-# the replica for half a second and frees none of their objects.
+# With 1,000 or more concurrent requests, full garbage collections run 10 times less often. With 10,000 open streams, one
+# collection pauses the replica for half a second. It also frees little, since the streams' objects are still in use.
 CROWD_REQUESTS, CROWD_COLLECTIONS_RARER = 1_000, 10
 
 IS_URGENT = ContextVar("is_urgent", default=False)  # Whether the current request is urgent.

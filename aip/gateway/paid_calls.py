@@ -1,7 +1,7 @@
 """Calls that anonymous clients pay for: `POST /v1/offers/PROJECT/NAME` without a key, by x402 (`aip.protocols.x402`).
 
-This module builds the payment terms and checks that a payment matches them. `aip.actors.bank.paid_calls` has the payment
-verified and settled, and calls the agent.
+This module builds the payment terms and checks that a payment matches them. `aip.actors.bank.paid_calls` asks a payment service
+to verify and settle the payment, and calls the agent.
 """
 
 from __future__ import annotations

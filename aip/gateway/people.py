@@ -48,7 +48,8 @@ class People:
             with self._file.changed() as names:
                 names.record(person)
 
-        # Only email addresses keep their first spelling. The users of an application are exempt: `user_of` normalizes them.
+        # Store the first capitalization only for an email address, since other names are case-sensitive. Also skip the users of
+        # an application: `user_of` has already lower-cased their addresses.
         if not is_address(person) or issuer_of(person).startswith(f"{APP}/"):
             return folded(person)
         if (await self._names(True)).is_new(person):
@@ -56,7 +57,10 @@ class People:
         return self._file.current().spelled(person)
 
     def name_of(self, url: str, account: Account) -> str:
-        """Return the user name for an account at the issuer `url`, or "" if the name in its token belongs to another account."""
+        """Return the user name for `account` at the token issuer `url`.
+
+        Return "" if `account` has no stored name yet and `account.name` belongs to another account.
+        """
         return self._file.current().bindings(url, account).name_of(account) if account.id else account.name
 
     def recorded(self, url: str, subject: str) -> str:
@@ -64,7 +68,7 @@ class People:
         return self._file.current().person(url, subject)
 
     async def bind(self, url: str, account: Account) -> bool:
-        """Store which name belongs to `account` at the issuer `url`, if it is new.
+        """Store that `account.name` belongs to `account` at the token issuer `url`, unless the account already has a name.
 
         Return False if another account has the name.
         """
@@ -79,9 +83,9 @@ class People:
         return bool(self.name_of(url, account))
 
     async def of_issuer(self, url: str, subject: str) -> str:
-        """Return the platform's user name for `subject` at the token issuer `url`.
+        """Return the platform's user name for the person whom the token issuer `url` calls `subject`.
 
-        Return "" if the name is ambiguous, because an earlier AIP version may have stored it without recording its issuer.
+        Earlier AIP versions stored names without their issuer. Return "" if such a name may or may not mean this person.
         """
 
         def presume() -> None:
@@ -133,9 +137,10 @@ def _trusted(issuer: Issuer) -> Trusted:
 
 
 def _evidence(home: Home, page: Page) -> Evidence:
-    """Collect the members, keys and logins that an earlier AIP version recorded, to infer each person's token issuer.
+    """Collect the stored members, keys and logins as evidence of which token issuer each person comes from.
 
-    `page` holds the current projects and keys. Past memberships and keys come from the audit log.
+    Earlier AIP versions did not record the issuer. `page` holds the current projects and keys. Past memberships and keys come
+    from the audit log.
     """
     members = {person for project in page.all() for person in project.members}
     named = {f"user:{getpass.getuser()}", *(key.person for key in page.keys.values() if not key.code)}
@@ -159,10 +164,12 @@ def _evidence(home: Home, page: Page) -> Evidence:
                 granted.add(person)
             elif kind_of(person) != "person":
                 named.add(person)
-            # Assume that a console login issued this key. That is harmless for the platform's owner, who is always in `named`.
+            # Assume that this key came from a console login, although the platform's owner may have issued it to themselves. A
+            # wrong guess is harmless: the owner is in `named`, and `holders` draws no conclusions from such people's logins.
             elif "role" in detail:
                 sessions.append(Session(person, project, Role.named(detail["role"])))
-        # Index 0 alone does not prove that the audit log is complete, because a log that was lost also restarts at 0.
+        # A complete audit log begins at index 0, but so does the replacement for a lost log. So also require that the log
+        # records a role grant for every current member.
         is_complete = (
             path.exists() and members <= granted and json.loads(next(lines(path), b"{}")).get("index") == 0
         )

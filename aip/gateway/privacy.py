@@ -1,10 +1,12 @@
 """Decides what a caller may see of other people's conversations (`aip/runtime/guard/conversations.py`).
 
-    the owner             sees the agent, the messages to and from it, and its log lines
-    an admin              sees that the agent and its messages exist, and can cancel these; never their content
-    other members         see nothing: they get the same response as for an unknown name
+    caller                     access to a conversation
+    the conversation's owner   Sees its agent, the messages to and from that agent, and the agent's log lines.
+    an admin                   Sees that the agent and its messages exist, and can cancel the messages. Sees no content.
+    any other member           Sees nothing, and gets the same response as for an unknown name.
 
-The guard refuses calls; this module filters reads. `Service` and `CallersMessages` apply it to all that they read for a caller.
+The guard refuses calls to other people's conversations, and this module filters reads. `Service` and `CallersMessages` apply
+these filters to everything that they read for a caller.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ def reads_message(caller: Caller, message: Mapping[str, Any]) -> bool:
 
 
 def own_failures(caller: Caller, chosen: Selection) -> Selection:
-    """Return the filter for failed messages `chosen`, narrowed to the messages that the caller may list and retry."""
+    """Narrow `chosen`, a filter for failed messages, so that it selects only what the caller may list and retry."""
     return msgspec.structs.replace(chosen, person=caller.person, is_admin=caller.role is Role.ADMIN)
 
 

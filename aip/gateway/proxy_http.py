@@ -149,7 +149,7 @@ def keyed_app(forward: Forward, key: str, others: Mapping[str, Forward] | None =
 
 
 def vendor_error(error: BaseException) -> Response:
-    """Return an AIP error in the vendors' format. Their clients obey `X-Should-Retry`."""
+    """Return an AIP error in the format of OpenAI's and Anthropic's APIs. Their SDKs obey the header `X-Should-Retry`."""
     typed = from_record(to_record(error))
     status, headers = _status(typed), headers_of(problem_response(error))
     headers["X-Should-Retry"] = "true" if typed.retryable and status != SPENT else "false"

@@ -56,7 +56,7 @@ class KeyProxies:
         kept_until_s = key.expires_at and key.expires_at + DAYS_MAX * DAY_S
         account = Account(key.account, key.budget, rights["budget"], kept_until_s)
         proxy = self._proxies[key.id][0] if key.id in self._proxies else self._proxy(caller, address, account)
-        # Update the budget's limits on every request, since the project's quota may have changed since the proxy was cached.
+        # The proxy is cached, but the project's quota can change. So update the budget's limits on every request.
         proxy.budget.terms = account
         self._proxies[key.id] = proxy, time.monotonic()
         origin = Origin(

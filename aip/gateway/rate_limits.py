@@ -1,8 +1,8 @@
-"""Rate limits: per caller by key or name, per unauthenticated client by address, and for all unauthenticated clients together.
+"""Rate limits: per authenticated caller, per address of unauthenticated clients, and for all unauthenticated clients together.
 
 A request counts against its client address only after its credential has proved invalid. While an address is over its limit,
-requests from it are refused without hashing a key or verifying a token. Known credentials have their own token buckets, so
-other clients behind the same address (a company's or a proxy's) cannot lock out the holder of a valid key:
+its requests are refused without the cost of checking their credentials. But many clients can share one address, as in a company
+or behind a proxy. They must not lock out the holder of a valid key. So each known credential has its own rate-limit bucket:
 
     invalid credential                         the bucket that it counts against
     a key whose id exists                      the bucket for this key id and address
@@ -10,8 +10,8 @@ other clients behind the same address (a company's or a proxy's) cannot lock out
     any other credential, or none              the address's bucket, and the bucket of all unauthenticated clients
     none, on a call that the client pays for   no bucket
 
-This module is pure: time is an argument. At most `NAMES_MAX` buckets are kept. A client that uses more addresses than that is
-still stopped by the bucket of all unauthenticated clients.
+This module is pure: time is an argument. At most `NAMES_MAX` buckets are kept. A client could use more addresses than that, but
+the shared bucket of all unauthenticated clients still stops it.
 """
 
 from __future__ import annotations

@@ -206,7 +206,8 @@ def _problem_event(error: AIPError) -> bytes:
 class PartStream(Response):
     """Streams the parts of an agent's answer as events. The call is cancelled if the client disconnects.
 
-    The response starts only with the first part, or after `BEAT_S`, so that a refusal or a question can still set the status.
+    The HTTP response starts with the first part, or after `BEAT_S` at the latest. Until then, a refusal or a question from the
+    agent can still set the HTTP status.
     """
 
     def __init__(
@@ -217,9 +218,9 @@ class PartStream(Response):
         id_key: str = "",
         on_hang_up: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """Stream `parts`.
+        """Stream each item of `parts` as an event.
 
-        The last event is `end`, or `problem(error)` on failure. `id_key` is the field with a part's event id.
+        The last event is `end`, or `problem(error)` on failure. If `id_key` is set, `part[id_key]` becomes the event's id.
         """
         super().__init__()
         self._parts = parts

@@ -1,9 +1,9 @@
-"""Protected-resource metadata (RFC 9728): tells a client that has no key where it gets a token for a mounted protocol.
+"""OAuth protected-resource metadata (RFC 9728): tells a client without a key where to get a token for a protocol such as MCP.
 
 The metadata is published if gateway.yaml lists a token issuer. A 401 response then links to the metadata, which lists the
-issuers. The client logs in at one of them and requests a token for the metadata's `resource`, which must be an `audience` of
-that issuer in gateway.yaml. The client also requests the `scope` given in the 401 (RFC 6750, 3). The gateway sends the scopes
-of the first issuer there, because clients choose the first.
+issuers. The client logs in at one issuer, and requests a token for the metadata's `resource`. gateway.yaml must list that
+resource as an `audience` of the issuer. The client also requests the `scope` given in the 401 response (RFC 6750, 3). That
+response names the scopes of the first issuer, because clients choose the first issuer.
 """
 
 from __future__ import annotations

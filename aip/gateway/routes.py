@@ -187,7 +187,7 @@ async def outside_card(request: Request) -> Response:
 
 
 def registry_handler(method: str) -> Callable[[Request], Awaitable[Response]]:
-    """Return the handler for a heartbeat or withdrawal of an announced agent."""
+    """Return the handler with which an external agent sends a heartbeat to the registry, or leaves it, depending on `method`."""
 
     async def handler(request: Request) -> Response:
         service, caller = service_of(request), caller_of(request, "agents", Role.OPERATOR)
@@ -252,8 +252,10 @@ CALL_TIMEOUT = Parameter("timeout_s", "Seconds until the call fails; 60 without 
 
 
 def identity_routes(home: Home, url: str = "") -> list[Route]:
-    """Return the routes for the key set that verifies agents' tokens (`governance/effects/identity.py`), its discovery
-    document, and the platform's `did:web` document.
+    """Return the routes that publish the platform's public keys.
+
+    They serve the key set that verifies agents' tokens (`governance/effects/identity.py`). They also serve the discovery
+    document for that key set, and the platform's `did:web` document.
     """
 
     def keys(request: Request) -> Response:

@@ -129,7 +129,7 @@ async def _read(request: Request, read: Callable[[str], T]) -> T:
 
 
 async def check_plan(request: Request) -> Response:
-    # Checking needs the role operator, because it imports the plan's code, even if only in a sandbox.
+    # Checking a plan imports its code. So the caller needs the role `operator`, even if the import runs in a sandbox.
     caller = caller_of(request, "runs", Role.OPERATOR)
     body = await read_body(request, PlanBody, SUBMISSION_BYTES_MAX)
     spec = await service_of(request).prepared(caller, body.plan.encode(), body.file, None, body.bundle)

@@ -55,7 +55,7 @@ async def set_secret(request: Request) -> Response:
 def _change(service: Service, caller: Caller, name: str, value: str) -> None:
     """Set a secret, or remove it if `value` is empty.
 
-    All projects share one namespace, so the name must be new, or granted to this project alone.
+    All projects share one namespace of secrets. So `name` must be unused, or only the caller's project may have access to it.
     """
     use, project, exists = secret.PREFIX + name, caller.project.name, False
     with service.projects.changed(service.record) as page:

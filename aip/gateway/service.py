@@ -87,7 +87,7 @@ Json = dict[str, Any]
 THREADS = 16  # Threads for short, non-streaming requests. Most of them wait for another process.
 KNOWN_FOR_S = 1.0
 OWNERS_MAX = 100_000  # The maximum number of runs whose project is cached (about 10 MB).
-# The maximum number of cached type lists, keyed by project and name. Each is small compared with the manifests.
+# The maximum number of cached lookups of agent types, keyed by project and type name. Each result takes little memory.
 OFFERED_MAX = 1_000
 PING_S = 2.0
 _END: Any = object()
@@ -259,8 +259,8 @@ class Service:
         return await self._bank.purchase(order)
 
     async def sent(self, sale: str) -> None:
-        """Notify the bank that an anonymous client has received the answer that it paid for."""
-        # A failure here is harmless: the answer then just stays available to the client for longer.
+        """Notify the bank that an anonymous client has received the answer to its paid call. `sale` is the id of that call."""
+        # Ignore a failure. Without this notice, the bank just lets the client fetch the answer again for longer.
         with suppress(AIPError):
             await self._bank.sent(sale)
 
@@ -307,7 +307,11 @@ class Service:
         self._revision = (float("-inf"), 0)
 
     async def updated(self, after: int) -> Updates:
-        """Return the deployed agent types' revision number, and the resource URIs that changed since update number `after`."""
+        """Return the registry's changes since the update numbered `after`.
+
+        The result lists the URIs of the agents' changed resources. It also holds the current revision of the deployed agent
+        types.
+        """
         updates = await self.cell.registry.updates(after)
         # Refresh the cached revision number now: clients list the agents as soon as they are notified, and must see the change.
         self._revision = (time.monotonic(), updates.revision)
@@ -321,7 +325,7 @@ class Service:
         return await self._offered_in(caller.project.tenant, name)
 
     async def offered_for(self, caller: Caller, capability: str) -> Mapping[str, TypeRecord]:
-        """Return the offered types that have this capability and on which the caller's key may call it."""
+        """Return the agent types on which the caller's key may call `capability`, by name."""
         types = await self.offered(caller)
         return {
             name: record
@@ -412,7 +416,10 @@ class Service:
         return await self._in_thread(self.issuer.status_list)
 
     async def exchange(self, presentation: bytes) -> Json:
-        """Exchange the credential presentation of another platform's agent for a key. Raises `ProofRefused`."""
+        """Issue an access key to an agent of another platform. Raises `ProofRefused`.
+
+        `presentation` is the agent's proof of identity: a verifiable credential that the agent has signed.
+        """
         return await self._in_thread(self._exchange.exchange, presentation, self.record)
 
     async def once(self, name: str, created_s: float) -> None:
@@ -469,7 +476,7 @@ class Service:
         return {**await self._in_thread(self.platform.run, run), **(outcome or {})}
 
     async def waits(self, caller: Caller, query: WaitQuery) -> WaitPage:
-        """Return a page of the waiting items in the caller's project that the caller may decide or read."""
+        """Return a page of the project's pending approvals, questions and similar requests, as far as the caller may see them."""
         sees: Any = {Role.USER: "conversations", Role.APPROVER: "none"}.get(caller.role, "shared")
         scopes, may_decide = tuple(caller.scopes or ("runs", "agents")), caller.role is not Role.VIEWER
         reader = Reader(caller.person, str(caller.role), caller.project.tenant, sees, may_decide, scopes)
@@ -606,9 +613,10 @@ class Service:
         return await self._in_thread(lambda: list(itertools.islice(found, most)))
 
     async def follow(self, found: Iterator[T | None], beat_s: float) -> AsyncIterator[T | None]:
-        """Yield the items of the blocking iterator `found`, and None as a keep-alive after `beat_s` seconds without an item.
+        """Yield the items of the blocking iterator `found`. After `beat_s` seconds without an item, yield None as a keep-alive.
 
-        `found` may itself yield None while it waits. That frees its thread if the client has disconnected.
+        Each `next(found)` blocks a thread. While `found` has no item, it may yield None now and then. That returns the thread,
+        which would otherwise stay blocked after the client has disconnected.
         """
         loop = asyncio.get_running_loop()
         sent_at = loop.time()

@@ -22,7 +22,7 @@ from ..storage.settings.file import SettingsInvalid, read_whole
 FILE_NAME = "gateway.yaml"
 APP = "aip.gateway.app:replica"  # The factory of the app that each replica builds.
 FILE_BYTES_MAX = 2**20
-# The limit is low because a person's attributes are sent with every message that their call causes.
+# The maximum number of attributes per person. It is low because the attributes travel with every message sent for that person.
 ATTRIBUTES_MAX = 32
 EARLIER_MAX = 1_000
 # The maximum number of audiences, and of scopes, per issuer. The scopes are sent in a header.
@@ -98,16 +98,16 @@ class Issuer(_Section):
     """A trusted issuer of tokens. Its keys (RFC 7517) are read from a file, a URL, or the URL found by discovery."""
 
     issuer: Annotated[str, Field(min_length=1)]
-    # The NAME in `user:NAME/SUBJECT`, the id of a person from this issuer. With "", the id is `user:SUBJECT`. Issuers with the
-    # same name share their people.
+    # A person from this issuer gets the id `user:NAME/SUBJECT`, and this setting is NAME. With "", the id is `user:SUBJECT`. If
+    # two issuers have the same name, equal subjects mean the same person.
     name: Annotated[str, Field(pattern=f"^{ISSUER}$"), AfterValidator(_issuer_name)] | None = None
-    # Earlier AIP versions stored people as `user:SUBJECT`, without their issuer. This lists which of those subjects belong to
-    # this issuer. A wildcard matches only subjects that are not yet assigned to an issuer.
+    # The subjects of this issuer's existing users. Earlier AIP versions stored each person as `user:SUBJECT`, without the
+    # issuer. A wildcard matches only subjects that are not yet assigned to an issuer.
     earlier_people: Annotated[
         tuple[Annotated[str, Field(min_length=1)], ...], Field(max_length=EARLIER_MAX)
     ] = ()
-    # A token's audience must be one of these values. A client that logs in by itself requests the URL of the endpoint that it
-    # calls, such as `https://HOST/mcp`.
+    # A token's audience must be one of these values. Some clients find the issuer through the gateway's OAuth metadata. They
+    # request their endpoint's URL as the audience, such as `https://HOST/mcp`.
     audience: Annotated[
         tuple[Annotated[str, Field(min_length=1)], ...],
         Field(min_length=1, max_length=LISTED_MAX),
@@ -126,14 +126,15 @@ class Issuer(_Section):
 
     # The person's attributes for policies (`input.principal.attributes`), as a map from attribute name to claim name.
     attributes: Annotated[dict[str, str], Field(max_length=ATTRIBUTES_MAX)] = {}
-    # If set, anyone with this issuer's token who is in no project may chat in `project` (if unset, in the default project).
+    # If set, anyone with a token from this issuer may chat, even without being a member of a project. Such people chat in
+    # `project`, or in the default project if `project` is unset.
     role: Literal["user"] | None = None
     project: Annotated[str, Field(min_length=1)] | None = None
     console: ConsoleClient | None = None
 
     @property
     def needs_trust_setting(self) -> bool:
-        """Whether the issuer's people are probably named by email address, while `trust_emails` is not set."""
+        """Whether `trust_emails` is unset although this issuer's tokens probably name people by email address."""
         return self.trust_emails is None and self.person.endswith(ADDRESS_CLAIMS)
 
     @property
@@ -190,7 +191,8 @@ class DidRule(_Section):
     project: Annotated[str, Field(min_length=1)]
     role: Literal["user", "viewer", "operator"] = "operator"
     may: tuple[str, ...] = ()  # The allowed capabilities. If empty, only the policy limits them.
-    # The private address ranges from which the DID document may be fetched. Plain http is used only for localhost.
+    # The gateway fetches an agent's DID document to verify its signature. These are the private IP ranges that it may fetch
+    # from. Plain http is used only for localhost.
     private: tuple[Annotated[str, AfterValidator(_network)], ...] = ()
 
     def covers(self, did: str) -> bool:

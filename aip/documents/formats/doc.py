@@ -156,7 +156,8 @@ class _Doc:
     def _pages(self, number: int) -> tuple[list[int], list[Modifiers]]:
         """Read the formatting of text runs or of paragraphs, depending on whether `number` is `_RUNS` or `_PARAGRAPHS`.
 
-        Returns two parallel lists: the stream offset at which each ends, and its formatting properties.
+        Returns two parallel lists, with one item per run or paragraph: its end offset in the stream, and its formatting
+        properties.
         """
         index, by_end = self._structure(number), dict[int, Modifiers]()
         count = (len(index) - 4) // 8

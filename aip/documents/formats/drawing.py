@@ -83,7 +83,7 @@ class Drawing:
                 style = Style(
                     font, (raised > 0) - (raised < 0), props.get("strike", "noStrike") != "noStrike"
                 )
-                # The symbol font applies only to characters from U+F020 on; the others use the normal font.
+                # This run has both a symbol font and a normal font. Only characters from U+F020 on use the symbol font.
                 if font and props.find("sym") is not None:
                     latin = child(props, "latin").get("typeface", "")
                     text = "".join(

@@ -1,10 +1,11 @@
 """Collects the cells of a table or sheet and renders them as Markdown.
 
-A label that is merged over several cells is repeated in each, so that every row and column has it. An amount is given once, so
-that no sum counts it twice. Hidden rows and columns are given with a mark.
+A label in a merged cell is repeated in every row and column of the merge. An amount appears only once, so that no sum counts it
+twice. Hidden rows and columns are included, and marked as hidden.
 
-No format marks the header row reliably. The first row is the header, unless its values resemble those below it; then the header
-is empty. A row that may or may not begin another table in a sheet is reported among the omissions.
+No file format marks the header row reliably. So the first row becomes the header. If its values resemble the rows below, the
+table gets an empty header instead. Sometimes it is unclear whether a row of a sheet begins another table. Such a row gets a
+warning in the document's list of omissions.
 """
 
 from __future__ import annotations
@@ -121,9 +122,9 @@ class Grid:
         return not _is_amount(self.rows[row][column]) and (is_apart or (is_first and row not in spans))
 
     def _fill_merges(self, rows: list[int], columns: list[int], lone: set[int]) -> dict[int, set[int]]:
-        """Repeat each merged label, or else a merge mark, in all cells that the merge covers.
+        """Fill the cells that each merge covers. A label is repeated; other content gives a note such as "[merged with left]".
 
-        `lone` holds the rows with only one text. Returns a mapping from rows to their horizontally merged columns.
+        `lone` holds the rows with only one text. Returns a mapping from each row to its horizontally merged columns.
         """
         spans: dict[int, set[int]] = {}
         filled = 0
@@ -148,7 +149,10 @@ class Grid:
         return spans
 
     def _is_year_among_amounts(self, down: list[int], column: int) -> bool:
-        """Return whether the cell in `column` and the rows `down` has an amount above or below it, and so is probably no year."""
+        """Return whether a cell has an amount above or below it. If so, a value such as 2025 is probably not a year.
+
+        The cell lies in `column`, and spans the rows listed in `down`.
+        """
         near = [down[0] - 1, down[-1] + 1] if down[1:] and down[0] - 1 in self.rows else [down[0] - 1]
         return any(_is_amount(self.rows.get(row, {}).get(column, "")) for row in near)
 

@@ -92,7 +92,7 @@ class _OpenDocument:
         )
         texts = ["\n\n".join(filter(None, self._blocks(margin))) for margin in margins]
         if mime.endswith("spreadsheet"):
-            # Skip the default header and footer of a new sheet, which show its name, the date and the page number.
+            # Skip a spreadsheet's default header and footer. They show only the sheet's name, the date and the page number.
             defaults = "|".join(
                 ["Page", *(re.escape(name.text or "?") for name in shared.iter("sheet-name"))]
             )

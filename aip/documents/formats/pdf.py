@@ -211,7 +211,11 @@ class _Page:
             self._notes.append(f"{note}: {' '.join(texts[:NAMED_MAX])}{more}. The text does not show that.")
 
     def left_out(self, logos: set[tuple[int, ...]]) -> list[str]:
-        """Return the page's omissions. `logos` has the boxes of earlier small pictures, so a repeated logo is reported once."""
+        """Return warnings about the content of this page that was not extracted.
+
+        `logos` holds the bounding boxes of small pictures on earlier pages, and is updated in place. A picture with such a box
+        is not reported again.
+        """
         width, height = self._page.get_size()
         shares = {
             box: (box[2] - box[0]) * (box[3] - box[1]) / max(1, width * height) for box in self._pictures
@@ -275,7 +279,10 @@ class _Page:
     def _piece(
         self, start: int, stop: int, turn: int, size: float, xs: array[float], ys: array[float]
     ) -> tuple[int, float, float, float]:
-        """Find the run of adjacent characters on one baseline from `start`. Returns its end, left, right and baseline."""
+        """Find the adjacent characters that share one baseline, beginning at index `start`.
+
+        Returns (index after the last character, left edge, right edge, baseline).
+        """
         box = array("f", bytes(16))
 
         def place(index: int) -> tuple[float, float, float]:
@@ -289,7 +296,7 @@ class _Page:
         )
         for end in range(start + 1, stop):
             left, right, baseline = place(end)
-            # `back` is how far a character may overlap the previous one, as accents and ligatures do.
+            # Accents and ligatures overlap the previous character. `back` is the largest overlap allowed.
             back = size / 3 if self.text[end] in ".," else size
             if not is_whole and not (abs(baseline - base) < size / 10 and -back < left - x1 < size / 3):
                 return end, x0, x1, base
@@ -438,9 +445,10 @@ def _is_vertical_writing(words: list[Word]) -> bool:
 
 
 def _placed(words: list[Word], own: int, turn: int, rules: Rules, upright: list[Word]) -> Block:
-    """Lay out rotated `words`. Those in ruled table cells, such as narrow headers, are appended to `upright`.
+    """Return rotated `words` as a block, except for the words inside ruled table cells.
 
-    Returns the other words as a block. `own` is the words' rotation and `turn` is the page's, both in quarter turns.
+    Words inside such cells, such as narrow column headers, are appended to `upright` instead. `own` is the rotation of the
+    words and `turn` is the rotation of the page, both in quarter turns.
     """
     if own == _ASKEW:
         return Block(" ".join(word.text for word in words))

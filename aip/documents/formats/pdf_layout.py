@@ -153,7 +153,7 @@ def _is_prose(cell: Cell) -> bool:
 
 
 def _flowing(cells: list[Cell]) -> int:
-    """Count the lines that fill their column and whose sentence continues on the next line."""
+    """Count the lines of flowing prose in a column. Such a line fills the column's width and ends in mid-sentence."""
     prose = [cell for cell in cells if _is_prose(cell)]
     width = median(cell.x1 - cell.x0 for cell in prose) if prose else 0
     return sum(
@@ -224,9 +224,9 @@ def _runs(lines: list[Line]) -> Iterator[list[Line]]:
 
 
 def _is_above_a_name(line: Line, below: Line) -> bool:
-    """Return whether `line` is a single text that aligns with a column header in `below`, other than the first or last.
+    """Return whether the single text in `line` aligns with one of the inner column headers in `below`.
 
-    Text above the first or last column is more likely a title or a unit.
+    The first and last columns do not count, since text above them is more likely a title or a unit.
     """
     cell = line.cells[0]
     under = [name for name in below.cells if name.x0 < cell.x1 and cell.x0 < name.x1]
@@ -254,7 +254,7 @@ def _end_of_table(lines: list[Line], start: int) -> int:
         is_far = rise > (
             max(TABLE_PITCH * line.size, 1.5 * pitch) if pitch else 1.5 * TABLE_PITCH * line.size
         )
-        # A wide gap or a change of ruling lines ends the table, unless it separates the header from the body.
+        # A wide gap or a change of ruling lines ends the table, except between the header and the body.
         if is_far or line.is_ruled or last.is_ruled:
             is_header = len(last.cells) > 2 and not any(
                 is_value(cell.text) for row in lines[start:end] for cell in row.cells

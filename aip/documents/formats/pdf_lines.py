@@ -53,8 +53,8 @@ class Cell:
         self.words, self.x0, self.x1 = words, words[0].x0, words[-1].x1
         parts = [words[0].text]
         for before, word in pairwise(words):
-            # Split at a gap, and at a space character beside a letter, since a letter like f can overlap the space. A space
-            # between digits is not enough, since some PDF writers put zero-width spaces inside numbers.
+            # Start a new word at a gap. A letter like f can overlap a space, so also start one at a space character beside a
+            # letter. Ignore a space character between digits, since some PDF writers put zero-width spaces inside numbers.
             if not -0.4 * word.size < word.x0 - before.x1 <= SPACE * word.size or (
                 word.order == before.order + len(before.text) + 1
                 and (word.text[0].isalpha() or before.text[-1].isalpha())

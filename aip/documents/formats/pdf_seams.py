@@ -24,7 +24,7 @@ WIDE_GAP_MIN = 1.5  # A gap is wide if it is this many times the other gaps betw
 TOTALS_MAX = 3  # The maximum number of trailing rows, such as totals, that fill only the last columns.
 LABEL_LINES_MAX = 2  # The maximum number of lines in a row group's label. Longer text separates two tables.
 HEADING_SIZE_MIN = 1.15  # A heading's font is at least this many times the body's size.
-# The maximum number of header lines that fill every column. Further such lines are rows.
+# A table's header has at most this many lines with text in every column. Any further lines count as data rows.
 FULL_HEADER_LINES_MAX = 3
 ALIGNED_POINTS = 2
 DOUBTS_MAX = 5  # The maximum number of rows of one table that warnings name.
@@ -103,9 +103,10 @@ def doubts_of_next(
     last: Line,
     is_cut: bool,
 ) -> Iterator[str]:
-    """Yield warnings about whether a table continues the table `before`, which ends with the line `last`.
+    """Yield a warning if `table` may have been wrongly joined to, or split from, the previous table `before`.
 
-    `is_cut` is true if `tables_in` split the two tables.
+    `last` is the last line of `before`, and `between` holds the text lines between the two tables. `is_cut` is true if
+    `tables_in` separated the tables.
     """
     is_apart = len(between) > LABEL_LINES_MAX or any(
         _CAPTION.match(line.text) or line.size > HEADING_SIZE_MIN * lines[0].size for line in between
@@ -186,7 +187,8 @@ def _headers(lines: list[Line], rules: Rules) -> Iterator[_HeaderSigns]:
 def _plain_headers(lines: list[Line]) -> Iterator[int]:
     """Yield the index of each line that may be a table header although it is not styled like one.
 
-    Such a line has words above a column of numbers, or has a cell that aligns only with the rows below it.
+    There are two signs. The line has words above a column of numbers. Or one of its cells aligns with the rows below, but not
+    with the rows above.
     """
     full = [at for at, line in enumerate(lines) if len(line.cells) > 1]
     rows = [lines[at] for at in full]
@@ -214,7 +216,11 @@ def _is_terse(line: Line) -> bool:
 
 
 def _has_moved(line: Line, above: list[Line], below: list[Line]) -> bool:
-    """Return whether a cell of `line` aligns (left, right or centre) with all rows `below`, but not so with any row `above`."""
+    """Return whether a column's alignment changes at `line`.
+
+    In that case, one cell of `line` shares a left edge, right edge or centre with all rows in `below`. No row in `above` shares
+    that position.
+    """
     for cell in line.cells[1:]:
         ways = set.intersection(*(_alignments(cell, row) for row in below))
         if ways and not any(ways & _alignments(cell, row) for row in above):
@@ -255,7 +261,8 @@ def _has_names(line: Line) -> bool:
 def _covers(line: Line, below: Line) -> bool:
     """Return whether `line` can be the header of the row `below`.
 
-    `line` must have a cell for each column, though the first may be missing. Or both lines must be bold header lines.
+    That is true in two cases. Either `line` has a cell for every column, except perhaps the first column. Or both lines are
+    bold, and `below` could hold column names too.
     """
     has_no_label = line.cells[0].x0 > below.cells[0].x1
     is_upper = _has_names(below) and all(_font(row.cells)[0] for row in (line, below))
@@ -268,7 +275,10 @@ def _is_caption(line: Line, below: Line, body: tuple[bool, int]) -> bool:
 
 
 def _is_underlined(lines: list[Line], at: int, rules: Rules) -> bool:
-    """Return whether a ruling line runs under this line but not under the next. In a full grid, ruling proves nothing."""
+    """Return whether line `at` is underlined like a header: a ruling line runs under it, but not under the next line.
+
+    Return False if most nearby lines are underlined too, as in a full grid.
+    """
 
     def has_rule(place: int) -> bool:
         line, below = lines[place : place + 2]

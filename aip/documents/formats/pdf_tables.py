@@ -1,11 +1,12 @@
 """Builds a table from the lines of a PDF. No I/O.
 
-Cells that overlap horizontally form a column, and a cell between vertical ruling lines extends to those lines. So ruled and
-unruled tables share one algorithm. Two values never share a cell unless they are lines of one wrapped text.
+Cells that overlap horizontally form a column. A cell between two vertical ruling lines counts as filling the space between
+them. So tables with and without ruling lines share one algorithm. Two values never share a cell unless they are lines of one
+wrapped text.
 
-A header that spans several columns is often narrower than they are. Its span is inferred from the ruling lines around or under
-it, or from repeating names below it. If nothing shows the span, or the cells do not line up, the table gets a warning in
-`doubts`.
+One header can span several columns, but its text is often narrower than those columns. The span is inferred from nearby ruling
+lines, or from repeated column names below the header. A table gets a warning in `Table.doubts` if a span remains unclear or the
+cells do not line up.
 """
 
 from __future__ import annotations
@@ -103,8 +104,8 @@ def _widen(line: Line, after: Line, heads: list[Row], rules: Rules, columns: lis
     repeated, unclear = _repeated(below), []
     names = [{row[at] for at in group} - {""} for group in repeated]
     if any(len(group) != 1 for group in names) or len(set[str]().union(*names)) < len(names):
-        # Column names may repeat only because they are units, such as "EUR". Treat the repeats as groups of columns only if
-        # each group has exactly one header above it, and these headers all differ.
+        # Repeated column names may just be units, such as "EUR". So a real group of columns must have exactly one header above
+        # it, and each group's header must be different.
         repeated = []
     for cell, reach in reaches.items():
         under = [
@@ -161,7 +162,8 @@ def _repeated(names: Row) -> list[list[int]]:
 def _is_tier(line: Line, after: Line, named: list[int], columns: range) -> bool:
     """Return whether the header `line` labels groups of columns, as opposed to wrapping into the next line, `after`.
 
-    The signs are a different font, a wide gap below it, or texts at evenly spaced column indexes (`named`).
+    One of three signs is enough: the two lines have different fonts, a wide gap separates them, or the texts of `line` are
+    evenly spaced. `named` holds the indexes of the columns in which `line` has a text.
     """
     fonts = [
         {(word.is_bold, round(word.size)) for cell in row.cells for word in cell.words}
@@ -175,9 +177,10 @@ def _is_tier(line: Line, after: Line, named: list[int], columns: range) -> bool:
 def _may_reach_further(
     cell: Cell, after: Line, reach: list[int], free: set[int], below: Row, is_apart: bool
 ) -> bool:
-    """Return whether the header `cell` may also span a neighbouring column. `free` lists the columns that it could take.
+    """Return whether the header `cell` may also span a neighbouring column.
 
-    If not, `cell` is just the first line of a single column's header, which continues in the line `after`.
+    False means that `cell` is the first line of a wrapped header, which continues in the line `after`. `free` holds the columns
+    that have no text in the line of `cell`, but have a header further down.
     """
     beside = [at for at in (reach[0] - 1, reach[-1] + 1) if at in free]
     name_below = below[reach[0]]
@@ -258,7 +261,10 @@ def _overlapped(span: Span, columns: list[Span]) -> list[int]:
 
 
 def _columns(lines: list[Line]) -> list[Span]:
-    """Infer the columns. Narrow cells create columns, and wider cells widen them unless they span several."""
+    """Infer each column's horizontal extent from the cells, starting with the narrowest cell.
+
+    A cell that overlaps no column creates a new one. A cell that overlaps one column widens that column.
+    """
     spans = {span for line in lines if len(line.cells) > 1 or line.is_ruled for span in _spans(line)}
     gaps = {(before[1], after[0]) for line in lines for before, after in pairwise(_spans(line))}
     amounts = {
@@ -275,8 +281,8 @@ def _columns(lines: list[Line]) -> list[Span]:
         met = columns[hits[0] : hits[-1] + 1]
         left, right = min(met[0][0], span[0]), max(met[-1][1], span[1])
         if len(met) > 1:
-            # Find the overlapped columns that hold amounts. They must not be merged with each other (as debit and credit might
-            # be), or with a long text.
+            # This cell overlaps several columns, which may really be one. But never merge two columns of amounts, such as debit
+            # and credit. Nor may a long text merge a column of amounts with its neighbour.
             with_amounts = [col for col in met if any(col[0] <= x0 and x1 <= col[1] for x0, x1 in amounts)]
             if any(left < x0 and x1 < right for x0, x1 in gaps) or len(with_amounts) > (span in amounts):
                 continue
@@ -438,7 +444,10 @@ def _is_wrapped(lines: list[Line], place: int, row: Row, above: Row) -> bool:
 
 
 def _paired(table: Table, lines: list[Line]) -> Table:
-    """Merge a column that has only a header with a neighbour that has only values, since they are one misaligned column."""
+    """Repair columns whose header is not aligned with their values.
+
+    Such a column appears as two neighbours: one has only a header, and the other has only values. The two are merged.
+    """
     columns, rows = list(table.columns), [table.header, *table.rows]
 
     def kind(at: int) -> str:

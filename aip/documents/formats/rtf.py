@@ -1,4 +1,8 @@
-"""Parses Rich Text Format 1.9. Groups in braces inherit their parent's state, and a group's first word may redirect its text."""
+"""Parses Rich Text Format 1.9.
+
+RTF nests groups in braces, and each group inherits its parent's state. A group's first control word can send the group's text
+somewhere other than the body, such as to a footnote.
+"""
 
 from __future__ import annotations
 

@@ -143,7 +143,7 @@ class _Flow:
         self._lists: list[tuple[int, int, str]] = []
 
     def of(self, element: Element, style: Style) -> list[str]:
-        """Return the blocks within an element, without adding them to this flow."""
+        """Return the Markdown blocks for the content of `element`, without adding them to this object's output."""
         flow = _Flow(self._classes, self._omissions)
         flow._content(element, style)
         flow._flush()

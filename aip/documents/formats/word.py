@@ -76,7 +76,11 @@ class _Word:
         return blocks
 
     def _margins(self, root: Element, kind: str) -> list[str]:
-        """Return each distinct header or footer. Those for first and even pages are marked hidden if Word does not show them."""
+        """Return each distinct page header or page footer, depending on `kind`.
+
+        A document can have special ones for the first page and for even pages. These are labelled "hidden" if they are switched
+        off.
+        """
         settings = self._package.xml(self._package.first(self._main, "settings"))
         sections = list(root.iter("sectPr"))
         switches = {"first": [node for section in sections for node in section.iterfind("titlePg")]}
@@ -298,7 +302,7 @@ class _Word:
                 yield drawing.picture(child(element, "docPr").get("descr", ""))
             case "object":
                 self._omissions.count("embedded object")
-            # The `.doc` parser emits this tag for a floating shape, and reads its text separately.
+            # The `.doc` parser emits this tag for a floating shape. That parser reads the shape's text separately.
             case "floating":
                 self._omissions.count("floating object", "not read, apart from the text in boxes")
             case "imagedata":
