@@ -64,7 +64,10 @@ async def within(seconds: float | None) -> AsyncIterator[None]:
 
 class Forkable(Protocol):
     def _forget_connections(self) -> None:
-        """Reset threads, locks and sockets after a fork, without closing the inherited ones or starting new ones."""
+        """Drop the threads, locks and sockets inherited through a fork.
+
+        An implementation must not close the inherited sockets, start a thread or open a new socket.
+        """
 
 
 _clients: WeakSet[Forkable] = WeakSet()

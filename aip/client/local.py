@@ -331,7 +331,10 @@ class Platform(LocalConnection, PlatformAPI):
         return name if "@" in name else resolve(name, self.types())
 
     def _full(self, address: str) -> str:
-        """Qualify an address with the code digest of its newest version. An `@` in the key does not count as a digest."""
+        """Turn the address `TYPE/KEY` into `TYPE@DIGEST/KEY`, using the code digest of the type's newest version.
+
+        An address is returned unchanged if it has no KEY, or if its TYPE already has a digest. An `@` inside KEY is ignored.
+        """
         kind, _, key = address.partition("/")
         if "@" in kind or not key:
             return address
@@ -376,7 +379,10 @@ class Platform(LocalConnection, PlatformAPI):
             return first_run(self.home, spec, self.submit_spec(spec))
 
     def submit_spec(self, spec: RunSpec, *, update: bool = False, of_others: bool = True) -> str:
-        """Submit a prepared run. If `of_others` is false, an update can replace only a service of the same person."""
+        """Submit a prepared run, and return its id.
+
+        With `update`, the run replaces a running service. If `of_others` is false, both must have the same submitter.
+        """
         if update and self.watches_updates:
             self._check_update(spec)
         if not spec.rehearsal and (spec.plans or any(not use.spec.code_root for use in spec.pools)):
@@ -549,7 +555,10 @@ class Platform(LocalConnection, PlatformAPI):
         return self.get(self.orchestrator.schedule_remove(name))
 
     def run_schedule(self, name: str) -> str:
-        """Start a run of a schedule now, and return the run's id. A request resent after a lost response starts no second run."""
+        """Start a run of a schedule now, and return the run's id.
+
+        The client may resend the request if the response is lost. The platform still starts only one run.
+        """
         return self.get(self.orchestrator.schedule_run(name, round(time.time(), 3)))
 
     # Published plans ------------------------------------------------------------------------------------------------
@@ -798,9 +807,9 @@ class Platform(LocalConnection, PlatformAPI):
     ) -> list[UpgradeRow]:
         """Move deployed agents to the current code in `folder`. Agents that belong to a run are not upgraded.
 
-        Returns one row per class, with the class (`agent`), its older versions (`from`), the new version (`to`) and `share`.
-        The row also counts the agents that moved (`moved`), that already had a state in the new version (`kept`), and that will
-        move after their current turn (`at_work`).
+        Returns one row per class. A row has the class (`agent`), its older versions (`from`), the new version (`to`) and
+        `share`. It also has three counts of agents. `moved` agents have moved. `kept` agents already had a state in the new
+        version. `at_work` agents will move after their current turn.
 
         Args:
             folder: The folder with the new code, or the URL of a repository whose current signed release is used.
@@ -810,7 +819,7 @@ class Platform(LocalConnection, PlatformAPI):
             watch_s: For how many seconds to compare the canary's turns with the old version's. Afterwards all agents move to
                 the new version, or the upgrade is rolled back. The method `trial` reports the outcome.
             back: Roll back the last upgrade.
-            state: After a rollback the agents keep their state (`now`), or get the one from `before` the upgrade.
+            state: The agents' state after a rollback: `now` keeps the current state, `before` restores the pre-upgrade state.
             project: Upgrade the agents of this project instead of the platform owner's.
         """
         from ..governance.projects import DEFAULT
@@ -831,11 +840,13 @@ class Platform(LocalConnection, PlatformAPI):
             )
 
     def trial(self, version: str) -> TrialView:
-        """Return the status of the canary of `version`, which is the `to` field of a row that `upgrade` returned.
+        """Return the status of a canary upgrade, which tries a new version on some of the agents first.
 
-        `state` is `watched` while the canary is observed (until `until_s`), `all` if all agents moved to it, `back` if it was
-        rolled back, or `stays` if a person must decide. `new` and `before` hold the `turns` and `failures` of the new and the
-        old version. `verdict` is the reason why the observation ended.
+        `version` is the `to` field of a row from `upgrade`.
+
+        The result's `state` is `watched` while the canary is observed, which lasts until `until_s`. It then becomes `all` (all
+        agents moved), `back` (rolled back) or `stays` (a person must decide). `verdict` says why the observation ended. `new`
+        counts the `turns` and `failures` of the new version, and `before` those of the old version.
         """
         return self.get(self.shard.trial(version))
 

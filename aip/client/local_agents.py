@@ -177,7 +177,7 @@ class LocalAgents:
                 f"the platform in {self._home.root} was started, but has ended again before it could be joined"
             )
         check_client_version(record)
-        # Call as the platform's owner by name, so that the audit log shows who made each call.
+        # Put the name of the platform's owner on each call, so that the audit log shows who made it.
         self._person = Claims(credentials_of(self._home).owner, (OWNER_ROLE,))
         cell = await join_cell(self._home, record, "client-mcp")
         self._cell, self._record = cell, None
@@ -220,7 +220,7 @@ def _prepared(
             f"there is no {Path(module).name}.py in {folder}",
             hint="name the folder: --folder DIR, such as ~/hello",
         )
-    # Imported here because the MCP client waits for each import, and most clients name no class.
+    # Import late, because imports delay the MCP server's start. Most servers offer no class and never get here.
     from ..orchestration.plan import Isolation
     from .deployment.build import single
 
@@ -229,6 +229,9 @@ def _prepared(
 
 
 def _report(joining: asyncio.Task[ClientCell]) -> None:
-    """Print why the platform could not be joined. The first call tries again, and reports any error to the MCP client."""
+    """Print the error if the background task `joining` failed to join the platform.
+
+    The MCP client's first tool call tries to join again. If that fails too, the MCP client gets the error.
+    """
     if not joining.cancelled() and isinstance(error := joining.exception(), AIPError):
         print(f"{error.message}\n{error.hint}".strip(), file=sys.stderr, flush=True)

@@ -102,8 +102,8 @@ class Caller:
         from .chat_client import ChatClient
 
         cell = await self.joined()
-        # Chat turns are sent as the platform's owner, so ask the registry who that is. `whoami()` reads LOGNAME, which may name
-        # another account, as after `su`.
+        # Chat turns are sent as the platform's owner, so ask the registry for the owner's name. `whoami()` is unreliable here:
+        # it reads LOGNAME, which may name another account after `su`.
         try:
             self._owner = self._owner or await cell.registry.owner()
         except NotFound:  # The platform still runs an earlier version of AIP, which has no such request.
@@ -148,6 +148,9 @@ def _start(method: Callable[..., Any], call: Call) -> Any:
 
 
 def _as_owner(address: str) -> Rights:
-    """Return the rights to message `address` as its project's owner. The default project needs no identity claims."""
+    """Return the `person` and `tenant` with which to message `address` as the owner of its project.
+
+    `person` is None for the default project, which needs no identity claims.
+    """
     tenant = project_of(address)
     return {"person": Claims(whoami(), (OWNER_ROLE,), project=tenant) if tenant else None, "tenant": tenant}

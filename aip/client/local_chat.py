@@ -1,4 +1,4 @@
-"""Implements `Platform.chat` on the platform's own machine. The platform may restart between two requests."""
+"""Implements `Platform.chat` on the platform's own machine. A chat keeps working after the platform restarts."""
 
 from __future__ import annotations
 
@@ -52,7 +52,11 @@ def _waited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[An
 
 
 class LocalChat(ChatAPI):
-    """One person's conversations. `client` returns their `ChatClient`; `shown` removes what they must not see from a result."""
+    """The chat API for one person's conversations.
+
+    The function `client` returns that person's `ChatClient`. The function `shown` filters each result, removing what the person
+    must not see.
+    """
 
     def __init__(
         self,
@@ -78,7 +82,7 @@ class LocalChat(ChatAPI):
             nonlocal broken_at_s
             asking = asyncio.ensure_future(client.news(conversation, turn, wait, after, told, ticket))
             try:
-                # A busy broker may hold this request for minutes, so send a second request to check that it still responds.
+                # The broker may take minutes to answer `news`. Meanwhile, send cheap requests to check that it is alive.
                 while not (await asyncio.wait([asking], timeout=HEARTBEAT_S))[0]:
                     async with within(limit_s):
                         await client.conversation(conversation, 0)

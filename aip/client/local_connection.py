@@ -1,8 +1,8 @@
 """The connection of a local client, which reconnects when the platform in its data directory is restarted.
 
-Each start of the platform has its own sockets and writes a new record file. The client checks that file before a request and,
-after a restart, recomputes all `per_start` properties. While no platform runs, a request fails at once. The client never
-repeats a request across a restart.
+At each start, the platform creates new sockets and writes a new file that describes it (`PlatformRecord`). The client checks
+that file before a request. After a restart, it recomputes all `per_start` properties. While no platform runs, a request fails
+at once. The client never repeats a request across a restart.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 # The timeout of a request to a platform actor. Calls to agents are messages, which have their own deadlines.
 ANSWER_TIMEOUT_S = 120.0
-# How long a closing client may take to send its last audit entries to a frozen platform.
+# A client sends its last audit entries when it closes. It gives up after this time if the platform does not respond.
 LEAVE_TIMEOUT_S = 15.0
 # The time for an application worker that hosts the platform to stop, and for the next one to take over.
 TAKEOVER_S = 60.0
@@ -128,7 +128,11 @@ class LocalConnection:
 
     @property
     def home(self) -> Home:
-        """The data directory. A lazy client created without one uses that of `aip.embed`, even if `aip.embed` is called later."""
+        """The data directory.
+
+        A lazy client may have been created without a data directory. It then uses the directory of the embedded platform, even
+        if `aip.embed` is called later.
+        """
         return self.test_home or (Home.embedded if self._is_of_default_home else None) or self._home
 
     @home.setter
@@ -260,7 +264,8 @@ class LocalConnection:
                 request.close()
                 raise PlatformUnavailable("this client is closed", hint="open another with `aip.connect()`")
             context = copy_context()
-            # If an agent uses this client, the agent's cell must not own the request's sockets: the client outlives that cell.
+            # An embedded cell closes the sockets that it owns when it ends. This client may outlive the calling agent's cell,
+            # so give the request's sockets no owner.
             context.run(OWNER.set, None)
             return context.run(asyncio.run_coroutine_threadsafe, request, self._loop)
 

@@ -109,7 +109,7 @@ class LiveRuns(StoredRuns):
     """Reads, follows and controls the runs of a running platform."""
 
     def __init__(self, platform: Connection, *, blocks: bool = True) -> None:
-        """If `blocks` is false, `watch`, `events` and `logs` yield the seconds to pause instead of sleeping."""
+        """If `blocks` is false, `watch`, `events` and `logs` never sleep. They yield the seconds for the caller to wait."""
         super().__init__(platform.home)
         self._platform = platform
         self._get = platform.get
@@ -218,7 +218,8 @@ class LiveRuns(StoredRuns):
             yield from self._pause(0.0)
 
     def views(self, run_id: str) -> Iterator[RunView | None]:
-        # Detect changes by the view's version while the run has a process, and otherwise by the stored view's mtime.
+        # While the run has a process, a new `version` signals a change. Otherwise the mtime of the view's file does
+        # (`written`).
         version, written = -1, -1
         while True:
             view = self._live(run_id, version, LEAVE_S)
@@ -235,7 +236,7 @@ class LiveRuns(StoredRuns):
             time.sleep(CHANGES_PAUSE_S)
 
     def _is_queued(self, run_id: str) -> bool:
-        """Return whether a run without a process may be queued for room on a node (`actors/root/run_queue.py`)."""
+        """Return whether the run needs slots on a node, and so may be waiting in a queue (`actors/root/run_queue.py`)."""
         from aip.actors.records.run_spec import ownership
 
         return bool(ownership(self._home, run_id).demand.slots)
@@ -294,7 +295,7 @@ class LiveRuns(StoredRuns):
         self._revive(run_id, verb, usd_micro)
         if fresh is not None:
             self._get(self._orchestrator.recode(fresh, by))
-            # Switching to the new code replaces the run's process, so make sure again that one is running.
+            # `recode` ends the run's process in order to switch code. Start a new process if none is running yet.
             self._revive(run_id, verb, usd_micro)
         act, deadline = (
             RunClient(self._platform.peers, run_id, timeout_s=AWAKE_S).act,

@@ -1,7 +1,7 @@
-"""Sends the requests of an application's user on the platform's own machine, with the rights that a gateway would grant.
+"""Sends the requests of an application's user to a local platform. The user has the same rights as through a gateway.
 
-A program that can open the data directory counts as the platform's owner. Unlike a client of a gateway, it therefore needs no
-permission to act as the application's users, or to offer agents to them.
+Any program that can open the data directory counts as the platform's owner. It may therefore act as the application's users,
+and offer agents to them. A client of a gateway needs permission for both.
 """
 
 from __future__ import annotations

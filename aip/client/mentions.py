@@ -48,9 +48,9 @@ Kept = tuple[str, str]  # A description of a record that is not erased, and the 
 
 
 class Mentioned:
-    """A snapshot of other people's records that mention a person.
+    """Finds the mentions of `person` in other people's messages, conversations and transcripts, and in services' logs.
 
-    `runs` are the person's own runs, which are skipped. `services` are the services whose logs are searched.
+    The result is a snapshot. The search skips `runs`, the person's own runs. It covers the logs of `services`.
     """
 
     def __init__(
@@ -121,9 +121,12 @@ class Mentioned:
                 yield f"lines of others in the log of {run} that name them ({count})", erase
 
     def erase(self, by: str) -> Counter[str]:
-        """Erase the data that mentions the person, except in unfinished work. Return the count per kind, such as "messages".
+        """Erase the data that mentions the person. Data of unfinished messages, conversations and tasks is kept.
 
-        Messages go last: transcripts and agents are found through them, so an interrupted erasure can still be repeated.
+        Return the number of erased items by kind, such as "messages".
+
+        Messages are erased last, because they are needed to find the transcripts and agents. An interrupted erasure can
+        therefore be repeated.
         """
         platform, erased = self._platform, Counter[str]()
         work = [*(item for _, item in self._messages), *self._transcripts]
@@ -193,7 +196,8 @@ def in_audit_log(
         if (personal := vault.opened(entry, PERSONAL)) and mentions.are_in(personal["values"]):
             counts[personal["of"]] += 1
     for index, line in cut:
-        # An audit line without a newline may be a write in progress. Report it only if a second read shows no change.
+        # A line without a newline is either damaged or still being written. Report it as damaged only if a second read finds it
+        # unchanged.
         if line in lines(log, max(0, index - 1)):
             yield (
                 f"the audit entry {index}, which is cut off, was not searched and may name them",

@@ -80,7 +80,7 @@ class Monitor:
         return [circuit for circuits in self._each_cell(lambda cell: cell.breakers()) for circuit in circuits]
 
     def _each_cell(self, ask: Callable[[CellClient], Coroutine[Any, Any, T]]) -> Iterator[T]:
-        """Send a request to every cell, and to every client that hosts agents, and yield the responses."""
+        """Send a request to every cell, and yield the responses. Client programs that run their own agents count as cells."""
         from aip.actors.clients.cell import CellClient
 
         pools = self._get(self._orchestrator.membership()).pools

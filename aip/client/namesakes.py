@@ -1,7 +1,8 @@
 """Finds people whose ids differ only in case, such as `user:app/shop/aB` and `user:app/shop/ab`.
 
-An erasure across all projects cannot distinguish their transcripts, memories and audit keys, so it needs confirmation. An
-erasure in one project (`conversations.py`) matches the exact id, and needs no such check.
+An erasure across all projects cannot tell such people's transcripts, memories and audit keys apart. It would erase the data of
+them all, so it needs confirmation. An erasure in one project (`conversations.py`) matches the exact id, and needs no
+confirmation.
 """
 
 from __future__ import annotations
@@ -45,9 +46,9 @@ def known_people(home: Home, platform: Platform | None) -> Iterator[str]:
 
 
 def namesakes_of(home: Home, person: str, known: Iterable[str]) -> list[str]:
-    """Return the other people whose data an erasure of `person` would remove.
+    """Return the other people whose ids differ from `person` only in letter case. Erasing `person` would erase their data too.
 
-    The list is empty if only one person has that name, ignoring letter case.
+    The search covers the ids in `known` and in stored transcripts. If it finds only one spelling, the list is empty.
     """
     names = {*known, *TranscriptReader(home.state).people_like(person)}
     alike = {_id(name) for name in names if person_name(name) == person_name(person)}

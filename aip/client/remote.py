@@ -8,7 +8,7 @@ response raises `GatewayUnreachable`. Requests that are safe to repeat (reads, a
 are retried first. A run's stream resumes where it broke off.
 """
 
-# The gateway is trusted to answer as its routes say, so decoded JSON is returned as the declared result.
+# Methods return the gateway's decoded responses without checking them against the declared return types.
 # mypy: warn-return-any=False
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ class RemotePlatform(PlatformAPI):
     def __init__(
         self, place: Place, transport: httpx2.BaseTransport | None = None, *, as_json: bool = False
     ) -> None:
-        """If `as_json` is set, results contain only JSON types, as they do for any other HTTP client."""
+        """If `as_json` is set, ask the gateway for JSON instead of MessagePack. Results then contain only JSON types."""
         headers = {"Authorization": f"Bearer {place.key}"} if place.key else {}
         if place.project:
             headers["AIP-Project"] = place.project
@@ -183,7 +183,10 @@ class RemotePlatform(PlatformAPI):
     def _stream(
         self, path: str, after: int | str = 0, last: str = "", **parameters: Any
     ) -> Generator[Any, None, None]:
-        """Yield the events after the id `after`, up to the end or an event of type `last`. Reconnects if necessary."""
+        """Yield the server-sent events at `path`, reconnecting if necessary.
+
+        Start after the event with the id `after`. Stop when the stream ends, or at an event whose type is `last`.
+        """
         limit_s = remaining_s()
         options: Json = {"headers": self._user_headers, "timeout": SILENCE_S}
         if limit_s is not None:

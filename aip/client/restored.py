@@ -1,9 +1,10 @@
-"""Lists and ends the holds that `aip restore` puts on unfinished work, which the original platform may have continued.
+"""Lists the unfinished work that `aip restore` has paused ("held"), and lets a person release, resolve or cancel it.
 
-The held work consists of runs, messages and missed firings of schedules (`restore_record.py`).
+The work is held because the original platform may have continued it after the backup. It consists of runs, messages and missed
+firings of schedules (`restore_record.py`).
 
-This module builds the rows for runs and firings in the list of waiting work (`approvals.py`). The broker adds the rows for
-messages.
+Held work appears in the list of pending approvals (`approvals.py`). This module builds that list's rows for runs and firings.
+The broker builds the rows for messages.
 """
 
 from __future__ import annotations
@@ -56,7 +57,10 @@ def work_of(row: ApprovalRow) -> str:
 def held_rows(
     platform: HoldSource, runs: Sequence[RunRow], project: str | None, is_approver: IsApprover
 ) -> Iterator[ApprovalRow]:
-    """Yield a row for each of `runs` that is held after a restore, and for each held firing of the schedules of `project`."""
+    """Yield an approval row for each run and each schedule firing that `aip restore` has paused.
+
+    The search covers `runs` and the schedules of `project`.
+    """
     restore = last_restore(platform.home)
     if not restore.held_before_s:
         return
@@ -144,9 +148,9 @@ def end_holds(
     comment: str = "",
     until_s: float = 0.0,
 ) -> HoldsEnded:
-    """Apply `action` (release, resolve or cancel) to the work in `rows`, which is held after a restore.
+    """Release, resolve or cancel (`action`) the runs, messages and schedule firings in `rows`. `aip restore` has paused them.
 
-    Resolving a timer skips its firings up to the time `until_s`, which defaults to now.
+    A message may be a timer. Resolving it skips the timer's firings up to the time `until_s`, which defaults to now.
     """
     ended: HoldsEnded = {"action": action, "ended": [], "failed": {}}
     # Handle messages first, so that a released run finds the events that it waits for.

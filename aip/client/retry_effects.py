@@ -1,8 +1,10 @@
-"""Finds the effects that a person's retry of a task may repeat, from the run's journal and the audit log (semantics R3).
+"""Finds the effects that may be repeated if a person retries a task (semantics R3).
 
-An effect is attributed to the task and item named in its idempotency key. If the key names no task, the effect is listed if it
-began while one of the tasks to be retried was running: the retry may compute a different key, and would then repeat the effect.
-For a task that runs another plan, the effects of its child runs are listed. No running platform is needed.
+It reads the run's journal and the audit log, so no running platform is needed.
+
+An effect's idempotency key usually names the effect's task and item. If the key names no task, the effect is attributed by
+time. It is listed if it began during one of the tasks to be retried. Such an effect may be repeated, because the retry may
+compute a different key. If a task runs another plan, the effects of its child runs are listed.
 """
 
 from __future__ import annotations
@@ -26,7 +28,8 @@ from ..results.runs import MadeEffect, RetryEffects
 from ..storage.settings import Home
 
 LISTED_MAX = 1_000  # The maximum number of effects listed. `total` counts all of them.
-# Matches a message id (`Cell.new_id`). A call without an idempotency key uses this id, which differs in each attempt.
+# Matches a message id (`Cell.new_id`). If a call has no idempotency key, its message id serves as the key. That id differs in
+# each attempt.
 _MESSAGE_ID = re.compile(r"\.[0-9]+\.[0-9a-f]{10}\.[0-9a-f]+")
 
 
@@ -58,7 +61,10 @@ def retry_effects(home: Home, run_id: str, task: str, *, all: bool, fresh: bool)
 
 
 def _repeated_anyway(task: str, effects: list[MadeEffect]) -> Iterator[str]:
-    """Yield a reason for each effect that a retry would repeat even if `task` continued from its recorded steps."""
+    """Yield the reasons why a retry of `task` must repeat some of `effects`.
+
+    These reasons apply even if the retry reuses the task's recorded steps.
+    """
     for effect in effects:
         if effect["task"] != task:
             yield f"{effect['task']} has made effects too, and a retry of {task} runs it anew"
@@ -103,7 +109,7 @@ def _ended_s(run: Run, name: str) -> float:
 
 
 def _made(entries: Iterable[dict[str, Any]], run_id: str) -> Iterable[tuple[dict[str, Any], str]]:
-    """Return a pair (first audit entry, outcome) for each effect of the run, except for effects that certainly failed."""
+    """Return a pair (first audit entry, outcome) for each effect of the run. Omit effects that are known to have failed."""
     effects: dict[tuple[str, str], tuple[dict[str, Any], str]] = {}
     for entry in entries:
         kind, detail = entry["kind"], entry["detail"]
@@ -124,7 +130,7 @@ def _made(entries: Iterable[dict[str, Any]], run_id: str) -> Iterable[tuple[dict
 def _children(
     home: Home, run: Run, starts: list[ev.AttemptStarted]
 ) -> Iterator[tuple[ev.AttemptStarted, str]]:
-    """Yield (attempt, child run id) for each child run that the attempts in `starts` started.
+    """Yield (attempt, child run id) for each attempt in `starts` that launched a child run.
 
     Tasks with an explicit idempotency key are omitted, because a retry reuses their child runs.
     """

@@ -1,6 +1,7 @@
 """HTTP clients that wait and retry when a gateway refuses a request because a limit is exceeded.
 
-A gateway marks a refusal if it has not started to handle the request. Only such requests are resent, whatever their method.
+A gateway may refuse a request before it has begun to execute it. The response then has the header `AIP-Unhandled`. A request is
+resent only after such a response, and then even a POST is safe to resend.
 """
 
 from __future__ import annotations

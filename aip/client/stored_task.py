@@ -77,7 +77,10 @@ def source_of(home: Home, run: str, location: str) -> Json | None:
 
 
 def _bundles(home: Home, run: str) -> Iterator[Path]:
-    """Yield the folders of the run's code. The paths in a spec may be stale, since the data directory may have moved."""
+    """Yield the folders of the run's code.
+
+    The run's spec has their full paths, but the data directory may have moved since. So look them up by name in `home.code`.
+    """
     spec = read_spec(home, run)
     for plan in (spec, *spec.plans.values()):
         for root in dict.fromkeys(use.spec.code_root for use in plan.pools if use.spec.code_root):

@@ -62,7 +62,7 @@ class NamedUser:
 
 
 def _limited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
-    """Return a method that calls the same-named method of `_requests` within the user's time limit."""
+    """Return a stand-in for `method` that calls the method of the same name on `self._requests`, within `self._timeout_s`."""
 
     def request(self: UserClient | _UserChat, /, *args: Any, **named: Any) -> Any:
         with time_limit(self._timeout_s):

@@ -1,7 +1,7 @@
 """The compute layer: agents' code, and the environments in which it runs. Begin with `bundle.py`.
 
-bundle.py        the code beside a plan, stored by its digest
-copy_guard.py    refuses writes to that copy
+bundle.py        copies the code beside a plan, and stores the copy under its digest
+copy_guard.py    refuses agents' writes to the stored copy of their code
 environment.py   the variables and the working folder of a plan
 inspection.py    reads the manifests of agents in a child process
 sandbox          confines untrusted code

@@ -7,11 +7,13 @@ A bundle contains every file under the folder except hidden files, caches, virtu
 `.aipignore` names. Its digest covers paths and contents in sorted order, so it does not depend on the folder's location. On the
 platform's own machine, a `knowledge` folder that does not fit into the bundle is left out and read in place.
 
-Bundles are not encrypted, and are sent to other nodes and gateways. They therefore omit any of AIP's own secrets that lie
-beside a plan: data directories, nodes' key shares and replicas, and people's signing keys and recovery key shares. Other
-private keys may belong to the agents, so they are copied, with a warning that names them. Files that git ignores may be
-generated code, so they too are copied with a warning. In an encrypted data directory, `knowledge` documents count towards the
-digest but are stored encrypted beside the bundle (`knowledge.py`).
+Bundles are not encrypted, and are sent to other nodes and gateways. A bundle therefore omits AIP's own secrets, even if they
+lie beside the plan. These secrets are data directories, nodes' key shares and replicas, and people's signing keys and recovery
+key shares.
+
+Other private keys are copied with a warning, since the agents may need them. Files that git ignores are also copied with a
+warning, since they may be generated code. In an encrypted data directory, `knowledge` documents are stored encrypted beside the
+bundle (`knowledge.py`). They still count towards the digest.
 """
 
 from __future__ import annotations
@@ -42,8 +44,8 @@ if TYPE_CHECKING:
     from .ignore import IgnoreFile
 
 IGNORE_FILE = ".aipignore"
-# This file records the project folder from which a stored bundle was copied (`Origin`). A modification time of 0 marks a bundle
-# that no run or second submission has used yet.
+# This file in a stored bundle names the project folder that was copied (`Origin`). The file's modification time starts at 0. It
+# is set once a run or a second submission uses the bundle.
 ORIGIN_FILE = ".aip-origin"
 SKIPPED = frozenset({"__pycache__", "node_modules", "build", "dist"})
 _BUILT = ("build", "dist")  # Build output, which is bundled only inside `knowledge` and `skills` folders.
@@ -88,17 +90,17 @@ class _BundleFiles(NamedTuple):
 
 
 class Origin(NamedTuple):
-    """The project folder and files from which a bundle was copied.
+    """The source of a bundle: the project folder, and the files copied from it.
 
-    The bundle's own contents cannot show this, since scratch files are added to the bundle later.
+    Listing the bundle would not give these files, because agents may add scratch files to the bundle later.
     """
 
     folder: str  # The folder of the latest local submission, or "" for an upload.
-    # The names of the copied files and folders, hashed because documents may be encrypted.
+    # Hashes of the names of the copied files and folders. Plain names would reveal the names of encrypted documents.
     paths: frozenset[str]
 
     def has(self, name: str) -> bool:
-        """Return whether the project has this file, even if it was left out of the copy or created later."""
+        """Return whether the file `name` was copied into the bundle, or exists in the project folder now."""
         return _name_digest(name) in self.paths or bool(
             self.folder and os.path.isfile(os.path.join(self.folder, name))
         )
@@ -285,7 +287,11 @@ def _walk(
     patterns: IgnoreFile | None,
     passed: list[tuple[Path, IgnoreFile | None]],
 ) -> Iterator[Path]:
-    """Yield a bundle's files under `folder`. Links and folders skipped by name go to `passed`, with their ignore patterns."""
+    """Yield the files under `folder` that belong in a bundle.
+
+    Symbolic links are skipped, and so are folders such as `build` (`SKIPPED`). The skipped paths are appended to the list
+    `passed`, each with the ignore patterns in force there.
+    """
     if ignore_file and (folder / ignore_file).is_file():
         from .ignore import IgnoreFile
 
@@ -329,7 +335,10 @@ def _is_recovery_share(path: Path) -> bool:
 
 
 def digest_of(folder: Path, files: list[Path], apart: Mapping[str, bytes] | None = None) -> str:
-    """Return the digest of the files' names and contents. `apart` holds the contents of files that are not in the folder."""
+    """Return the digest of the files' names and contents.
+
+    Contents are read from `folder`. If the mapping `apart` has a file's relative path, its bytes are used instead.
+    """
     digest = hashlib.sha256()
     for path in files:
         name = path.as_posix().encode()
@@ -425,7 +434,7 @@ def renewed(place: Path) -> bool:
 
 
 def mark_used(place: Path) -> None:
-    """Mark a bundle as used, so that it is kept even if the submission that packed it fails."""
+    """Mark a bundle as used, so that `removed_if_refused` does not delete it after a failed submission."""
     if _is_unused(place):
         os.utime(place / ORIGIN_FILE)
 
@@ -436,7 +445,10 @@ def _is_unused(place: Path) -> bool:
 
 @contextlib.contextmanager
 def removed_if_refused(home: Home, digest: str) -> Iterator[None]:
-    """If the block's submission fails, remove the bundle that it has just packed, unless another submission uses it too."""
+    """Wrap the submission of a plan. If the submission fails, delete its bundle `digest`.
+
+    The bundle is kept if a run or another submission has used it.
+    """
     try:
         yield
     except Undelivered:  # No answer came, so the platform may have accepted the run: keep the bundle.

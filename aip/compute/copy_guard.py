@@ -1,7 +1,7 @@
-"""Refuses or warns about an agent's writes to the copy of its project folder, since they never reach the real project.
+"""Agents run from a copy of their project folder, so their writes never reach the project. This module catches such writes.
 
-The rule covers the copy of the code, and the working folder of a process whose plan has no `workdir`. It depends on the plan's
-format version:
+It checks writes to that copy. If the plan has no `workdir`, it also checks writes to the process's working folder. The result
+depends on the plan's format version:
 
     case                                        aip/v1        aip/v2
     the file is listed in `scratch_files`       allowed       allowed
@@ -9,15 +9,15 @@ format version:
     an effect writes to a file of the project   refused       refused
     any other write                             warning       refused
 
-Existing programs keep caches beside their code, which is harmless. `aip/v1` therefore refuses only an effect's write, because
-the effect's receipt would falsely claim that the real file has changed.
+Existing programs keep caches beside their code, which is harmless. `aip/v1` therefore only warns about most writes. It refuses
+an effect's write, because the effect's receipt would falsely claim that the real file has changed.
 
-A bundle from an earlier release does not record its project folder. Writes to such a bundle only warn, so that work that still
-waits to run on it can finish.
+A bundle from an earlier release does not record its project folder. A write to such a bundle only causes a warning. This lets
+the bundle's unfinished runs complete.
 
-Permission bits do not stop root, so the check is a Python audit hook (PEP 578). SQLite writes from C, so `sqlite3.connect`
-opens a refused database read-only. Other C libraries and child processes are not covered: this prevents mistakes, and is not a
-sandbox.
+Permission bits do not stop root, so the check is a Python audit hook (PEP 578). SQLite writes from C and bypasses the hook.
+`sqlite3.connect` is therefore patched to open a database read-only if writes to it are refused. Other C libraries and child
+processes are not covered: this prevents mistakes, and is not a sandbox.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ from .bundle import origin_of
 
 WARNED_MAX = 100  # A process warns about at most this many files, once each.
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
-# Maps each audit event to the positions of its arguments: each changed path, and that path's directory descriptor.
+# The audit events that change files. Each has one pair of argument positions per changed path: (the path, its `dir_fd` or
+# None).
 _CHANGED: dict[str, tuple[tuple[int, int | None], ...]] = {
     "open": ((0, None),),
     "os.truncate": ((0, None),),
@@ -57,7 +58,10 @@ _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 
 
 class CopyGuard:
-    """Checks this process's writes to the copy of its code. Refusals also go to `warn`, since the code may catch the error."""
+    """Refuses or warns about this process's writes to `copy`, the stored copy of the agents' code.
+
+    Each refusal is also passed to `warn`, since the agent may catch the error.
+    """
 
     def __init__(
         self,
@@ -93,8 +97,8 @@ class CopyGuard:
             if not name:
                 return plain_connect(database, *args, **kwargs)
             if not uri:
-                # Disable the statement cache. SQLite calls the authorizer only when it compiles a statement, so a cached write
-                # could later run unchecked inside an effect.
+                # Disable the statement cache. SQLite calls the authorizer only when it compiles a statement. A write that was
+                # allowed and cached outside an effect could otherwise run unchecked inside one.
                 uncached: dict[str, Any] = {"cached_statements": 0} if len(args) < _URI_PLACE else {}
                 connection = plain_connect(database, *args, **{**kwargs, **uncached})
                 connection.set_authorizer(functools.partial(self._authorize, name))
@@ -136,9 +140,12 @@ class CopyGuard:
         return sqlite3.SQLITE_OK
 
     def _guarded_database(self, database: str) -> tuple[str, str]:
-        """Return a database's file name in the project ("" if unguarded) and, if writes are refused, its read-only URI.
+        """Decide how to open an SQLite database, and return (name, URI).
 
-        Raises `sqlite3.OperationalError` if writes are refused and the database is not in the copy.
+        The name is the file's path in the project, or "" if writes to the file are not checked. The URI opens the database
+        read-only, and is "" if writes are allowed.
+
+        Raises `sqlite3.OperationalError` if writes are refused and the stored copy of the code lacks the database.
         """
         path, options = database, {}
         if database.startswith("file:"):
@@ -150,7 +157,7 @@ class CopyGuard:
             if not os.path.exists(path):
                 self._warn_of_write(name)
             return name, ""
-        # Open only a database inside the copy of the code. One in the shared working folder may belong to another plan.
+        # The database must exist in the stored copy of the code. A file in the shared working folder may be another plan's.
         if not (os.path.exists(path) and os.path.realpath(path).startswith(self._copy + os.sep)):
             raise sqlite3.OperationalError(self._refusal(name))
         return (
@@ -166,8 +173,9 @@ class CopyGuard:
         elif self._cwd and real.startswith(os.path.join(self._cwd, "")):
             name = os.path.relpath(real, self._cwd)
             is_relative = not os.path.isabs(path) and os.getcwd() == self._cwd
-            # Check absolute paths too, since libraries such as SQLAlchemy make relative paths absolute. But skip them in a
-            # shared working folder such as /tmp, and in subfolders that the project lacks, where Ray and AIP keep files.
+            # Absolute paths are checked too, since libraries such as SQLAlchemy make relative paths absolute. There are two
+            # exceptions, because Ray and AIP keep their own files there. One is a shared working folder, such as /tmp. The
+            # other is a path in a subfolder, if the project has no such path.
             if not is_relative and (
                 self._is_cwd_shared or (os.sep in name and not self._is_in_project(name))
             ):

@@ -5,9 +5,9 @@
     env: {A: secret:B}    the reference `secret:B`                       when a process starts
     env_file              the name of a secret with the file's values    at the submission
 
-As a result, no journal contains a secret, a restart keeps the submitted values, and a rollback restores the earlier values.
-Changed values give a new cell pool, and therefore new processes. The secret that holds an `env_file` is removed together with
-the plan's code bundle.
+As a result, no journal contains a secret. A restart keeps the submitted values, and a rollback restores the earlier values.
+Changed values give a new cell pool, and therefore new processes. The values of an `env_file` are removed together with the
+plan's code bundle.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ class Environment(msgspec.Struct, frozen=True, omit_defaults=True):
 
     env: dict[str, str] = {}
     file_secret: str = ""
-    # The time at which a referenced secret last changed. It makes an update after `aip secret set` start new processes.
+    # The latest modification time of the secrets in `env`. `aip secret set` changes this time, so the plan's next update starts
+    # new processes.
     secrets_changed_ns: int = 0
     workdir: str = ""
     scratch_files: Sequence[str] = ()
@@ -67,7 +68,10 @@ class Environment(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def store_values(home: Home, digest: str, values: Mapping[str, str]) -> str:
-    """Store the values as a secret and return its name. The name is random, since a digest would allow password guessing."""
+    """Store `values` as a secret of the bundle `digest`, and return the secret's name.
+
+    The name ends in random digits. A hash of the values would let anybody who sees the name test guesses of a password.
+    """
     text = json.dumps(values, sort_keys=True)
     for path in _secrets_of(home, digest):
         if secret.in_file(path.name, home) == text:

@@ -34,8 +34,8 @@ class IgnoreFile:
         name = path.relative_to(self._folder).as_posix()
         for pattern, folders_only in self._patterns:
             result = pattern.match_file(name) if is_folder or not folders_only else None
-            # pathspec also matches everything under a folder, so skip such matches: in git, `!data/` does not re-include an
-            # ignored `data/x.db`.
+            # If a pattern matches a folder, pathspec also matches every path under that folder. Skip those matches to agree
+            # with git. For example, `!data/` must not re-include an ignored `data/x.db`.
             if result and not result.match.group().endswith("/"):
                 return bool(pattern.include)
         return bool(self._outer and self._outer.ignores(path, is_folder))
@@ -50,7 +50,7 @@ def _pattern(line: str) -> tuple[GitIgnoreSpecPattern, bool]:
 
 def ignored_by_git(folder: Path, files: Sequence[Path]) -> list[Path] | None:
     """Return the files among `files` that git ignores and does not track, or None without git or a repository."""
-    # Disable `fsmonitor`, which runs a program that the repository names, because the folder may be untrusted.
+    # The folder may be untrusted, and its git configuration could run any program through `fsmonitor`. Disable that setting.
     command = ["git", "-c", "core.fsmonitor=", "ls-files", "-z", "-oi", "--exclude-standard", "--directory"]
     try:
         done = subprocess.run(command, cwd=folder, capture_output=True, timeout=GIT_TIMEOUT_S, check=True)  # noqa: S603

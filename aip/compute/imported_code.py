@@ -18,9 +18,10 @@ from ..runtime.turns.frameworks import watch_imports
 
 @dataclass(frozen=True, slots=True)
 class ImportedCode:
-    """The code that an embedding application has imported from `folder`.
+    """The agents' code of an application that embeds the platform. The application has imported it from `folder`.
 
-    `bundle` is the stored copy of that code. It identifies the version, and a platform on Ray would run the agents from it.
+    `bundle` is a stored copy of that code, and identifies the code's version. A platform on Ray would import the agents from
+    `bundle` instead.
     """
 
     folder: Path

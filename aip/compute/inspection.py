@@ -42,7 +42,7 @@ CLEAN_VARIABLES = (
     "PYTHONDONTWRITEBYTECODE",
 )
 TIMEOUT_S = 60.0  # Importing a large framework takes ten seconds on a slow disk, so a minute means a hang.
-# If set, this function runs `main` in a child of `inspection_server.py`, which starts faster than a new interpreter.
+# Holds an optional function that runs `main` in a fork of an inspection server, which is faster than a new interpreter.
 SERVER: ContextVar[Callable[[Sequence[str]], None] | None] = ContextVar("aip_inspection_server", default=None)
 
 

@@ -1,11 +1,13 @@
 """Keeps `knowledge` documents out of the plaintext bundles of an encrypted data directory (`aip/documents/encrypted.py`).
 
-The `knowledge` folders are found by parsing a bundle's plans and modules. Importing the modules would not do: a bundle is
-stored before its code is imported, and it may contain folders that the submitted plan never uses. A folder whose name is
-computed is encrypted later, once the classes have been imported and inspected.
+The `knowledge` folders are found by parsing a bundle's plans and modules. Importing the modules would not work, for two
+reasons. A bundle is stored before its code is imported. A bundle may also contain folders that the submitted plan never uses.
 
-Code stays unencrypted: the modules, plans and skills inside such a folder, and any folder that contains a plan. Running code
-finds the documents in its working copy (`working_copy.py`).
+Parsing misses a folder if the code computes its name. Such a folder is encrypted later, once the agent classes have been
+imported and inspected.
+
+Modules, plans and skills stay unencrypted, even inside a `knowledge` folder. So does any folder that contains a plan. Running
+code finds the documents in its working copy (`working_copy.py`).
 """
 
 from __future__ import annotations
@@ -64,9 +66,9 @@ def _named(
 
 
 def served_folders(root: Path, files: list[Path], settings: Iterable[str] = (SETTING, "skills")) -> set[Path]:
-    """Return the folders, relative to `root`, that a bundle's plans and modules name in the given `settings`.
+    """Return a bundle's `knowledge` and `skills` folders, relative to `root`.
 
-    Folders that contain a plan are omitted.
+    The bundle's plans and modules are searched for the values of `settings`. Folders that contain a plan are omitted.
     """
     plans = _plans(root, files)
     named = {
@@ -204,7 +206,7 @@ def seal_all_documents(home: Home) -> Split:
 
 
 def seal_known_documents(bundle: Path) -> Split:
-    """Encrypt a bundle's `knowledge` documents, including those in folders that its agents' cached manifests name."""
+    """Encrypt a bundle's `knowledge` documents. Also look for `knowledge` folders in the agents' cached manifests."""
     return seal_documents(bundle, _of_classes(bundle))
 
 

@@ -13,8 +13,8 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-# Require a body, after any headers such as `Proc-Type`, so that code that only mentions a key's first line does not match. JSON
-# may escape a slash as `\/`.
+# A PEM key must have a base64 body, which may follow headers such as `Proc-Type`. Source code that merely mentions the BEGIN
+# line therefore does not match. The body may contain backslashes, because JSON can write a slash as `\/`.
 _PEM = rb"BEGIN [A-Z0-9 ]{0,40}PRIVATE KEY(?: BLOCK)? ?-{4}(?:(?!END ).){0,400}?[A-Za-z0-9+/\\]{40}"
 # A DER sequence that starts with a version number.
 _DER = rb"\A\x30(?:\x82..|\x81.|[\x20-\x80])\x02\x01[\x00\x01\x03][\x02\x04\x30]"

@@ -1,16 +1,18 @@
-"""Gives running code access to its bundle's encrypted documents, through an in-memory working copy with code and documents.
+"""Lets running code read its bundle's encrypted documents. The code runs from a decrypted copy of the bundle in memory.
 
     /dev/shm/aip-UID-code/     accessible only to this user
         HASH/                  named after the bundle's path; each process that uses the copy holds a shared lock on it
             DIGEST/            code and documents as plain files
             bundle             a link to the bundle, created last; a file with the same mtime as the link is unmodified
 
-The copy goes to the same folder under the temporary directory instead if shared memory is missing or full, or if it is mounted
-`noexec` and the bundle contains a library or a program. By default, Docker's shared memory is both small and `noexec`.
+The copy goes under the temporary directory instead if /dev/shm is missing or full. The same applies if /dev/shm is mounted
+`noexec` and the bundle contains a library or a program. By default, Docker's /dev/shm is both small and `noexec`.
 
-Unlocked copies are removed whenever a process creates or releases any copy, and when a platform starts or stops. This also
-cleans up after `kill -9`. Before a copy is removed, files that the code has written in it are saved to the bundle, where they
-would also be without encryption.
+A copy without a lock is unused. Unused copies are removed whenever a process creates or releases a copy, and when a platform
+starts or stops. This also cleans up after `kill -9`.
+
+The code may have written files into the copy. These files are saved to the bundle before the copy is removed. Without
+encryption, the code would have written them there directly.
 
 A copy is no larger than the size limit of a bundle. Larger `knowledge` folders are read in place, and never copied.
 """
@@ -58,9 +60,10 @@ def documents_of(bundle: Path) -> dict[str, bytes]:
 
 @contextlib.contextmanager
 def working_copy(bundle: Path, documents: Mapping[str, bytes] | None = None) -> Iterator[Path]:
-    """Yield a folder with all of a bundle's files: the bundle itself, unless it has encrypted documents. Raises `Unavailable`.
+    """Yield a folder with all of a bundle's files in plaintext. Raises `Unavailable` if that folder cannot be created.
 
-    For a bundle on another node, `documents` are the documents received from the control node.
+    If the bundle has encrypted documents, the folder is a temporary copy. Otherwise it is the bundle itself. Nodes other than
+    the control node receive the documents from the control node, and pass them as `documents`.
     """
     with contextlib.ExitStack() as stack:
         if documents is None and not (documents := documents_of(bundle)) and _is_sealed(bundle):

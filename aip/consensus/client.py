@@ -28,11 +28,13 @@ from .requests import (
 )
 
 BACKOFF = Backoff(initial_s=0.01, max_s=0.5)
-# The retry pause doubles only after this many rounds of trying every member, since an election takes tens of milliseconds.
+# The pause between retries doubles once per this many rounds. A round tries every member once. The pause grows so slowly
+# because an election takes only tens of milliseconds.
 ROUNDS_PER_STEP = 8
-# How long an unresponsive member is skipped. Waiting for that member to restart would take longer than electing a new leader.
+# How long the client skips a member that did not respond. The others can elect a new leader sooner than that member restarts.
 LEFT_OUT_S = 0.5
-# Followers learn the commit index within two heartbeats, and can then serve files in place of the leader.
+# The wait before files are fetched. Followers need up to two heartbeats to learn the commit index. After that, they too can
+# serve the files.
 LEARN_COMMIT_S = 0.5
 READ_WITHIN_S = 30.0  # The timeout of large reads: the file table can have tens of megabytes.
 
@@ -110,7 +112,10 @@ class GroupClient:
         write: Callable[[int, int, bytes], None],
         on_whole: Callable[[File], None] = lambda _: None,
     ) -> None:
-        """Fetch files that are listed in the file table returned by `read`. Raises `NotFetched`."""
+        """Download `files` from the members. Raises `NotFetched`.
+
+        `index` and `files` come from a call of `read`. The callbacks are those of the module's function `fetch`.
+        """
         await asyncio.sleep(LEARN_COMMIT_S)
         members = sorted(await self._members(), key=lambda member: member != self._leader)
         await fetch(self._transport, members, index, [(File(), file) for file in files], write, on_whole)
@@ -124,10 +129,11 @@ async def fetch(
     write: Callable[[int, int, bytes], None],
     on_whole: Callable[[File], None],
 ) -> None:
-    """Fetch the missing bytes of the files in `spans` from `members`, as of the log index `index`.
+    """Download files from `members`, in their state at the log index `index`. Raises `NotFetched`.
 
-    `write` is called with (blob number, offset, data), and `on_whole` with each completed file. A file whose checksum is wrong
-    is fetched again from the next member. Raises `NotFetched`.
+    Each item of `spans` is (the prefix already stored locally, the complete file). Only the missing bytes are fetched. `write`
+    is called with (blob number, offset, data), and `on_whole` with each completed file. If a file's checksum is wrong, the file
+    is fetched again from the next member.
     """
     left = {whole.blob: (begun, whole) for begun, whole in spans if begun.size_bytes < whole.size_bytes}
     for member in members:

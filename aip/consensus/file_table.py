@@ -32,7 +32,10 @@ class Superseded(AIPError):
 
 
 class OutOfStep(AIPError):
-    """A write does not start at the end of the Raft group's copy of the file, so the writer must begin a new term."""
+    """An append to a replicated file has the wrong offset: it is not the size of the Raft group's copy.
+
+    The writer must send a new `Claim` before it writes again.
+    """
 
     code = "consensus.out_of_step"
     retryable = True
@@ -42,7 +45,7 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
     blob: int = 0
     size_bytes: int = 0
     checksum: int = EMPTY
-    # A hash of the source file's inode and ctime. If it is unchanged at startup, the file need not be read again.
+    # A hash of the source file's inode and ctime. At startup, the replicator does not reread a file whose hash is unchanged.
     stamp: int = 0
 
 
@@ -57,9 +60,10 @@ class Write(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """A request to become the only writer of the replicated files, identified by the new random `token`.
+    """A request to become the only writer of the replicated files. `token` is a new random id for that writer.
 
-    It succeeds only if `after` contains the token of the current writer.
+    `after` lists the tokens of earlier writers, as known to the sender. The claim succeeds only if the current writer's token
+    is among them.
     """
 
     token: str
@@ -94,7 +98,7 @@ class FileTable(msgspec.Struct, array_like=True):
         return self.term
 
     def is_new(self, batch: Batch) -> bool:
-        """Return False if the batch was already applied. Raises `Superseded` if another writer has taken over."""
+        """Return whether the batch has yet to be applied. Raises `Superseded` if its sender is no longer the files' writer."""
         if batch.term < self.term:
             raise Superseded("write refused: another data directory has taken over the replicas")
         return (batch.term, batch.number) > (self.term, self.batches)
@@ -137,9 +141,10 @@ class FileTable(msgspec.Struct, array_like=True):
 
 
 def checksum_of(data: bytes, before: int = EMPTY) -> int:
-    """Extend a checksum with more data.
+    """Return the checksum `before`, extended with `data`.
 
-    CRC-32 is combined with Adler-32, because all files that end with their own CRC, like segment headers, have the same CRC-32.
+    The checksum combines CRC-32 with Adler-32. CRC-32 alone would not do, because some files end with their own CRC. All such
+    files have the same CRC-32. A journal segment with only its header is an example.
     """
     return crc32(data, before >> 32) << 32 | adler32(data, before & 0xFFFF_FFFF)
 

@@ -39,7 +39,7 @@ class Storage(Protocol):
 
     @property
     def first(self) -> int:
-        """The index after the newest compacted entry. The term of that compacted entry is still available."""
+        """The first index that has not been compacted into a snapshot. The term of the entry before it is still available."""
 
     @property
     def last(self) -> int: ...
@@ -72,7 +72,7 @@ def within(entries: Sequence[Entry], bytes_max: int) -> Sequence[Entry]:
 
 class Log:
     def __init__(self, storage: Storage, applying_bytes_max: int = NO_LIMIT) -> None:
-        """`applying_bytes_max` limits the size of the entries that were handed out but are not applied yet."""
+        """`applying_bytes_max` limits the total size of the entries that the state machine has received but not yet applied."""
         self._storage = storage
         self.new: list[Entry] = []
         self.snapshot: Snapshot | None = None  # A received snapshot that is not written yet.
@@ -137,9 +137,10 @@ class Log:
         return (self.last_term, self.last) > (term, index)
 
     def may_agree(self, index: int, term: int) -> tuple[int, int]:
-        """Return the index and term of the last entry up to `index` whose term is at most `term`. The term is 0 if unknown.
+        """Find the last entry at which this log could match another log. The other log has `term` at `index`.
 
-        Another log that has `term` at `index` can match this log only up to the returned index.
+        That is the last entry up to `index` whose term is at most `term`. Return the entry's (index, term). The returned term
+        is 0 if it is unknown.
         """
         while index > 0:
             try:
@@ -208,7 +209,10 @@ class Log:
         self._is_writing_snapshot = self.snapshot is not None
 
     def written(self, index: int, term: int) -> None:
-        """Mark the entries up to `index` as written, unless that entry has been replaced meanwhile."""
+        """Mark the entries up to `index` as written.
+
+        Do nothing if the entry at `index` no longer has `term`, as it was replaced.
+        """
         if self.offset <= index <= self.last and self.term(index) == term:
             del self.new[: index + 1 - self.offset]
             self.offset = index + 1
@@ -224,7 +228,7 @@ class Log:
         return self.committed if unwritten else min(self.committed, self.offset - 1)
 
     def has_to_apply(self, *, unwritten: bool) -> bool:
-        """Return whether entries are ready to apply. `unwritten` includes committed entries not yet written locally."""
+        """Return whether committed entries are ready to apply. If `unwritten` is true, entries not yet on disk count too."""
         is_free = self.snapshot is None and not self._is_applying_enough
         return is_free and self.applying < self._applicable(unwritten=unwritten)
 

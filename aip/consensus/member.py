@@ -56,13 +56,14 @@ TICK_S = 0.25
 OPTIONS = Options(election_ticks=6, writes_later=True, forwards_proposals=False, sent_bytes_max=4 * 2**20)
 TURN_S = 0.04  # After the leader exits, members start elections this far apart, to avoid a split vote.
 TURNS = 5
-# The delay before entries are sent to a follower that is not needed for a majority. The entries are batched meanwhile, since a
-# request costs about the same however many it carries.
+# The leader delays entries by this long if the follower is not needed for a majority. The delay batches more entries into one
+# request. A request costs about the same, however many entries it carries.
 SPARE_AFTER_S = 0.02
 # The timeout of a snapshot install. A retry skips the files that have already arrived.
 INSTALL_WITHIN_S = 60.0
 FETCHED_AGO_S = 5.0  # Compaction waits this long after a `Fetch`, so that a lagging member can catch up.
-# Compaction waits for a lagging member only until the log reaches this multiple of `Compaction.log_bytes`.
+# Log compaction is postponed while a lagging member fetches files. It goes ahead anyway once the log reaches this multiple of
+# `Compaction.log_bytes`.
 LOG_SNAPSHOTS_MAX = 8
 
 _messages = msgspec.msgpack.Decoder(list[Message])
@@ -103,7 +104,8 @@ class Member:
         self._round_trip_s: dict[int, float] = {}  # The latest `Deliver` round trip per member.
         # The members whose `Deliver` request is being handled. Messages queued for them are sent in the response.
         self._answering: list[int] = []
-        # Responses that wait for an fsync, each with the index of the journal record that must be durable first.
+        # Raft responses that must wait for an fsync, as (journal index, messages). The messages are sent once that index is
+        # durable.
         self._promises: deque[tuple[int, Sequence[Message]]] = deque()
         self._promises_sent = asyncio.Event()
         self._promises_sent.set()
@@ -219,7 +221,7 @@ class Member:
         return await answer
 
     async def _succeed(self, ended: int) -> None:
-        """Elect a new leader after the leader's process has exited, without waiting for the election timer."""
+        """Start an election at once, without waiting for the election timer. `ended` is the leader, whose process has exited."""
         others = sorted(self.raft.members.voters - {ended})
         first_term = term = self.raft.term
         for turn, candidate in enumerate(others * TURNS):
@@ -238,7 +240,7 @@ class Member:
 
     @contextmanager
     def _core(self) -> Iterator[Raft]:
-        """Yield the Raft core, and process its pending output when the block ends."""
+        """Yield the Raft core. After the block, carry out the core's requests: write to disk, send messages and apply entries."""
         if self._failed.done():
             raise self._not_now("has stopped, and accepts no more requests")
         try:
@@ -362,7 +364,11 @@ class Member:
         )
 
     def _is_spare(self, to: int) -> bool:
-        """Return whether this leader can reach a majority without the follower `to`, using followers that are ahead or faster."""
+        """Return whether this leader can commit entries without the follower `to`.
+
+        Followers are ranked by how much of the log they have, and then by response time. A follower is spare if the leader and
+        the better followers already form a majority.
+        """
         raft = self.raft
         if raft.role is not Role.LEADER:
             return False
@@ -440,7 +446,8 @@ class Member:
             store.write_blob(blob, offset, data)
 
         def on_whole(file: File) -> None:
-            # Let a retried install reuse only finished files. Files still being written may differ in the next snapshot.
+            # Remember the file, so that a retried snapshot install need not fetch it again. Skip a file that is still being
+            # written, because it may differ in the next snapshot.
             if file in visible:
                 self._arrived[file.blob] = file
 

@@ -17,7 +17,7 @@ NAME = "nodes"
 class NodeKind(Section):
     """The attestation settings of one kind of node.
 
-    The kind `agent` means ordinary nodes. Other kinds are named after their slots: `confidential` has `confidential_slots`.
+    Ordinary nodes have the kind `agent`. A node with the Ray resource `NAME_slots` has the kind `NAME`, such as `confidential`.
     """
 
     attest: Annotated[

@@ -89,7 +89,8 @@ def claims_of(report: bytes) -> Claims:
         image={"measurement": report[0x90:0xC0].hex(), "host_data": report[0xC0:0xE0].hex()},
         data=report[0x50:0x90].hex(),
         debug=bool(policy & (DEBUG | MIGRATION)),  # A migration agent can read the memory, too.
-        # Use the lower version, because a firmware update does not make a guest launched under older firmware safe.
+        # The report has two firmware versions: the current one, and the one at the guest's launch. Use the lower, because a
+        # later update does not make a running guest safe.
         firmware={name: min(reported[name], launched[name]) for name in reported},
         chip=report[0x1A0:0x1E0].hex(),
     )
@@ -165,7 +166,8 @@ def _entries(table: bytes) -> Iterator[bytes]:
 def _versions(report: bytes, offset: int) -> dict[str, int]:
     """Return the component versions in one of a report's TCB_VERSION fields.
 
-    The layout depends on the processor. Reports before version 3 do not name the processor, but never come from Zen 5.
+    The field's layout changed with Zen 5 processors. Reports before version 3 do not name their processor. They never come from
+    Zen 5, so they have the older layout.
     """
     places = SINCE_ZEN_5 if report[0] > 2 and report[0x188] >= ZEN_5 else BEFORE_ZEN_5
     return {name: report[offset + place] for name, place in places.items()}

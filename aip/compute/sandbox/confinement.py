@@ -230,7 +230,10 @@ def bind(source: str, target: str) -> None:
 
 
 def identity(spec: LaunchSpec) -> None:
-    """Drop groups and capabilities, and switch to a uid that owns nothing. In a user namespace, `enter` has mapped the uid."""
+    """Drop groups and Linux capabilities, and switch to a uid that owns nothing.
+
+    In a user namespace no switch is needed, because `enter` has already mapped the uid.
+    """
     if sys.platform != "linux":
         raise OSError("a process can be confined on Linux only")
     if spec.user == TRANSIENT:
@@ -321,8 +324,8 @@ def restrict(
 ) -> None:
     """Restrict file access with Landlock.
 
-    `readable` trees can be read, `usable` files can also be written, and `writable` trees allow everything except running
-    programs.
+    The process can read the folders in `readable`, and can read and write the files in `usable`. In the folders in `writable`,
+    it can do everything except run programs.
     """
     refused = handled(abi) & ~_EXECUTE if runs_programs else handled(abi)
     ruleset = kernel.landlock_ruleset(refused, _TCP, _SCOPES, abi)

@@ -124,7 +124,8 @@ class Guest:
         self._thread = threading.get_ident()
         self._numbers = itertools.count(1)
         self._answers: dict[int, asyncio.Future[wire.Answer]] = {}
-        # The pending actions with their callers' context variables, and the tasks that run them, by host call number.
+        # A host call can carry an action: a function that runs here on the parent's request. `_actions` maps the call's number
+        # to the action and the caller's context variables. `_acting` maps it to the running asyncio task.
         self._actions: dict[int, tuple[Callable[[], Any], contextvars.Context]] = {}
         self._acting: dict[int, asyncio.Task[None]] = {}
         self._turns: dict[int, GuestTurn] = {}
@@ -138,15 +139,15 @@ class Guest:
         self._agents: dict[str, Agent] = {}
         self._blocked_at_import: list[str] = []
         self.is_playback = False
-        # In a replay, the exception that each host call's action raised, by call number. The calling code gets this original
-        # exception instead of an `AgentFailed`, as it would outside a sandbox.
+        # Used in a replay. Maps a host call's number to the exception from the agent's function for that call. The calling code
+        # gets this original exception instead of an `AgentFailed`, as it would outside a sandbox.
         self._raised: dict[int, BaseException] = {}
 
     def agent_at(self, address: str) -> Agent | None:
         return self._agents.get(address, self._agents.get(""))
 
     def play_back(self, playback: Playback) -> None:
-        """Prepare to replay trusted code: set its environment, and report its attempts to cause side effects."""
+        """Prepare this process to replay trusted code. Set the environment variables, and report any attempted side effect."""
 
         def report(attempt: str) -> None:
             if (turn := _CURRENT.get()) is not None:
@@ -261,7 +262,7 @@ class Guest:
             failed = to_record(cancelled(turn.agent) if is_unwound else Cancelled("the turn was ended"))
             if code is not None and code.has_other_tasks:
                 with contextlib.suppress(asyncio.CancelledError):
-                    # Let the agent's other asyncio tasks run their `finally` blocks, which may change its attributes.
+                    # Let the agent's other asyncio tasks run their `finally` blocks, which may change the agent's attributes.
                     await code.settle()
         except BaseException as error:  # noqa: BLE001 - any exception of an agent goes to its caller
             raised, failed = error, _record(error, turn.keys.rules.hint_for(error) if code else "")
@@ -340,7 +341,8 @@ class Guest:
             for name in spec.file_parameters:
                 await load_files(turn, arguments.get(name))
         except UserError as error:
-            # Invalid arguments mean that the method never ran, so do not report its effect's outcome as unknown.
+            # The arguments are invalid, so the method has not run. Mark the error to say that the effect certainly did not
+            # happen.
             if spec.terms.effect:
                 error.details[UNKNOWN] = False
             raise
@@ -373,7 +375,7 @@ class Guest:
                 promised = promise(part)
                 await turn.room.acquire()
                 self.send(wire.Part(turn.number, data := codec.encode(promised)))
-                # If this part needs an acknowledgement, wait until the parent has forwarded all parts sent so far.
+                # The caller may want a chunk of the stream acknowledged. Then wait until the parent has forwarded every chunk.
                 if needs_receipt(data):
                     for _ in range(STREAM_WINDOW):
                         await turn.room.acquire()
@@ -407,8 +409,8 @@ class Guest:
         origin: Origin | None,
         action: Callable[[], Any] | None = None,
     ) -> Any:
-        # Host calls that run the agent's code have separate semaphores. Otherwise they could take every slot, and leave none
-        # for the host calls which that code makes.
+        # Some host calls, such as `effect`, run the agent's code, which may make further host calls. The outer calls have their
+        # own semaphores. With one shared semaphore, they could take every slot and block the inner calls.
         slots = self._effecting if verb == "effect" else self._nesting if verb in NESTING else self._asking
         if verb == "timer" and (slots := self._timing).locked():
             raise UsageError(f"too many timers: {TIMERS_MAX} timers are set, which is the limit")
@@ -508,7 +510,10 @@ def _record(error: BaseException, hint: str = "") -> ErrorRecord:
 
 
 def _returned(convert: Callable[[Any], Any], result: Any) -> Any:
-    """Return `convert(result)`. If that fails, the error says that the call may have had effects, as the agent has run (E4)."""
+    """Return `convert(result)`, where `result` is the value that an agent's method returned.
+
+    The method has already run. If the conversion fails, the error therefore says that effects may have happened (E4).
+    """
     try:
         return convert(result)
     except Exception as error:  # noqa: BLE001 - also one of the author's validators
@@ -571,7 +576,7 @@ class GuestTurn:
         self.code: Branches | None = None
         self.stopped: Literal["", "waiting", "cut"] = ""
         self.instance = guest.agent_at(about.agent)
-        # Only trusted code in a rehearsal may use the `find` host call, which looks up the members of an agent's team.
+        # The `find` host call looks up the members of an agent's team. It is offered only to trusted code in a rehearsal.
         if guest.is_playback:
             self.find = functools.partial(self._host_call, "find")
         self._began = time.monotonic()
@@ -585,9 +590,10 @@ class GuestTurn:
         return max(0.0, self._until - time.monotonic())
 
     def objection_to(self, capability: str, terms: Terms, arguments: Mapping[str, Any]) -> str:
-        """Return why a capability must not run as a plain method call that bypasses the guard, or "" if it may.
+        """Check whether a capability may run as a plain method call, which bypasses the guard. Return the objection, or "".
 
-        Unlike `CellTurn.objection_to`, this evaluates no conditions. Sandboxed code can cause effects only through the guard.
+        Any capability with an `approval` is refused. Unlike `CellTurn.objection_to`, this method evaluates no conditions.
+        Sandboxed code can cause effects only through the guard anyway.
         """
         return "" if terms.approval is None else "it may need an approval"
 

@@ -1,8 +1,10 @@
-"""Host calls: a sandboxed agent's requests, which its parent serves within the agent's turn so that the guard checks each.
+"""Serves host calls, which are a sandboxed agent's requests to its parent process.
+
+The parent serves each call within the agent's turn, so the guard checks every call.
 
     verb         arguments                                       served as
     call         target, capability, arguments, timeout_s, key   ctx.call
-    call_own     capability, arguments, key, has_action, needs   ctx.call_own; the child runs the action
+    call_own     capability, arguments, key, has_action, needs   ctx.call_own; the child runs the capability's method
     tell         target, capability, arguments                   ctx.tell
     stream       target, capability, arguments, timeout_s        ctx.stream, one part for each `Next`
     step         name                                            ctx.step, whose function is run by the child
@@ -15,12 +17,12 @@
     spawn        kind, key                                       ctx.spawn
     kill         target, reason                                  ctx.kill
     checkpoint   state                                           ctx.checkpoint
-    effect       name, key, idempotent, timeout_s, arguments     ctx.effect, whose action is done by the child
+    effect       name, key, idempotent, timeout_s, arguments     ctx.effect, whose function is run by the child
     ask_effect   connector, request, key, timeout_s              ctx.effect, done by the effect gateway
     spend        amounts                                         ctx.spend
     hold         amounts                                         ctx.reserve; returns a reservation number
     unhold       number, spent                                   the settlement of that reservation
-    split        name, amounts                                   ctx.split; returns the new budget's number (`HostCall.part`)
+    split        name, amounts                                   ctx.split; returns a budget number for `HostCall.part`
     updated      uri                                             ctx.resource_updated
     store_file   name, data, is_read                             stores an aip.File that the agent returns or attaches
     read_file    link                                            ctx.files, and the loading of aip.File parameters
@@ -35,9 +37,9 @@
     add_tasks    tasks                                           ctx.add_tasks
     note         kind, detail, person, personal                  ctx.note
 
-Arguments are type-checked and bounded here, and agents' values have the same limits as in any message. If a verb raises, the
-exception is the call's response. When a turn ends, its remaining calls are cancelled, and budget that is reserved but not
-settled counts as spent.
+This module checks the types and sizes of the arguments. Agents' values have the same limits as in any message. If serving a
+call raises an exception, the child gets that exception as the response. When a turn ends, its remaining calls are cancelled.
+Any unsettled budget reservation then counts as spent.
 """
 
 from __future__ import annotations
@@ -269,7 +271,8 @@ class HostCalls:
         self._argument_bytes = 0
         self._number = 0
         self._given: set[str] = set()  # The codes of the errors sent to the child in this turn.
-        # The latest error sent to the child that suspends the work (for an approval, input or a sleep), by error code.
+        # Some errors suspend the turn, to wait for an approval, for input or for a sleep. This maps each such error code to the
+        # latest error that the child was sent.
         self._asking: dict[str, ErrorRecord] = {}
 
     def _unwind(self, place: float) -> None:
@@ -284,17 +287,19 @@ class HostCalls:
 
     def noted(self, note: bytes) -> None:
         if (write := getattr(turn_of(self._contexts[0]), "note_state", None)) is not None:
-            # A failure to record the agent's state can be ignored here: the agent's next step raises the same error.
+            # Ignore a failure to record the agent's state. The agent's next durable step will raise the same error.
             with suppress(AIPError):
                 write(note)
 
     # Frames of the child --------------------------------------------------------------------------------------------
 
     def start(self, call: wire.HostCall) -> None:
-        """Start serving a host call. Raises `BrokenFrame` if the child exceeds a limit that its own code normally enforces."""
-        is_timer = (
-            call.verb == "timer" and len(self._timers) < 2 * TIMERS_MAX
-        )  # Allow twice the child's timer limit, because cancelled timers stay in this set for a moment.
+        """Start serving a host call.
+
+        Raises `BrokenFrame` if the child has too many calls pending. A well-behaved child queues such calls itself.
+        """
+        # The child keeps to `TIMERS_MAX`. Allow twice that, since cancelled timers stay in `_timers` for a moment.
+        is_timer = call.verb == "timer" and len(self._timers) < 2 * TIMERS_MAX
         if call.number in self._tasks or (
             not is_timer and len(self._tasks) - len(self._timers) >= HOST_CALLS_MAX
         ):
@@ -356,7 +361,7 @@ class HostCalls:
 
     def trusted_error(self, record: ErrorRecord) -> AIPError:
         if (asking := self._asking.get(record.code)) is not None:
-            # For an error that suspends the work, use the parent's copy: an approver may read it, and the child could alter it.
+            # This error suspends the turn, and an approver may read it. Use the parent's copy, since the child's may be forged.
             return from_record(asking)
         return trusted_error(record, self._given)
 
@@ -485,7 +490,10 @@ class HostCalls:
         self._saved(state)
 
     def _action(self, call: wire.HostCall) -> Callable[[], Awaitable[Any]]:
-        """Return a function that makes the child run this call's action, and returns the result."""
+        """Return a stand-in for the agent's function that belongs to `call`.
+
+        The stand-in tells the child to run the real function, and returns the result.
+        """
         done = self._actions.setdefault(call.number, asyncio.get_running_loop().create_future())
 
         async def action() -> Any:
@@ -497,8 +505,8 @@ class HostCalls:
 
         return action
 
-    # `_effect` and `_ask_effect` bypass `ctx.effect`, which would generate a missing idempotency key. The sandboxed process has
-    # already generated that key.
+    # `ctx.effect` generates an idempotency key if the agent gives none. The sandboxed process has already done that, so
+    # `_effect` and `_ask_effect` bypass `ctx.effect`.
 
     async def _effect(self, ctx: Context, call: wire.HostCall) -> Any:
         args = _read(call, _Effect)
@@ -570,11 +578,11 @@ class HostCalls:
 
 
 def trusted_error(record: ErrorRecord, given: Collection[str] = ()) -> AIPError:
-    """Convert the error with which the child ended a turn into an error that can be trusted.
+    """Convert a sandboxed child's error report into an error that callers can trust.
 
-    The child's own errors can only be `AgentFailed`, a `UserError`, `EffectFailed` or `StepsDiverged`. The child may also pass
-    on a platform error, such as a kill order or an exhausted budget, if its code is in `given`, the codes that the parent sent
-    to it. Any other platform error becomes `AgentFailed`, because callers would act on a forged one.
+    The child may raise `AgentFailed`, a `UserError`, `EffectFailed` or `StepsDiverged`. It may also pass on a platform error
+    from its parent, such as a kill order or an exhausted budget. `given` lists the codes of the errors that the parent has
+    sent. Any other platform error could be forged, and callers would act on it. It therefore becomes `AgentFailed`.
     """
     try:
         small = len(codec.encode(record.details)) <= ERROR_BYTES_MAX
@@ -603,9 +611,10 @@ def _trusted(ctx: Context, call: wire.HostCall) -> Any:
 
 @contextmanager
 def _as_called(ctx: Context, given: _Call | _CallOwn) -> Iterator[None]:
-    """During the block, mark the call `given` as a model's tool call, if the sandboxed process says that it is one.
+    """During the block, treat the call `given` as a model's tool call if the child has set `given.for_model`.
 
-    For such a call, trusted code may register arguments to send in place of the recorded ones. Sandboxed code may not.
+    For a model's tool call, trusted code may register arguments to send in place of the recorded ones. Sandboxed code may not,
+    so an empty dict is registered.
     """
     calls = turn_of(ctx).keys.model_calls
     if given.for_model and given.key:

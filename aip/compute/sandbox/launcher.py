@@ -1,11 +1,12 @@
 """The launcher of a sandbox creates the namespaces, forks the agent's process into them, and reports how that process exited.
 
-The launcher reads a `LaunchSpec` from its standard input, which then stays open. When the input closes, the parent has exited
-or finished, and the child is killed. The launcher writes each `Event` to its standard output as a JSON line. The kernel kills
-the child when the launcher dies: the child requests this before any untrusted code runs, and its seccomp filter keeps it from
-revoking the request.
+The launcher reads a `LaunchSpec` from its standard input, and writes each `Event` to its standard output as a JSON line. The
+input stays open until the launcher's parent exits or is done with the sandbox. The launcher then kills the agent's process.
 
-The interpreter is forked rather than started again, because the confined process cannot run programs.
+If the launcher dies, the kernel kills the agent's process. That process requests this itself, before any untrusted code runs.
+Its seccomp filter keeps it from revoking the request.
+
+The agent's process is a fork without an `exec`, because a confined process cannot run programs.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ SOCKET, STATUS, _REQUESTED, _CONFIRMED = 3, 4, 5, 6
 _FREE = 64  # Descriptors are first moved above this number, so that renumbering them cannot overwrite one.
 NICE = 5  # Sandboxes run at a lower priority than cells and guards.
 
-# Garbage collection is disabled during the imports, where it would free little and take a sixth of the start time.
+# Disable garbage collection during the imports. It would free little memory, and take a sixth of the startup time.
 BOOT = "import gc, sys; gc.disable(); sys.path[:] = sys.argv[1:]; from aip.compute.sandbox.launcher import main; main()"
 
 
@@ -96,7 +97,7 @@ def _waited(pid: int) -> Event:
 
 
 def _become(spec: LaunchSpec, requested: int, confirmed: int) -> NoReturn:
-    """Confine this forked process and run the agent. It never returns, so the launcher's later code cannot run here."""
+    """Confine this forked process, run the agent, and exit. Returning would run the launcher's remaining code in the fork."""
     status = 1
     try:
         _arrange(spec.socket, 1, requested, confirmed)
@@ -152,7 +153,7 @@ def _tied(_: LaunchSpec) -> None:
 _STEPS: tuple[tuple[str, HostFeature | None, Callable[[LaunchSpec], None]], ...] = (
     ("root", HostFeature.MOUNTS, confinement.root),
     ("identity", HostFeature.USER, confinement.identity),
-    # Ask to die with the launcher only after the uid has changed, because the kernel forgets that request on such a change.
+    # `_tied` makes this process die with the launcher. It must follow `identity`, because changing the uid undoes that setting.
     ("tied", None, _tied),
     ("privileges", HostFeature.NO_NEW_PRIVS, lambda _: kernel.no_new_privs()),
     ("limits", HostFeature.LIMITS, confinement.limit),

@@ -21,7 +21,7 @@ HOST_CALL_BYTES_MAX = 64 * MIB
 EFFECTS_MAX = 16
 # The maximum number of concurrent `call_own` calls and steps, during which the agent's code makes further host calls.
 NESTING_MAX = 64
-# The maximum number of asyncio timers of a durable turn that the parent runs, in addition to other host calls. Any further
+# The parent runs up to this many asyncio timers for a durable turn. They do not count towards `HOST_CALLS_MAX`. Any further
 # timers run in the sandbox's own event loop.
 TIMERS_MAX = 1_024
 PARTS_MAX = 256  # The maximum number of budgets that one turn may split off, as in a cell.
@@ -33,7 +33,7 @@ ERROR_BYTES_MAX = 64 * 2**10  # The size limit of an error's details. Larger det
 CODE_CHARS_MAX = 128  # The length limit of an error code.
 MANIFEST_BYTES_MAX = 2**20  # Manifests are limited because they go into plan checks and the registry.
 LOG_CHARS_MAX = 2_000  # The length limit of one log line, or one piece of output.
-# The maximum number of turns, including finished ones, whose threads can still write to their run's log.
+# A turn's threads may still log after the turn has ended. The parent keeps the logging context of this many turns.
 CONTEXTS_MAX = 64
 # How much of a child's latest output is kept for the error message when it dies.
 OUTPUT_KEPT_BYTES = 4 * 2**10

@@ -1,12 +1,12 @@
 """Confines trusted code during a rehearsal or a replay, so that it cannot cause side effects.
 
-    the code runs in             reads                                                   writes
-    a sandbox, for a rehearsal   its folder, the parent's import path and environment,   a scratch folder, and a copy of
-                                 and files named by those variables (as the same user)   its data folder
-    a thread, for a replay       all that the user can read, so that a debugger works    a scratch folder
+    where the code runs          what it can read                                        where it can write
+    rehearsal: in a sandbox      its folder, this process's import path and variables,   a scratch folder, and a copy of
+                                 and the files that those variables name                 its data folder
+    replay: in a thread          all of the user's files, so that a debugger works       a scratch folder
 
-In both cases the code has no network and cannot start programs. `aip/runtime/durable/blocked_io.py` finds the source line of
-each blocked attempt.
+In both cases the code runs as the same user as this process. It has no network and cannot start programs.
+`aip/runtime/durable/blocked_io.py` finds the source line of each blocked attempt.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ from .limits import MIB, SandboxLimits
 DATA_BYTES_MAX = 2**30  # The size limit of a data folder that is copied into the sandbox.
 # The import timeout. It is long because several versions of the agents' code may be loading at the same time.
 IMPORT_S = 180.0
-# The limits are high because one process runs all of a cell's turns, and numeric libraries map far more memory than they use.
+# These limits are high, because a single sandbox runs all the turns of a cell. Numeric libraries also map far more memory than
+# they use.
 LIMITS = SandboxLimits(
     memory_bytes=256 * 2**30,
     cpu_s=7 * 86_400,
@@ -64,7 +65,10 @@ def of_this_process(data: Path | None = None) -> Playback:
 
 
 def widened(spec: LaunchSpec, playback: Playback) -> LaunchSpec:
-    """Return the launch spec, extended with the import path and the files that the code could read in this process."""
+    """Return a copy of `spec` that gives trusted code more read access.
+
+    The copy adds this process's import path, the files named in environment variables, and system files such as certificates.
+    """
     paths = list(dict.fromkeys(filter(_can_be_shown, _import_path())))
     named = [value for name, value in playback.environment.items() if _NAMES_A_PATH.search(name)]
     return msgspec.structs.replace(

@@ -21,7 +21,8 @@ from .host_features import NAMESPACE, TRANSIENT, HostFeature, HostFeatures
 from .limits import PROBE_S, SandboxLimits
 
 BOOT = "import sys; sys.path[:] = sys.argv[1:]; from aip.compute.sandbox.probe import main; main()"
-# The ranges for transient uids: a wide range that no account uses or, if that is not mapped, systemd's range for dynamic users.
+# The ranges from which sandboxes get temporary uids. The first is wide, and no account uses it. The second is systemd's range
+# for dynamic users. It is the fallback if our user namespace does not map the first.
 _UIDS = ((1_900_000_000, 1_916_777_215), (61_184, 65_519))
 _INNER_UID = 1_000  # The agent's uid within a user namespace.
 _ERROR_BYTES_MAX = 400

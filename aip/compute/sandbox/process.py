@@ -32,7 +32,7 @@ from .playback import widened
 from .wire import line
 
 _INNER_UID = 1_000
-# A range within the 65,536 uids of a user's rootless containers, each of which maps to a different host user.
+# The uids for agents in rootless containers. A user's containers have 65,536 uids, and each uid maps to a different host user.
 _SUBORDINATE_UIDS = (1_000, 60_000)
 _CHUNK_BYTES = 64 * 2**10
 # The agent's entire environment. malloc gets a single arena, since each arena maps 64 MiB of the limited address space.

@@ -1,4 +1,7 @@
-"""Lets the parent's step recorder control durable code in a sandbox, although that code's asyncio tasks run in the child."""
+"""Connects durable code in a sandbox to the recorder of its steps.
+
+The recorder runs in the parent process, but must control the code's asyncio tasks, which run in the child.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +22,12 @@ ORIGIN: ContextVar[Origin | None] = ContextVar(
 
 
 class RemoteCode:
-    """The step recorder's proxy (a `Code`) for a durable turn that runs in a sandboxed child process.
+    """Stands in for the code of a durable turn, which runs in a sandboxed child process.
 
-    A child that misreports its asyncio tasks disturbs only its own replay, because the guard still checks each step.
+    The parent records the turn's steps, and controls the child through this implementation of the `Code` protocol.
+
+    The child could lie about its asyncio tasks. That would disturb only its own replay, because the guard still checks each
+    step.
     """
 
     is_remote = has_begun = True
@@ -29,7 +35,7 @@ class RemoteCode:
     def __init__(self, ask_child: Callable[[bool], Awaitable[None]], unwind: Callable[[float], None]) -> None:
         # Maps a step's serial number to the position of its outcome in the recorded history, until the child gets that outcome.
         self.places: dict[int, float] = {}
-        # The number of step functions that are still replaying an earlier attempt. The child is told this number.
+        # How many `ctx.step` functions are still replaying the records of an interrupted attempt. The child is sent this count.
         self.behind = 0
         self._ask_child, self._unwind = ask_child, unwind
         self._answer: asyncio.Future[Sequence[int]] | None = None
@@ -53,7 +59,7 @@ class RemoteCode:
         self.places[origin.serial] = place
 
     def performs(self) -> None:
-        """Do nothing: the sandboxed process learns from the `Act` frame that a step's function is about to run."""
+        """Called just before a step's function runs. Does nothing, since the `Act` frame already tells the child."""
 
     def cancel(self, place: float) -> None:
         self._unwind(place)

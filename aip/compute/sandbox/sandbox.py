@@ -86,7 +86,7 @@ class Sandbox:
         self._reader = reader
         self._writer = writer
         self._turns: dict[int, _Turn] = {}
-        # The context of each turn, for its log lines. A turn's threads may continue after its end.
+        # The context variables for logging, by turn number. They outlive the turn, because the turn's threads may still log.
         self._contexts: dict[int, contextvars.Context] = {}
         self._numbers = itertools.count(1)
         self._loaded: asyncio.Future[wire.Loaded] = asyncio.get_running_loop().create_future()
@@ -132,8 +132,8 @@ class Sandbox:
     ) -> dict[str, Any]:
         """Import the class `entry`, and return its manifest. Unless `config` is None, also create the agent.
 
-        In a sandbox that several agents share, `agent` is this agent's address. The caller then already has the manifest, and
-        gets an empty dict.
+        If several agents share the sandbox, pass this agent's address as `agent`. The result is then an empty dict, since the
+        caller already has the manifest.
         """
         await self._send(wire.Load(entry, config, agent))
         try:
@@ -349,7 +349,10 @@ def _say(frame: wire.Log | wire.Print) -> None:
 
 
 def _to_host_calls(host_calls: HostCalls, frame: wire.Drop | wire.Next | wire.Acted) -> None:
-    """Pass a frame to a turn's host calls. Call numbers are unique across turns, so other turns ignore the frame."""
+    """Pass a frame about one host call to `host_calls`, which serves the calls of one turn.
+
+    If the call belongs to another turn, the frame is ignored. This is safe because call numbers are unique across turns.
+    """
     match frame:
         case wire.Drop(call=number):
             host_calls.drop(number)
@@ -404,7 +407,10 @@ class _Capability(msgspec.Struct):
 
 
 class _Manifest(msgspec.Struct):
-    """The schema for the `aip.agent.manifest` of untrusted code. `type` is restricted because it becomes part of addresses."""
+    """The schema that validates the manifest of an untrusted agent (`aip.agent.manifest`).
+
+    `type` allows only a few characters, because it becomes part of the agent's address.
+    """
 
     type: Annotated[str, Meta(pattern=r"\A[a-z][a-z0-9-]*\Z", max_length=128)]
     doc: str
@@ -461,7 +467,10 @@ def inspect_for_playback(
     rng: random.Random,
     variables: Mapping[str, str] | None = None,
 ) -> dict[str, dict[str, Any]]:
-    """Return the manifests of trusted code, imported in a sandbox so that the import has no side effects (`playback.py`)."""
+    """Return the manifest of each entry (`module:Class`) for a rehearsal.
+
+    The code is trusted, but importing it must have no side effects. It is therefore imported in a sandbox (`playback.py`).
+    """
 
     async def inspect() -> dict[str, dict[str, Any]]:
         manifests, playback = {}, played.of_this_process()

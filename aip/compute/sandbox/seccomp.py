@@ -4,25 +4,25 @@
 
     system call                                          result
     any call of another architecture, or of x32          the process is killed
-    calls in `fatal`, which only an escape would need    the process is killed
+    calls in `fatal` (useful only for escaping)          the process is killed
     calls in `allowed`                                   allowed
     `clone` of a thread; `clone3`                        allowed; `clone3` gets ENOSYS, so that libc falls back to `clone`
     `socketpair(AF_UNIX)`                                allowed: event loops need it, and it reaches nothing outside
-    `prctl`, `ioctl`                                     allowed for the harmless requests listed here
+    `prctl`, `ioctl`                                     allowed for the harmless requests in `PRCTL` and `IOCTL`
     `tgkill`, `prlimit64` of the process itself          allowed
     any other call or argument                           EPERM (`socket`, `connect`, `execve`, `fork`, `kill`, future calls)
 
-An argument is compared in its whole 64 bits, or in the 32 that the kernel reads. Pointers are never compared, since their
-targets can change after the check. A filter stays for the life of the process and its threads, and cannot be removed.
-Source: Linux `Documentation/userspace-api/seccomp_filter.rst`, `include/uapi/linux/seccomp.h`.
+A filter compares all 64 bits of an argument, or only the low 32 if the kernel ignores the rest. It never follows a pointer,
+since the memory could change after the check. A filter stays for the life of the process and its threads, and cannot be
+removed. Source: Linux `Documentation/userspace-api/seccomp_filter.rst`, `include/uapi/linux/seccomp.h`.
 
 **A container** may also start processes, send signals among them, and open Unix, IPv4 and IPv6 sockets. These sockets are safe,
 because the container has no network. AF_VSOCK is refused, because it would lead from a virtual machine to its host. podman's
 default profile is more permissive: it allows new namespaces, mounts and kernel keyrings, in order to support nested containers,
 which agents do not need.
 
-**A workspace command** may make the same system calls as a container, except those that are safe only within a control group.
-Its filter is BPF. An unlisted call gets ENOSYS, so that a program falls back to an older call.
+**A workspace command** may make the same system calls as a container, except those in `_WITH_A_CGROUP`. They are unsafe without
+a control group. A command's filter is BPF. An unlisted call gets ENOSYS, so that a program falls back to an older call.
 """
 
 from __future__ import annotations
@@ -102,8 +102,8 @@ flistxattr=196/13 removexattr=197/14 lremovexattr=198/15 fremovexattr=199/16 tee
 readahead=187/213 sched_rr_get_interval=148/127 sched_getattr=315/275 sched_setattr=314/274 set_mempolicy=238/237
 mbind=237/235 ioprio_get=252/31 ioprio_set=251/30 capget=125/90
 """
-# These system calls use the host's disks, or memory that no per-process limit counts. They are allowed only in containers,
-# whose control group accounts for that use.
+# These system calls use the host's disks or memory in ways that escape the per-process limits. They are allowed only in
+# containers, because a container's control group counts that use.
 _WITH_A_CGROUP = """
 memfd_create sync syncfs shmget shmat shmdt shmctl semget semop semctl semtimedop msgget msgsnd msgrcv msgctl mq_open
 mq_unlink mq_timedsend mq_timedreceive mq_notify mq_getsetattr
@@ -158,8 +158,9 @@ CLONE_THREAD = 0x0001_0000
 # The flags for new namespaces, which are refused because a thread in its own namespace could have different rights.
 CLONE_NEW = 0x0002_0000 | 0x0200_0000 | 0x0400_0000 | 0x0800_0000 | 0x1000_0000 | 0x2000_0000 | 0x4000_0000
 AF_UNIX = 1
-# PR_GET_PDEATHSIG, PR_GET_DUMPABLE, PR_SET_NAME, PR_GET_NAME, PR_GET_SECCOMP, PR_GET_TIMERSLACK, PR_GET_NO_NEW_PRIVS,
-# PR_SET_VMA (names for memory areas). PR_SET_PDEATHSIG is refused, or the process could outlive its launcher.
+# The allowed `prctl` requests: PR_GET_PDEATHSIG, PR_GET_DUMPABLE, PR_SET_NAME, PR_GET_NAME, PR_GET_SECCOMP, PR_GET_TIMERSLACK,
+# PR_GET_NO_NEW_PRIVS, PR_SET_VMA (names for memory areas). PR_SET_PDEATHSIG is refused, since it would let the process outlive
+# its launcher.
 PRCTL = (2, 3, 15, 16, 21, 30, 39, 0x53564D41)
 # TCGETS and TIOCGWINSZ (isatty, terminal size), FIONREAD, FIONBIO, FIONCLEX, FIOCLEX. TIOCSTI is refused, since it injects
 # terminal input.
@@ -201,8 +202,8 @@ def _program(
 ) -> list[Instruction]:
     """Assemble a BPF program that decides each system call.
 
-    A call in `judged` is decided by its instructions there. Any other call gets the action of the first table in `answers` that
-    lists it, or else `otherwise`.
+    `judged` maps a system call's number to instructions that check the call's arguments. Other calls are looked up in
+    `answers`, a list of (table of calls, action) pairs. The first match wins. An unlisted call gets the action `otherwise`.
     """
     program: list[Instruction] = [
         (_LOAD, 0, 0, _ARCHITECTURE),
@@ -302,8 +303,9 @@ def container_profile(machine: str) -> bytes:
 def _patterns_except(first: int, second: int) -> Iterator[tuple[int, int]]:
     """Yield (mask, bits) pairs that together match every 32-bit value except `first` and `second`.
 
-    Two `SCMP_CMP_NE` conditions would allow everything, since runc makes a rule of each condition on the same argument
-    (`matchCall` in libcontainer/seccomp). Masks also ignore the upper 32 bits, as the kernel does for a request of `ioctl`.
+    Two "not equal" conditions (`SCMP_CMP_NE`) would not work. runc turns conditions on the same argument into separate rules
+    (`matchCall` in libcontainer/seccomp). Every value would pass at least one of the two rules. Masks also ignore the upper 32
+    bits, just as the kernel does for an `ioctl` request.
     """
     differing = first ^ second
     for bit in (1 << place for place in range(32)):

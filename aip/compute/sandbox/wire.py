@@ -2,12 +2,12 @@
 
     parent → child    Load · Begin · Cancel · Unwind · More · Act · Answer · Settle
     child → parent    Loaded · HostCall · Drop · Next · Acted · Progress · Log · Print · Part · Done · Settled · Noted ·
-                      Ungoverned
+                      Ungoverned · Blocked
 
-A frame is a four-byte big-endian length and one of these types, as a tagged array. Agents' values are embedded as bytes, which
-the frame's reader does not decode. The parent accepts only complete child frames within their limits; anything else is a
-`BrokenFrame`, and the child is killed. Frames keep their order. Turns, host calls and parts are numbered by the side that
-starts them.
+A frame is a four-byte big-endian length, followed by one of these types as a tagged array. Agents' values are embedded as
+bytes, and are not decoded with the frame. If the child sends an incomplete or oversized frame, or any other invalid bytes, the
+parent raises `BrokenFrame` and kills it. Frames keep their order. Turns, host calls and the parts of a stream each have a
+number, which their sender chooses.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ _LENGTH = struct.Struct(">I")
 HEADER_BYTES = _LENGTH.size
 
 Number = Annotated[int, Meta(ge=0, le=2**48)]
-# The key of an error detail in a replay. Its value is a pair: the encoded exception that the step originally raised, and a
-# flag. If the flag is true, that exception becomes the error's `__cause__`; otherwise it is raised in place of the error.
+# When a failed step is replayed, its error may have this key in `details`. The value is (the step's original exception,
+# encoded; a flag). If the flag is true, the original exception becomes the error's `__cause__`. Otherwise it is raised in place
+# of the error.
 RAISED = "aip.raised"
 Name = Annotated[str, Meta(max_length=256)]
 Line = Annotated[str, Meta(max_length=LOG_CHARS_MAX)]
@@ -72,7 +73,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     is_durable: bool = False
     state: StateRecords | None = None
     now_s: float = 0.0  # The platform's time.
-    # True if the work began in a release that did not record the steps inside agent frameworks.
+    # True if the turn's first attempt ran on an older release of AIP, which did not record steps inside agent frameworks.
     is_older: bool = False
     refuses_ungoverned: bool = False
     repeated_tools: tuple[str, ...] | None = None
@@ -99,7 +100,7 @@ class Cancel(Frame, frozen=True):
 
 
 class Unwind(Frame, frozen=True):
-    """Tells the child to cancel a durable turn's asyncio tasks. The parent still finishes the steps that are in progress."""
+    """Tells the child to cancel a durable turn's asyncio tasks. Durable steps that have already begun still run to their end."""
 
     turn: int
     place: float
@@ -134,7 +135,10 @@ class More(Frame, frozen=True):
 
 
 class Act(Frame, frozen=True):
-    """Tells the child to run the function that it passed with a host call. An effect is already journaled as begun."""
+    """Tells the child to run the agent's function for the host call with the number `call`.
+
+    If the function is an effect, the parent has already recorded its start in the journal.
+    """
 
     call: int
     behind: int = 0  # The number of step functions that are still replaying an earlier attempt.
@@ -171,8 +175,8 @@ class Loaded(Frame, frozen=True):
 class HostCall(Frame, frozen=True):
     """A sandboxed agent's request to its parent (see `host_calls.py`).
 
-    `part` selects the budget: 0 for the turn's own, or a number from the `split` host call. `only` holds the capability
-    restrictions set by `ctx.only`.
+    `part` selects the budget to charge. 0 is the turn's own budget, and other numbers come from the `split` host call. `only`
+    has one list of allowed capabilities for each `ctx.only` in force.
     """
 
     turn: Number
@@ -181,7 +185,8 @@ class HostCall(Frame, frozen=True):
     verb: Name
     arguments: bytes
     only: Annotated[list[Narrowed], Meta(max_length=CONDITIONS_MAX)] = []
-    # The name of the part of the turn (`turn_keys.Scope`) that made this call. `single` is true if it makes no other call.
+    # A turn numbers its steps separately in each scope (`turn_keys.Scope`). `scope` names the scope of this call. `single` is
+    # true if that scope makes only one call.
     scope: Annotated[str, Meta(max_length=1_024)] = ""
     single: bool = False
     origin: Origin | None = None  # Set if the call is a step of durable work.
@@ -298,5 +303,8 @@ def printed(text: str) -> str:
 
 
 def cost_s(size_bytes: int, count: int = 1) -> float:
-    """Return how many seconds of a child's rate allowance these frames use up (`FRAMES_PER_S`, `BYTES_PER_S`)."""
+    """Return the seconds that `count` frames with a total of `size_bytes` take at a child's maximum rates.
+
+    The rates are `FRAMES_PER_S` and `BYTES_PER_S`.
+    """
     return count / FRAMES_PER_S + size_bytes / BYTES_PER_S

@@ -1,4 +1,4 @@
-"""The `Workspace` agent, which holds the files of one conversation or piece of work, and offers tools that work on them."""
+"""The `Workspace` agent. It holds the files of one conversation or task, and offers tools to read, edit and run them."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SKILLS_CHANGED_NS = 1_600_000_000 * 10**9
 ATTACHMENTS = b"attachments/"
 FOR_PROGRAMS = ("timeout_s", "output_bytes_max", "base64")  # These parameters are hidden from models.
 
-# Matches the suffix, such as " (2)", that the older of two attachments with the same name gets.
+# Matches a suffix such as " (2)". If two attachments have the same name, the older one gets this suffix.
 _NUMBER = re.compile(r" \(\d+\)(?=(\.[^.]*)?\Z)")
 _skills: dict[str, Skills] = {}
 
@@ -177,8 +177,8 @@ class Workspace(Agent):
     async def _skills(self, ctx: Context) -> Skills:
         """Return the files of the configured skills, which are cached per process.
 
-        The cache key is `config["skills"]`, which maps the agent that serves each skills folder to that folder's content
-        digest.
+        `config["skills"]` serves as the cache key. Each skills folder is served by an agent, and that setting maps the agent to
+        the folder's content digest.
         """
         if (
             skills := _skills.get(kind := repr(self.config.get("skills")))
@@ -237,9 +237,10 @@ async def _written(stored: Stored, place: bytes, data: bytes) -> Changes:
 
 
 async def _attached(stored: Stored, files: list[File]) -> tuple[list[str], Changes]:
-    """Add files to /attachments. Return the names of the files that were left out, and the changes to the tree.
+    """Add `files` to /attachments. Return (the names of the omitted files, the changes to the tree).
 
-    If names collide, later files get a suffix such as " (2)". `files` take precedence over existing attachments.
+    A file is omitted if it no longer exists or does not fit. `files` are placed first, in order, and existing attachments after
+    them. If a name is already taken, the file gets a suffix such as " (2)".
     """
     before = {path: entry for path, entry in stored.tree.entries.items() if path.startswith(ATTACHMENTS)}
     by_source = {entry.source: entry for entry in before.values()}

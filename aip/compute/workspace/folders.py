@@ -21,8 +21,9 @@ from .stored import Stored, WorkspaceFull, too_many_bytes
 from .tree import Changes, shown, used_by
 
 UNIT = "workspace_s"  # The budget unit for the seconds that commands run.
-# The in-memory folder's capacity exceeds the workspace's limits by this much. A command that runs out of space has therefore
-# exceeded a limit, and all its changes are discarded. Otherwise a half-written file would be stored.
+# The in-memory folder is this much larger than the workspace's limits. A command can therefore fill the folder only by
+# exceeding a limit, which discards all its changes. Without the margin, a full folder would leave a half-written file to be
+# stored.
 SPARE_BYTES, SPARE_ENTRIES = 2**20, 64
 STORING_S = 2.0  # The part of the caller's time that is reserved for storing a command's changes.
 STOPPED = 137  # The exit code that a shell reports after SIGKILL.
@@ -47,7 +48,9 @@ class Folders:
 
     @asynccontextmanager
     async def taken(self, agent: str, room: tuple[int, int]) -> AsyncIterator[Keeper]:
-        """Yield a connection to the process that holds the agent's cached folder, or a new empty folder.
+        """Yield a connection to the process that holds the workspace folder of `agent`.
+
+        If none is cached, create an empty folder.
 
         `room` is the folder's capacity as (bytes, entries). The folder stays cached only if the block does not raise.
         """

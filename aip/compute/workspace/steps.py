@@ -13,8 +13,8 @@ from typing import Protocol
 from ...errors import NotFound
 from ...runtime.envelope import Envelope
 
-# In a rehearsal, the message label with this name holds the id of the recorded chat turn that is being rerun. The workspace
-# then starts with the files that it had before that turn.
+# A rehearsal reruns a recorded chat turn, and puts the turn's id under this key in the message's `labels`. The workspace then
+# starts with the files that it had before that turn.
 BEFORE = "aip.workspace_before"
 BATCH_BYTES = 16 * 2**20  # Stored objects are sent in batches, each of which ends once it reaches this size.
 BATCH_OBJECTS_MAX = 256
@@ -35,27 +35,32 @@ class StepLog:
 
     @classmethod
     def of(cls, notes: Iterable[str]) -> StepLog:
-        """Build the log from stored lines, each with a step's turn id, idempotency key and record digest."""
+        """Build the log from `notes`. Each note describes one step, as the text "TURN_ID IDEMPOTENCY_KEY RECORD_DIGEST"."""
         return cls(words for note in notes if len(words := note.split()) == 3)
 
     def add(self, turn: str, key: str, record: str) -> None:
         self._by_key[key] = self._last_of_turn[turn] = record
 
     def open(self, branch: Sequence[str], key: str) -> tuple[str, str]:
-        """Return two record digests: of the latest step in `branch`, and of the step with the idempotency key `key`.
+        """Look up two steps, and return the digests of their `Record`s.
 
-        A digest is "" if there is no such step. `branch` lists the chat turns that lead to the current turn, which comes last.
+        `branch` lists the ids of a conversation's turns, ending with the current turn. The first result is for the latest step
+        in those turns. The second is for the step with the idempotency key `key`. A digest is "" if there is no such step.
         """
         last = next((self._last_of_turn[turn] for turn in reversed(branch) if turn in self._last_of_turn), "")
         return last, self._by_key.get(key, "")
 
     def admits(self, branch: Sequence[str], key: str, base: str) -> bool:
-        """Return whether a step may be appended: its idempotency `key` is new, and `base` is still the latest step's digest."""
+        """Return whether a new step may be appended to the log.
+
+        The step's idempotency `key` must be unused. `base` is the digest of the step on which it builds, and must still be the
+        latest in `branch`.
+        """
         return self.open(branch, key) == (base, "")
 
 
 class Earlier(Protocol):
-    """Read access to recorded workspaces, from which a rehearsal's workspaces get their initial files."""
+    """Read access to the workspaces of recorded runs. A rehearsal takes the initial files of its own workspaces from here."""
 
     async def open_workspace(self, work: Envelope, key: str) -> tuple[str, str]: ...
     async def read_workspace(self, work: Envelope, digests: list[str]) -> list[bytes]: ...
@@ -64,7 +69,8 @@ class Earlier(Protocol):
 class MemoryWorkspaces:
     """An in-memory store of workspace files, for tests and rehearsals.
 
-    Each workspace starts with the files that `earlier` has for it. Only the `kept_max` most recently used workspaces are kept.
+    A workspace's initial files are read from another store, `earlier`. Only the `kept_max` most recently used workspaces are
+    kept.
     """
 
     def __init__(self, earlier: Earlier, kept_max: int | None = None) -> None:

@@ -62,7 +62,7 @@ class Stored:
         return {**self.tree.entries, **self._skills.entries} if self._skills.entries else self.tree.entries
 
     async def open(self, key: str) -> Record | None:
-        """Return the record of the step with the idempotency key `key`, if that step has already run.
+        """Prepare for a tool call with the idempotency key `key`. If that call has already run, return its stored `Record`.
 
         Otherwise load the workspace's latest files into `tree`, and return None.
         """
@@ -97,7 +97,10 @@ class Stored:
         return b"".join(chunks[digest] for digest in entry.chunks)
 
     def check(self, changes: Changes) -> None:
-        """Raise `WorkspaceFull` if the changes exceed a limit. A tree already over a lowered limit may keep its size."""
+        """Raise `WorkspaceFull` if the changes would take the workspace over a limit.
+
+        The workspace may already be over a limit that was lowered later. Changes are then allowed if they do not make it grow.
+        """
         size_bytes, count = before = self.tree.used
         for path, entry in changes.items():
             old = self.tree.entries.get(path)

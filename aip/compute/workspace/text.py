@@ -40,7 +40,10 @@ def readable(data: bytes, name: str, line: int) -> Any:
 
 
 def page(text: str, first: int) -> str:
-    """Return as many lines from `first` on as fit, with a note on how to read the rest."""
+    """Return the lines of `text` from the line number `first`, up to `CHARS_MAX` characters.
+
+    If more lines remain, a note at the end says how to read them.
+    """
     lines = text.removesuffix("\n").split("\n")
     if not text or not 1 <= first <= len(lines):
         return f"[no such line: the file has {len(lines):,}]" if text else "[the file is empty]"

@@ -1,7 +1,7 @@
 """An immutable tree of files, and its stored form. No I/O is done here.
 
-Paths are hashed into `PARTS` parts, and each part is one stored object. Changing one file therefore stores that file, one part
-and the list of parts, however the folders are arranged.
+The tree's entries are hashed by path into `PARTS` buckets, called parts. Each bucket is stored as one object. Changing a file
+therefore stores only the file, its bucket and the list of buckets, whatever the folder structure.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ...errors import NotFound, UsageError
 from ..sandbox.commands.wire import CHUNK_BYTES, PATH_BYTES_MAX, READ_ONLY, WRITABLE, Entry
 
 PARTS = 64
-# This limit on file names, and the next on symbolic links in a path, are those of Linux.
+# Linux's limits on the length of a file name, and on the number of symbolic links in a path.
 NAME_BYTES_MAX = 255
 LINKS_MAX = 40
 FOLDER = Entry("folder")
@@ -124,7 +124,10 @@ def used_by(entries: Iterable[Entry]) -> tuple[int, int]:
 
 
 def resolve(entries: Entries, given: str) -> bytes:
-    """Resolve a path given by a model, relative to /workspace and following the tree's links. Raises `WrongCall`."""
+    """Resolve the path `given`, which comes from a model, and follow symbolic links. Raises `WrongCall`.
+
+    A relative path starts at /workspace.
+    """
     if not given or "\0" in given:
         raise WrongCall(f"{given[:200]!r} is not a path")
     spelled = "/tmp" + given[1:] if given == "~" or given.startswith("~/") else given  # noqa: S108 - $HOME of commands

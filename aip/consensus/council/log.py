@@ -35,7 +35,10 @@ class Entry(IntEnum):
 
 
 class Log(msgspec.Struct):
-    """A replica's `JournaledState`. Dicts with integer keys are keyed by sequence number, from the stable checkpoint on."""
+    """The durable state of a PBFT replica (a `JournaledState`).
+
+    All integer keys in its dicts are sequence numbers. Entries older than the stable checkpoint are dropped.
+    """
 
     council: Council
     view: int = 0

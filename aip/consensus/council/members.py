@@ -1,4 +1,7 @@
-"""The members of a council and their public keys. A council never changes, and every signature covers its whole definition."""
+"""The members of a council and their public keys.
+
+A council's definition never changes. Every signed message includes a hash of that definition.
+"""
 
 from __future__ import annotations
 

@@ -115,7 +115,11 @@ class Certificate(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Stable(msgspec.Struct, frozen=True, array_like=True):
-    """A stable checkpoint: 2f + 1 matching checkpoint messages (initially none), plus the state for a lagging replica."""
+    """A stable checkpoint of PBFT.
+
+    `matching` holds the 2f + 1 checkpoint messages that prove it, and is empty before the first checkpoint. `state` carries the
+    replicated state when the checkpoint is sent to a lagging replica.
+    """
 
     matching: tuple[Message, ...] = ()
     state: bytes = b""

@@ -9,16 +9,16 @@
 
 Guarantees, as long as at most f of the 3f + 1 replicas are faulty
   - Honest replicas execute the same requests in the same order, whatever the network does and however often they restart.
-  - A request that an honest replica holds is executed once messages arrive within the timeout.
-  - A replica that sees a member contradict itself, within the current view and water marks, keeps both messages as proof.
+  - If an honest replica has received a request, the request is executed once network delays stay below the timeout.
+  - If a member contradicts itself within the current view and water marks, a replica keeps both received messages as proof.
 
 A replica that has lost its journal may contradict itself, and counts as faulty.
 
 Source: Castro and Liskov, "Practical Byzantine Fault Tolerance" (OSDI 1999), section 4. Choices of this implementation:
   - Every message is signed, and a pre-prepare has one request.
-  - Messages may be lost. Each replica sends its status, and the others resend what it lacks. So it can drop messages of
-    another view or outside the water marks, which bounds the memory that a dishonest member can fill.
-  - 2f + 1 commits are accepted in any view, so a replica that changed views alone still executes what the others commit.
+  - Messages may be lost. Each replica sends its status, and the others resend what it lacks. A replica can thus drop messages
+    from other views or outside the water marks. This bounds the memory that a dishonest member can fill.
+  - 2f + 1 commits are accepted in any view. If one replica changes views alone, it still executes what the others commit.
   - The timer tracks the oldest pending request, so a primary cannot hold back one member's vote by serving the others.
 """
 
@@ -58,7 +58,7 @@ IDLE_STATUS_TICKS = 10
 
 class Replica:
     def __init__(self, signer: Signer, log: Log, append: Callable[[tuple[int, bytes]], None]) -> None:
-        """`append` writes a record to the journal of `log`. If it raises, a later step or tick resumes the work."""
+        """`append` writes a record to the journal of `log`. If it raises, a later `step` or `tick` retries the protocol step."""
         self.name, self.council, self.log = signer.name, signer.council, log
         self._sign = signer.message
         self._append = append
@@ -101,7 +101,8 @@ class Replica:
         log = self.log
         self._answered.clear()
         self._heard = {slot: message for slot, message in self._heard.items() if self._is_current(message)}
-        # If only this replica has left a view, it waits for the others instead of running ahead through further views.
+        # During a view change, the timer runs only once a quorum has asked for the change. A lone replica therefore waits for
+        # the others, instead of moving through ever higher views.
         left = sum(change.view >= log.view for change in self._changes.values())
         is_timed = bool(log.pending) if log.is_active else left >= self.council.quorum
         self._waited_ticks = self._waited_ticks + 1 if is_timed else 0
@@ -240,7 +241,10 @@ class Replica:
             self._check_certificate(certificate, Kind.PREPARE)
 
     def _needed(self, kind: Kind) -> int:
-        """Return the quorum size for a message kind. The pre-prepare counts as the primary's prepare."""
+        """Return how many matching messages of `kind` make a quorum.
+
+        Prepares need one fewer, because the primary's pre-prepare counts as its prepare.
+        """
         return self.council.quorum - (kind is Kind.PREPARE)
 
     def _is_current(self, message: Message) -> bool:
@@ -426,9 +430,10 @@ class Replica:
 
 
 def carried_over(messages: Sequence[Message]) -> tuple[Stable, list[tuple[int, bytes]]]:
-    """Return the latest checkpoint of these view-changes, and the later (number, request) pairs that the new view must propose.
+    """Compute the start of a new view from the view-change `messages`.
 
-    Each number gets the request that was prepared in the latest view, or the null request.
+    Return the latest stable checkpoint, and the (sequence number, request) pairs to propose after it. If several requests were
+    prepared for one number, the request from the highest view wins. If none was, the number gets the null request.
     """
     changes = [decode(message.body, ViewChange) for message in messages]
     stable = max((item.stable for item in changes), key=lambda item: item.sequence)

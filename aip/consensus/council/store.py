@@ -64,7 +64,11 @@ class CouncilStore:
     def make(
         self, name: str, projects: Sequence[str], needed: int | None, record: Callable[[Council], None]
     ) -> Council:
-        """Create a council with new keys. It is stored only if the `record` callback succeeds. `needed` defaults to 2f + 1."""
+        """Create a council of `projects`, with new keys.
+
+        `needed` is the number of votes that approve a question, by default 2f + 1. `record` is called with the new council. If
+        it raises, the council is not stored.
+        """
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
         if not PROJECT.match(name):

@@ -61,7 +61,7 @@ def require_commands(features: HostFeatures) -> None:
 
 
 class Launcher:
-    """Forks the processes that hold workspace folders. Their parent, the launcher, is started whenever it is not running."""
+    """A handle on the launcher process, which forks one process per workspace folder. The launcher is (re)started on demand."""
 
     def __init__(self) -> None:
         self._socket: socket.socket | None = None

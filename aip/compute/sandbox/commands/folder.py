@@ -78,7 +78,10 @@ class Folder:
         return [next(_chunks(path, number)) for path, number in request.chunks]
 
     def stamp(self) -> None:
-        """Record the timestamps of newly written or hashed files before a command runs, so that `scan` detects changes."""
+        """Record the timestamps of the files that were written or hashed since the last call.
+
+        Call this before a command runs. `scan` later compares the timestamps to find the files that the command changed.
+        """
         now_ns = time.clock_gettime_ns(_COARSE_CLOCK)
         for path in self._unstamped:
             status = os.lstat(path)
@@ -89,7 +92,7 @@ class Folder:
         self._unstamped.clear()
 
     def scan(self, ended: Ended) -> None:
-        """Store the changes since the last scan in `ended`. Raises `TooLarge`."""
+        """Find the files that have changed since the last scan, and put them in `ended.changes`. Raises `TooLarge`."""
         entries, seen, changes, size_bytes = self._entries, set(), dict[bytes, Entry | None](), 0
         for path, status in self._walk():
             kind, mode = stat.S_IFMT(status.st_mode), status.st_mode & 0o777

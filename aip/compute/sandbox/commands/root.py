@@ -72,10 +72,10 @@ def view_and_environment() -> tuple[list[str], dict[str, str]]:
 
 
 def build(spec: Open) -> set[bytes]:
-    """Build the root file system for commands, and make the in-memory folder with the workspace's files the current directory.
+    """Build the root file system for commands, and change into the tmpfs folder that holds the workspace's files.
 
-    That folder itself has no path in the new root; only its subfolders, such as /workspace, do. Return the paths inside it that
-    are hidden by mounted host directories.
+    That folder has no path in the new root. Only its subfolders do, such as /workspace. Mounted host directories may hide some
+    paths in the folder. Return those hidden paths.
     """
     launch = spec.launch
     confinement.begin_root()
@@ -108,10 +108,10 @@ def build(spec: Open) -> set[bytes]:
 
 
 def _show_host(view: Sequence[str]) -> set[bytes]:
-    """Mount the host directories in `view` read-only, and return the paths of the workspace that these mounts hide.
+    """Mount the host directories in `view` read-only. Return the workspace paths that are now hidden under a mount.
 
-    A directory under the host's /tmp or /workspace is mounted on a separate tmpfs, so that its mount points are not stored as
-    part of the workspace.
+    A host directory may lie under /tmp or /workspace, which belong to the workspace. Its mount point is then created on a
+    separate tmpfs. Otherwise the mount point would be stored with the workspace's files.
     """
     real = [os.path.realpath(HOST + path).removeprefix(HOST) for path in view]
     parts = (Path(path).parts[1:3] for path in (*view, *real))

@@ -79,9 +79,9 @@ class Ended(msgspec.Struct):
     limit: Limit = ""  # The exceeded limit. If set, no changes are reported and the folder is unusable.
     left_running: int = 0  # The number of processes that were killed after the shell exited.
     changes: dict[bytes, Entry | None] = {}
-    # The paths of pipes and sockets, which are not stored. `has_hard_links` reports hard links, which are stored as copies.
+    # The paths of any pipes and sockets in the folder. Such files cannot be stored.
     special: list[bytes] = []
-    has_hard_links: bool = False
+    has_hard_links: bool = False  # Hard links are stored as separate copies.
 
 
 def frame(message: Any) -> bytes:

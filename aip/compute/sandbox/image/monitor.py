@@ -231,9 +231,9 @@ def read(pid: int, root: Path = CONTROL_GROUPS) -> Seen:
 
 
 def limits_of(controller: str, groups: str, root: Path) -> Iterator[float]:
-    """Yield a controller's limits in the process's control group and in its ancestors.
+    """Yield the limits that `controller`, such as "memory", sets in a process's control group and in that group's ancestors.
 
-    `groups` is /proc/PID/cgroup: `0::/path`, or `4:memory:/path`.
+    `groups` is the text of /proc/PID/cgroup, with lines such as `0::/path` (cgroup v2) or `4:memory:/path` (v1).
     """
     for line in groups.splitlines():
         _, names, path = line.split(":", 2)
