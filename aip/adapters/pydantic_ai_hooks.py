@@ -1,7 +1,8 @@
 """Governs every pydantic-ai run during a turn, whichever code starts it.
 
-Every run begins in `Agent.iter`. The hook there gives the run the plan's model, and adds a pydantic-ai capability that sends
-its tool calls through the guard. Source: pydantic-ai's own integrations for Temporal and DBOS are capabilities too.
+Every run begins in `Agent.iter`, which AIP hooks. The hook gives the run the plan's model. It also adds a plug-in, which
+pydantic-ai calls a "capability", to send the run's tool calls through the guard. Source: pydantic-ai's own integrations for
+Temporal and DBOS use the same kind of plug-in.
 """
 
 from __future__ import annotations
@@ -100,7 +101,7 @@ def install_validators(module: ModuleType) -> None:
 
 
 def _is_of_client(error: Exception) -> bool:
-    """Return whether the error is a client's failed request, including subclasses such as `ModelConnectionError`."""
+    """Return whether `error` means that a request to a model's API failed. Subclasses like `ModelConnectionError` count too."""
     return any(kind.__name__ in ("ModelAPIError", "APIConnectionError") for kind in type(error).__mro__)
 
 
@@ -108,7 +109,10 @@ def _is_of_client(error: Exception) -> bool:
 
 
 async def _chosen(agent: Any, run: Run, options: dict[str, Any]) -> Any:
-    """Return the plan's model for a run, or None if the run keeps its own model or selects one per request."""
+    """Return the plan's model that this pydantic-ai run should use.
+
+    Return None if the run stays with the model in the author's code, or if it selects a model for each request.
+    """
     installed = list[Any]()
     agent.root_capability.apply(installed.append)
     installed += options["capabilities"]
@@ -123,7 +127,7 @@ async def _chosen(agent: Any, run: Run, options: dict[str, Any]) -> Any:
 
 
 def _needed_tools(capabilities: list[Any]) -> list[Any]:
-    """Return the native tools that the capabilities require, which only a vendor can run."""
+    """Return the vendor-run ("native") tools that the pydantic-ai plug-ins in `capabilities` require."""
     return [
         tool
         for cap in capabilities
@@ -134,7 +138,10 @@ def _needed_tools(capabilities: list[Any]) -> list[Any]:
 
 
 def hosted_tools(capabilities: list[Any]) -> list[Any]:
-    """Return the required native tools that no plan model supports: all except web search."""
+    """Return the vendor-run tools that `capabilities` require, except web search.
+
+    The plan's models support no vendor-run tool other than web search.
+    """
     return [tool for tool in _needed_tools(capabilities) if tool.kind != "web_search"]
 
 
@@ -196,7 +203,10 @@ def _plan_model_class() -> Any:
             return frozenset() if is_search else super().unsupported_native_tool_settings(native_tool)
 
         def prepare_request(self, model_settings: Any, model_request_parameters: Any) -> Any:
-            """Send all options of a search. `OpenAIChatModel` sends only those that chat completions have."""
+            """Add all options of the web search tool to the request.
+
+            The base class `OpenAIChatModel` would drop the options that OpenAI's chat completions API lacks.
+            """
             settings: Any
             settings, parameters = super().prepare_request(model_settings, model_request_parameters)
             for tool in parameters.native_tools:
@@ -220,7 +230,10 @@ def _own_model_class() -> Any:
     from pydantic_ai.models.wrapper import WrapperModel
 
     class OwnModel(WrapperModel):
-        """Wraps the code's own model as the fallback for the plan's model. Each answer is recorded in one piece."""
+        """Wraps the model from the author's code, which answers if the plan's model cannot.
+
+        Each answer is recorded whole, so a streamed answer is read to its end first.
+        """
 
         def __init__(self, wrapped: Any, run: Run, step: int) -> None:
             super().__init__(wrapped)
@@ -262,7 +275,7 @@ def _asked(step: int, messages: Any) -> Any:
 
 @functools.cache
 def guard_class() -> Any:
-    """Return the pydantic-ai capability class that sends the author's own tools and toolsets through the guard."""
+    """Return the class of a pydantic-ai plug-in that sends the calls of user-defined tools and toolsets through the guard."""
     from pydantic_ai.capabilities import AbstractCapability
 
     @dataclass
@@ -277,7 +290,11 @@ def guard_class() -> Any:
             return tool_defs if self.run.turn.has_tools else []
 
         async def prepare_model_request(self, ctx: Any, request_context: Any) -> Any:
-            """Swap in a plan model if a selector, fallback or `override` chose another model, or else report it as ungoverned."""
+            """Make this request use one of the plan's models.
+
+            A selector, a fallback or `override` may have chosen a model outside the plan. If no model of the plan can replace
+            that model, report the request as bypassing the guard.
+            """
             turn, model = self.run.turn, _innermost(request_context.model)
             is_settled = _is_plans(model) or isinstance(request_context.model, _own_model_class())
             if is_settled or model.system in WITHOUT_VENDOR:
@@ -313,7 +330,11 @@ def guard_class() -> Any:
             raise RetryModelRequest(_own_model_class()(own, self.run, ctx.run_step))
 
         async def handle_deferred_tool_calls(self, ctx: Any, *, requests: Any) -> Any:
-            """Pass deferred calls on to `wrap_tool_execute`, which gets them approved. Ask the caller for external results."""
+            """Resolve the tool calls that pydantic-ai has deferred.
+
+            A call that needs approval goes on to `wrap_tool_execute`, which requests the approval. For a tool that runs
+            externally, ask this turn's caller for the result.
+            """
             turn = self.run.turn
             if not turn.is_adapted and not (turn.is_recorded and self.has_plan_model and requests.approvals):
                 return None

@@ -1,5 +1,7 @@
-"""Applies rules 2 and 4 of `aip/v2` to a framework's tools: a tool that raised may have had an effect, so an identical call
-gets the same error instead of running again.
+"""Keeps a framework from running a tool call again after that call has raised an exception.
+
+The tool may have had a side effect before it raised. So an identical call gets the same exception, and does not run. This
+applies rules 2 and 4 of `aip/v2` (docs/guides/durable.md).
 """
 
 from __future__ import annotations
@@ -21,10 +23,10 @@ _CALL_AGAIN = frozenset({"ModelRetry", "ToolRetryError", "ApprovalRequired", "Ca
 
 
 class RaisedTools:
-    """The tool calls that raised during one attempt, by the digest of their name and arguments.
+    """Remembers the errors of the tool calls in one attempt. A call is identified by a digest of its name and arguments.
 
-    A replay skips the calls inside a finished node. So each error is also added to the records of the enclosing calls, which
-    `around` returns.
+    A tool call may be nested in another recorded call, such as a graph node. A replay skips a finished node and the calls
+    inside it. So each error is also stored in the records of the enclosing calls. The callback `around` returns those records.
     """
 
     def __init__(
@@ -41,7 +43,10 @@ class RaisedTools:
             self.restore({call: error_text(error) + NOT_REPEATED})
 
     def restore(self, recorded: dict[str, Any]) -> None:
-        """Load the tool errors from a replayed step's `recorded` data, and add them to the records of the enclosing calls."""
+        """Remember the tool errors in `recorded`, which maps the digest of each call to its error.
+
+        Also add the errors to the record of each enclosing call, such as a graph node.
+        """
         for call, error in recorded.items():
             if isinstance(error, str):
                 self.texts[call] = error
@@ -51,7 +56,10 @@ class RaisedTools:
             record.update(recorded)
 
     def marking(self, tool: str, run: Callable[[], Awaitable[Any]]) -> Callable[[], Awaitable[Any]]:
-        """Wrap a tool so that its exceptions are marked as possibly having had an effect."""
+        """Return a wrapper of `run`, the function that executes `tool`.
+
+        If the tool raises, the wrapper flags the exception. The flag says that the tool may already have had a side effect.
+        """
 
         async def marked() -> Any:
             try:

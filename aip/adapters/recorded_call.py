@@ -1,4 +1,6 @@
-"""Records a call of a framework's tool, node or callback: its result, its changes to the context, and its model usage.
+"""Records a call of a framework's tool, graph node or callback, so that a replay need not run the call again.
+
+The record holds the call's result, its model usage, and its changes to the application's context object.
 
     stored record   meaning
     [READ]          READ is the call's result, converted to the form that is sent to the model.
@@ -7,17 +9,17 @@
 
     key of MORE           value
     value                 the result, packed so that a replay restores its Python types
-    json                  the result as JSON for policy rules to read, if it is small and of user-defined classes
+    json                  the result as JSON for policy rules; omitted if it is large or holds a framework's objects
     raised                the exception that the call raised
     lost                  the reason why the result could not be recorded
     used                  the tokens and money spent
     sent                  the writes that a tool made directly to its graph's state
-    uncommitted           a row count, if database writes were left uncommitted (`open_transactions.py`)
+    uncommitted           the number of database rows that the call changed but did not commit (`open_transactions.py`)
     raised_within         the errors of nested tool calls (`raised_tools.py`)
     fields                the changes to the context under `aip/v2` (`declared_context.py`)
     context, globals      the changes to the context and to global variables under `aip/v1`
 
-An exception is recorded as the step's error, and carries MORE as an attribute.
+If the call raises, the exception is recorded as the step's error. MORE is then an attribute of that exception.
 """
 
 from __future__ import annotations
@@ -40,10 +42,12 @@ from ..runtime.turns.turn import CURRENT
 from .open_transactions import Transaction
 
 ATTRIBUTE = "aip_record"
-SHOWN_CHARS_MAX = 500  # The length of the human-readable preview of a result that is recorded with its types.
+# The maximum length of a tool result's text preview. The preview is recorded next to the packed result, for people to read.
+SHOWN_CHARS_MAX = 500
 FOR_RULES_BYTES_MAX = 64 * 1024
 _FRAMEWORKS = ("agents.", "langchain", "langgraph", "pydantic_ai", "aip.")
-# An `as_read` callback returns `TYPED` to record a call's result with its Python types, or `AGAIN` to have replays rerun it.
+# An `as_read` callback normally converts a call's result to the form that is recorded. It may return one of these markers
+# instead. `TYPED` records the result with its Python types. `AGAIN` records nothing, so a replay runs the call again.
 TYPED, AGAIN = NotImplemented, object()
 _RECORDABLE = "use only recordable data: JSON-like values, dataclasses or pydantic models, of up to a few MiB"
 
@@ -61,7 +65,11 @@ def running_call(contexts: ContextRules) -> RecordedCall | None:
 
 
 class RecordedCall:
-    """One call of a tool, graph node or callback. If `is_recorded`, the call's changes to the objects in `roots` are tracked."""
+    """One call of a framework's tool, graph node or callback.
+
+    `roots` lists objects that the call may change, such as the application's context. If `is_recorded` is true, those changes
+    are tracked so that a replay can restore them.
+    """
 
     def __init__(
         self,
@@ -117,7 +125,11 @@ class RecordedCall:
             self.changes.drop()
 
     def outcome(self, record: list[Any] | None, skipped: Callable[[dict[str, Any]], None]) -> Any:
-        """Return the call's result, from this attempt or from `record`. A replay passes the recorded metadata to `skipped`."""
+        """Return the call's result, or raise its exception.
+
+        If the call did not run in this attempt, the outcome comes from its stored `record`. The callback `skipped` then
+        receives the record's metadata, such as the model usage.
+        """
         if self.failure is not None:
             raise self.failure
         if self.results:
@@ -140,7 +152,11 @@ class RecordedCall:
         return value_of(more["value"])[0] if "value" in more else record[0]
 
     def replayed(self, error: BaseException, skipped: Callable[[dict[str, Any]], None]) -> None:
-        """If the call was replayed, reapply the changes that it made before it raised `error`, which carries their record."""
+        """Restore the changes that a replayed call made before it raised `error`.
+
+        The record of those changes is an attribute of `error`, and is also passed to `skipped`. Do nothing if the call really
+        ran in this attempt.
+        """
         if self.failure is None and not self.results:
             self._restore(vars(error).pop(ATTRIBUTE, {}), skipped)
 
@@ -199,9 +215,10 @@ class RecordedCall:
 
 
 def _for_rules(result: Any) -> dict[str, Any]:
-    """Return `{"json": TEXT}` with `result` as JSON, for policy rules to read. Return `{}` if it is too large or not JSON.
+    """Return `{"json": TEXT}`, where TEXT is `result` as JSON for policy rules to read.
 
-    A result that is or lists a framework's own object also gives `{}`, since such an object may represent an error.
+    Return `{}` if the result is too large or cannot be converted. Also return `{}` for an instance of a framework's class, or a
+    list that contains one. Such an instance may represent an error.
     """
     from pydantic_core import to_json
 

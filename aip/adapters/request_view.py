@@ -1,11 +1,13 @@
 """Fits a framework's requests into the model's context window (`model_input/window.py`). The framework keeps all its messages.
 
-A `View` is the shortened request. It depends only on the messages and on the known window size (`Room`). A retry must build the
-same request, since a graph's recorded answers are looked up by the request's digest. But a retry skips finished graph nodes,
-and so would not learn the window size that they learned. So each task or agent loop records the size that it starts with.
+A `View` is the shortened request. It depends only on the messages and on the known window size (`Room`).
 
-The model's calls of `read_more` and of the tools for linked files (`model_input/reading_tools.py`) are answered here, and the
-framework never sees them.
+A retry must build the same requests, because a graph's recorded answers are looked up by request digest. But AIP learns the
+window size from the model's responses, and a retry skips the requests of finished graph nodes. The retry could therefore assume
+a different size. So each graph task or agent loop records the window size when it starts.
+
+This module also answers the model's calls of `read_more` and of the tools that read linked files
+(`model_input/reading_tools.py`). The framework never sees those calls.
 """
 
 from __future__ import annotations
@@ -24,9 +26,11 @@ from ..models.input.tool_list import ends_the_ask
 from ..models.input.window import FREED_PART, READ, READ_TOOL, Message, Window, room_bytes, size_bytes
 from ..runtime.durable.turn_keys import Scope
 
-# Requests up to this many bytes are shortened only if the model refuses them, so they need no recorded context window size.
+# A request of up to this many bytes is shortened only after the model rejects it as too long. So the size of the context window
+# need not be recorded for such a request.
 SMALL_BYTES = 8_192
-# Limits a model's consecutive calls of `read_more` and similar tools. The longest tool result has this many pages.
+# The most times in a row that a model may call `read_more` or a similar tool. That suffices to read the longest tool result,
+# page by page.
 READS_MAX = 50
 
 
@@ -39,21 +43,26 @@ class Room:
 
 @dataclass(slots=True)
 class Views:
-    """Fits each model request of one turn into the context window. `room`, the window's size, outlives the turn."""
+    """Fits each model request of one turn into the model's context window.
+
+    `room` holds the window's size. Later turns reuse that object.
+    """
 
     ctx: Context
     capped: Container[str]
     library: Library
     prompt: str = ""
     room: Room = field(default_factory=Room)
-    # The chat's first prompt. If a request starts with it, the model is also shown `greeting`, and told of any dropped turns.
+    # The chat's first prompt. A request may begin with this prompt. The model is then also shown `greeting`, and is told
+    # whether earlier chat turns were dropped.
     first_prompt: str | None = None
     has_gap: bool = False
     greeting: str = ""
     is_cut: bool = False  # Whether the latest answer hit the output token limit.
-    # The context window size that each concurrent branch of the turn works with, by the name of the branch's `Scope`.
+    # Maps the name of each concurrent branch of the turn to the context window size that the branch assumes.
     _rooms: dict[str, Room] = field(default_factory=dict)
-    # The model's calls of reading tools such as `read_more`, with their results, by the id of the tool call that followed.
+    # The model's calls of reading tools such as `read_more`, with their results. Each list is stored under the id of the
+    # model's next ordinary tool call.
     _reads: dict[str, list[Message]] = field(default_factory=dict)
 
     async def of(self, arguments: Mapping[str, Any], scope: Scope) -> View:
@@ -68,8 +77,9 @@ class Views:
         view = View(self, arguments, self._rooms.get(name, Room()), self._reads if scope.single else {})
         first = next((msg.get("content") for msg in arguments["messages"] if msg["role"] == "user"), "")
         if first == self.first_prompt:
-            # Omit the chat's greeting if a replay finds the recorded answer by the request's digest. Earlier AIP releases sent
-            # no greeting, so adding one would change the digest of a request that they recorded.
+            # Unless `scope.single` is set, a replay finds the recorded answer by the request's digest. Omit the chat's greeting
+            # in that case. Earlier AIP releases sent no greeting, so adding one would change the digests of their recorded
+            # requests.
             view.begin_with(self.has_gap, self.greeting if scope.single else "")
         return view
 
@@ -77,8 +87,9 @@ class Views:
 class View:
     """One request, fitted to the context window.
 
-    `reads` holds the model's earlier calls of tools that AIP answers itself, such as `read_more`, with their results. The
-    framework's history lacks those messages, so each list in `reads` is inserted before the tool call whose id is its key.
+    AIP itself answers the model's calls of tools such as `read_more`, so the framework's history lacks those calls. `reads`
+    supplies them. It maps the id of an ordinary tool call to the preceding calls of such tools, with their results. Those
+    messages are inserted before that ordinary call.
     """
 
     def __init__(

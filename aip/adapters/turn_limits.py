@@ -4,8 +4,9 @@ Every call that leaves a framework passes through `TurnLimits`: requests to the 
 other agents (`call_tool`), and calls of the author's own tools (`own_tool`). Each is a message from this agent, so the guard,
 the budget, the deadline, the audit log and kill orders apply to it. Nodes and callbacks are recorded steps (`once`).
 
-AIP's hooks in each framework (`runtime/turns/frameworks.py`) get the `TurnLimits` from the current turn, even in nested agents.
-`agent_of`, which wraps a framework's agent, merely creates the object in advance, with that agent's model, tools and budget.
+AIP installs hooks in each framework (`runtime/turns/frameworks.py`). The hooks get the `TurnLimits` from the current turn, so
+they also work in nested agents. `agent_of` wraps a framework's agent as an AIP agent. It merely creates the `TurnLimits` in
+advance, with that agent's model, tools and budget.
 
     if a call to another agent …                                what the model receives
     is answered                                                 the answer
@@ -13,13 +14,16 @@ AIP's hooks in each framework (`runtime/turns/frameworks.py`) get the `TurnLimit
     fails                                                       `error: …`
     exceeds a budget, is killed or cancelled, or is in doubt    nothing: the turn ends with that error
 
-Frameworks catch exceptions to retry, to fall back, or to let their model explain them away. So an error that ends the turn is
-remembered: every later call raises it again, and the caller gets it regardless of what the framework answers afterwards. If a
-hand-written capability calls the framework, without `agent_of`, the error ends only the outermost framework run (`Run`), and
-the capability may catch it.
+Some errors must end the turn. But frameworks catch exceptions to retry, to fall back, or to pass them to their model. So
+`TurnLimits` remembers such an error, and every later call raises it again. The turn's caller gets that error, whatever the
+framework answers afterwards.
 
-Frameworks keep only the message fields of OpenAI's format. So `TurnLimits` stores the other fields that a model's endpoint
-expects back (`ExtraFields`), and the pictures that tools return, and adds both to the next request.
+A hand-written capability may also call a framework directly, without `agent_of`. The error then ends only the outermost
+framework run (`Run`), and the capability may catch it.
+
+Frameworks drop all message fields that are not in OpenAI's format. Some model endpoints expect such fields back in later
+requests (`ExtraFields`). So `TurnLimits` stores these fields and adds them to the next request. It does the same with the
+pictures that tools return.
 """
 
 from __future__ import annotations
@@ -106,7 +110,10 @@ def governed_turn() -> TurnLimits | None:
 
 
 def current_turn_limits() -> TurnLimits:
-    """Return the limits of the current turn, or raise `UsageError`. For models and tools that were built before the turn."""
+    """Return the `TurnLimits` of the current turn. Raise `UsageError` outside a turn.
+
+    Models and tools may be built before any turn begins. They call this function each time they are used.
+    """
     limits = governed_turn()
     if limits is None:
         raise UsageError(
@@ -118,7 +125,10 @@ def current_turn_limits() -> TurnLimits:
 
 @dataclass(slots=True, eq=False)
 class Run:
-    """One execution of a framework's agent or graph. `roots` holds the context objects of this and enclosing executions."""
+    """One execution of a framework's agent or graph.
+
+    Executions can be nested. `roots` lists the application's context objects for this execution and for all enclosing ones.
+    """
 
     turn: TurnLimits
     outer: Run | None
@@ -157,7 +167,7 @@ class RunModel:
 
 
 class NotRun(Exception):
-    """A call of the author's tool was refused or cut off. The message is meant for the model."""
+    """A call of a user-defined tool was refused or interrupted. The exception's message is written for the model to read."""
 
     def __init__(self, error: AIPError) -> None:
         super().__init__(error_text(error))
@@ -165,7 +175,10 @@ class NotRun(Exception):
 
 
 def timeless_digest(value: Any) -> str:
-    """Return a digest of `value`. It ignores message ids and timestamps of today, since both differ in each attempt."""
+    """Return a digest of `value` that is the same in every attempt.
+
+    The digest ignores the ids of chat messages, and any timestamp with today's date. Both change from one attempt to the next.
+    """
     from pydantic_core import to_jsonable_python
 
     def bare(node: Any) -> Any:
@@ -194,8 +207,8 @@ def _plain(arguments: Mapping[str, Any]) -> dict[str, Any]:
 class TurnLimits:
     """Governs a framework during one turn.
 
-    `model` names the plan's model that an `agent_of` agent uses. It is "" if that agent has its own model client, and in the
-    turns of all other agents.
+    `model` is the name of one of the plan's models. It is set only for a framework's agent that `agent_of` has wrapped. It is
+    "" if that agent brings its own model client, and for every other kind of agent.
     """
 
     def __init__(
@@ -220,8 +233,8 @@ class TurnLimits:
         self.views = Views(ctx, tools, self.library)
         self.pictures = Pictures()
         self.used: Counter[str] = Counter(tokens=0, usd_micro=0, requests=0)  # Usage of the plan's models.
-        # The usage that is reported to a chat's client. It has more units than `self.used`, and also counts the model answers
-        # that were reused from earlier attempts.
+        # The model usage to report to a chat's client. Unlike `self.used`, it counts every unit of usage. It also includes the
+        # model answers that a resumed graph received in earlier attempts.
         self.spent: Counter[str] = Counter()
         self.is_adapted = False  # Whether the turn belongs to an `agent_of` agent.
         self.is_chat = False
@@ -229,8 +242,8 @@ class TurnLimits:
         self.state: dict[str, Any] = {}  # The state that the agent saved after the earlier turns.
         self.has_tools = True  # False if the caller set `tool_choice: none`.
         self.approval = APPROVAL  # Who may approve a tool call that the framework marks as needing approval.
-        # True if this work began under an older AIP release, which did not record a framework's handoffs, graph nodes and
-        # nested calls. A replay must then not expect records of those.
+        # True if an older AIP release made the first attempt at this message or task. That release did not record a framework's
+        # handoffs, graph nodes or nested calls. So a replay must not expect such records.
         self.is_older: bool = getattr(turn, "is_older", False)
         self.is_recorded = turn.is_durable and not self.is_older
         self.keeps_threads = (
@@ -254,8 +267,9 @@ class TurnLimits:
             lambda: (call.raised for call in (self.running.lineage() if self.running else ())),
         )
         self._other_views: dict[str, Views] = {}
-        # The tool calls that the guard allowed before they ran. Maps the digest of a call's name and arguments to one `Scope`
-        # per allowed call, from which that call later gets its idempotency key.
+        # The tool calls that the guard has allowed but that have not run yet. The key is a digest of a call's name and
+        # arguments. The list has one `Scope` for each such call. When the call runs, it takes its idempotency key from that
+        # `Scope`.
         self._admitted: defaultdict[str, list[Scope]] = defaultdict(list)
         # The model's tool calls that were passed to user code: call id -> (tool name, digest of the call, enclosing call).
         self._handed: dict[str, tuple[str, str, RecordedCall | None]] = {}
@@ -271,9 +285,10 @@ class TurnLimits:
         self.keys.adapter, self.is_adapted = self, True
 
     def run(self, context: Any, *others: Any) -> Run:
-        """Begin a framework run with the application's `context` object.
+        """Create the `Run` for one execution of a framework's agent or graph. `context` is the application's context object.
 
-        `others` are further objects that tools may change. Changes to them are recorded only under `aip/v1`.
+        `others` lists additional objects that tools may change. Under `aip/v1` those changes are recorded; under `aip/v2` they
+        are not.
         """
         try:
             self.contexts.start(context)
@@ -299,9 +314,10 @@ class TurnLimits:
 
     @contextmanager
     def unchanged_context(self) -> Iterator[None]:
-        """Fail the turn if the graph node that runs in the `with` block changes the user's context object, `self.context`.
+        """Wrap a graph node, and fail the turn if the node changes the application's context object (`self.context`).
 
-        A graph that resumes from its checkpointer skips finished nodes, so the change would be lost.
+        This applies to graphs that resume from a LangGraph checkpointer. Such a graph skips finished nodes, so their changes to
+        the context would be lost.
         """
         is_watched = self.keeps_threads and self.context is not self.ctx
         call = self.contexts.of_call("", "a node", [self.context], None) if is_watched else None
@@ -463,7 +479,10 @@ class TurnLimits:
 
     @asynccontextmanager
     async def in_order(self, is_of_workspace: bool) -> AsyncIterator[None]:
-        """Run workspace tools one at a time, in the order they started, since one answer may both write a script and run it."""
+        """Make the calls of workspace tools run one at a time, in the order in which they started.
+
+        For example, one model answer may contain a call that writes a script and a call that runs the script.
+        """
         if not is_of_workspace or not self.loop.is_here or _HELD.get() is self._workspace_order:
             yield
             return
@@ -502,9 +521,10 @@ class TurnLimits:
         return True
 
     def correction(self, name: str, arguments: Mapping[str, Any]) -> tuple[Correction | None, str]:
-        """Return an approver's edit of the arguments of this upcoming tool call, or None, and a notice for the model.
+        """Return `(correction, notice)` for a tool call that is about to run.
 
-        The notice is to be appended to the tool's result.
+        `correction` is an approver's edit of the call's arguments, or None. `notice` tells the model about such edits. The
+        caller should append the notice to the tool's result.
         """
         if not (corrections := in_force(self.ctx.labels)):
             return None, ""
@@ -523,11 +543,13 @@ class TurnLimits:
         roots: Sequence[Any] = (),
         is_of_model: bool = True,
     ) -> Any:
-        """Execute the user-defined tool `name` through `run`, under the guard. Return its result or raise its exception.
+        """Run the user-defined tool `name` under the guard. `run` is the function that executes the tool.
 
-        `as_read` converts the result to the form that the model reads. A replay returns that form instead of running the tool,
-        unless `as_read` returned `TYPED` or `AGAIN` (`recorded_call.py`). A replay also restores the tool's changes to the
-        application's context and to the objects in `roots`. Raises `NotRun` if the guard or an approver refuses the call.
+        Return the tool's result, or raise its exception. Raise `NotRun` if the guard or an approver refuses the call.
+
+        `as_read` converts the result to the form that the model reads. A replay returns that form and does not run the tool. To
+        change this, `as_read` may return the marker `TYPED` or `AGAIN` (`recorded_call.py`). A replay also restores the tool's
+        changes to the application's context and to the objects in `roots`.
         """
         plain = _plain(arguments)
         if is_of_model and (around := self._run()) is not None:
@@ -585,7 +607,8 @@ class TurnLimits:
     ) -> None:
         """Have the guard check a tool call before user code executes it. Raise `NotRun` if the call is refused.
 
-        If the call later passes through `own_tool`, it reuses this idempotency key, so no second approval is requested.
+        The same call may later pass through `own_tool`. It then gets the same idempotency key as in this check, so no second
+        approval is requested.
         """
         plain = _plain(arguments)
         scope = Scope(self.keys.numbered(digest(name, plain)))
@@ -614,8 +637,8 @@ class TurnLimits:
     async def apply_rules(self, calls: Sequence[Mapping[str, Any]]) -> None:
         """Have the guard check these tool calls.
 
-        A refusal ends the framework's run. It cannot be returned to the model as a tool result, and user code that caught it
-        would continue as if the call had merely failed.
+        A refusal ends the framework's run. User code executes these calls, so AIP cannot give the refusal to the model as a
+        tool result. And if user code could catch the refusal, it would continue as if the tool had merely failed.
         """
         outcomes = await asyncio.gather(
             *(self.approve(call["name"], _arguments_of(call)) for call in calls), return_exceptions=True
@@ -626,7 +649,10 @@ class TurnLimits:
             raise outcome
 
     async def note_handed(self, calls: Sequence[Mapping[str, Any]], number: int = 0) -> None:
-        """Record a step that says that user code received these tool calls, so that a replay knows that they may have run."""
+        """Record a step to show that a model's tool `calls` were passed to user code.
+
+        User code may execute the calls itself. The step tells a replay that they may already have run.
+        """
         if names := [call["name"] for call in calls if call["name"] not in self.tools]:
             await self.once(handed_name(number, names), "the calls of a model", _admitted, str)
 
@@ -654,7 +680,8 @@ class TurnLimits:
     ) -> Any:
         """Execute `run`, a graph node or callback, as a recorded step. A replay finds the step by `name` and by call order.
 
-        `what` names the step in errors. Its effects' idempotency keys are built from `scope`, or else from the step's name.
+        `what` describes the step in error messages. Effects within the step get idempotency keys that are derived from `scope`.
+        If `scope` is empty, the keys are derived from the step's name.
         """
         if not self.is_recorded:
             return await run()
@@ -717,7 +744,8 @@ class TurnLimits:
     def check_can_wait(self, tool: str) -> None:
         """Fail the turn if it could not resume after waiting for an approval of `tool`.
 
-        That is so for an agent loop with its own model client, whose answers are not recorded. A graph can always resume.
+        An agent loop with its own model client cannot resume, because the answers of that client are not recorded. A graph can
+        always resume.
         """
         if self._is_one_loop and not self.model:
             self._end(cannot_wait(tool))
@@ -740,7 +768,7 @@ class TurnLimits:
         return self if self.is_adapted else run
 
     def _scope(self, arguments: Mapping[str, Any], run: Run | None) -> Scope:
-        """Return the `Scope` under whose name a model request is recorded, so that a replay finds the recorded answer.
+        """Return the `Scope` for a model request. A replay uses the scope's name to find the request's recorded answer.
 
         The name does not depend on the system messages in `arguments`, since those may contain a timestamp.
         """
@@ -782,7 +810,10 @@ class TurnLimits:
         return answer
 
     def _skipped(self, record: Mapping[str, Any]) -> None:
-        """Restore from `record` the model usage and tool errors of a replayed call's nested calls, which do not run again."""
+        """Restore the model usage and the tool errors that are stored in the `record` of a replayed call.
+
+        Both come from calls nested in the replayed call, and a replay does not run those nested calls.
+        """
         if "used" in record:
             self._count(record["used"])
         self._raised.restore(record.get("raised_within", {}))

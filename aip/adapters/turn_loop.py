@@ -72,7 +72,10 @@ class TurnLoop:
         return await asyncio.wrap_future(self._submit(work))
 
     def back_here(self, function: Later) -> Later:
-        """Wrap `function` so that it runs on the current event loop, even when the turn's event loop calls and awaits it."""
+        """Return a wrapper that always runs `function` on the event loop that is running now.
+
+        Code on the turn's event loop, which may be a different loop, can call and await the wrapper.
+        """
         if self.is_here:
             return function
         here = asyncio.get_running_loop()
@@ -103,7 +106,8 @@ class TurnLoop:
     def around(self, function: Callable[[], Any], work: Callable[[Later], Coroutine[Any, Any, T]]) -> T:
         """Run `work(callback)` on the turn's event loop, and block the calling thread until that coroutine ends.
 
-        When `work` awaits `callback()`, `function` runs in the calling thread, as it would without AIP.
+        `callback` is an async wrapper of `function`. When `work` awaits `callback()`, `function` runs in the blocked thread. So
+        `function` runs in the same thread as it would without AIP.
         """
         calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 
@@ -135,10 +139,10 @@ class TurnLoop:
         return waiting
 
     def is_blocked(self) -> bool:
-        """Return whether blocking on the turn's event loop could deadlock.
+        """Return whether the calling thread could deadlock if it waited for the turn's event loop.
 
-        That is so if the calling thread runs the loop, or if a task of this turn blocks the loop, perhaps to wait for this
-        thread.
+        This can happen in two cases. The calling thread may itself be running the loop. Or an asyncio task of this turn may be
+        blocking the loop, perhaps while waiting for the calling thread.
         """
         if self.is_here:
             return True
@@ -158,9 +162,8 @@ class TurnLoop:
 def _result(waiting: concurrent.futures.Future[T]) -> T:
     try:
         return waiting.result()
-    except (
-        concurrent.futures.CancelledError
-    ):  # Unlike `asyncio.CancelledError`, this error is caught by a user's `except Exception`, so replace it.
+    except concurrent.futures.CancelledError:
+        # A user's `except Exception` would catch this error. So raise `CutOff`, which is an `asyncio.CancelledError`.
         raise CutOff from None
 
 

@@ -95,7 +95,10 @@ class _Request:
         return self.reply(send)
 
     def report(self) -> None:
-        """Raise if calls that bypass the guard are forbidden. Otherwise do nothing: the bypass is reported when it is sent."""
+        """Raise an error if requests are forbidden to bypass the guard.
+
+        If bypassing is allowed, do nothing here. The request is reported later, when the SDK sends it to the vendor.
+        """
         if is_refusing(self.turn):
             ungoverned(self.turn, f"model {self.name}", self.why, of_framework=False)
 
@@ -130,8 +133,8 @@ class _Request:
 
 async def _embed(turn: TurnLimits, model: str, arguments: Json) -> Any:
     turn.check()
-    # Compute the request's digest before the remaining budget is added as `limit`. That amount depends on the order of parallel
-    # calls, so a replay could get another digest and miss the recorded answer.
+    # Compute the request's digest before adding `limit`, the remaining budget. The remaining budget depends on the order of
+    # parallel calls. If it were part of the digest, a replay could compute another digest and miss the recorded answer.
     scope = Scope(turn.keys.numbered(f"{EMBED}.{digest(model, arguments)}"), single=True)
     if limit := turn._request({"messages": []}).get("limit"):
         arguments = {**arguments, "limit": limit}
@@ -157,8 +160,9 @@ class _OpenAIRequest(_Request):
         return self.resource._client
 
     async def plan_model(self) -> Served | None:
-        # Under `aip/v1`, a client with a real API key keeps calling the vendor, even if one of the plan's models has the same
-        # name. The answers of a plan's model are recorded, and the vectors might be too large to record.
+        # Under `aip/v1`, a client with a real API key keeps calling the vendor. This holds even if one of the plan's models has
+        # the requested name. The reason is that answers of the plan's models are recorded, and embedding vectors might be too
+        # large for that.
         key = self.client.api_key
         is_shared = self.turn.keys.is_explicit and key == os.environ.get("OPENAI_API_KEY")
         is_named = is_shared or key == PLACEHOLDER or is_refusing(self.turn)
@@ -188,7 +192,10 @@ class _OpenAIRequest(_Request):
         return {"texts": texts, **body}
 
     def reply(self, send: Send) -> Any:
-        """Serve the vectors to the SDK through a mock transport, so that its raw and streamed responses work too."""
+        """Return the embedding vectors as a response object of OpenAI's SDK.
+
+        The SDK reads the vectors from a mock HTTP transport. That way its options for raw and streamed responses work too.
+        """
         import openai
 
         is_async = isinstance(self.client, openai.AsyncOpenAI)

@@ -56,7 +56,10 @@ class Format:
 
 
 def _chat_message(message: Json) -> Json:
-    """Return a chat message without the null and SDK-only fields that it has if it was copied from an earlier response."""
+    """Return a chat message without null fields, and without the fields that only OpenAI's SDK uses.
+
+    A message has such fields if user code copied it from an earlier response. A null `content` is kept.
+    """
     fields = {name: value for name, value in message.items() if value is not None or name == "content"}
     if calls := fields.pop("tool_calls", None):
         fields["tool_calls"] = [
@@ -341,7 +344,10 @@ def _block_part(block: Json) -> Json:
 
 
 def _input(call: Mapping[str, Any]) -> Json:
-    """Parse a tool call's arguments. Text that is not a JSON object becomes `{"arguments": TEXT}`, the form the guard checked."""
+    """Parse the arguments of a tool call.
+
+    If their text is not a JSON object, return `{"arguments": TEXT}`. The guard checks such a call in this same form.
+    """
     try:
         parsed = json.loads(call["arguments"] or "{}")
     except (ValueError, RecursionError):

@@ -1,17 +1,18 @@
 """Routes the requests of the vendors' own SDKs through the plan's models, or reports that they bypass the guard.
 
     request of `openai` or `anthropic` within a turn          what happens to it
-    It names a model listed in a plan model's `serves:`.      The plan's model answers it.
+    Its model is listed in `serves:` of a plan's model.       The plan's model answers it.
     It uses the same model name as one of the plan's models.  The plan's model answers it, with the exceptions below.
-    A framework's hook has already reported this bypass.      It is sent to the vendor unchanged.
+    A framework's hook has reported it as ungoverned.         It is sent to the vendor unchanged.
     Any other request, and every request of `litellm`.        It is refused, or reported and sent unchanged (`ungoverned.py`).
 
-A request that matches only by model name still goes to the vendor in two cases: the client has its own API key, whose account
-should pay, or the request asks the vendor to store the answer. Neither exception applies if the request could not reach the
-vendor anyway: without an API key, in a rehearsal, or under `ungoverned: refuse`.
+The second row has two exceptions, in which the request still goes to the vendor. First, the client may have its own API key,
+and that key's account should pay. Second, the request may ask the vendor to store the answer. Neither exception applies if the
+request could not reach the vendor anyway. That is the case without an API key, in a rehearsal, and under `ungoverned: refuse`.
 
-The hook bypasses the SDK's retries and timeouts, because the plan's model has its own. AIP's errors reach the calling code
-unchanged. That code executes an answer's tool calls itself, so the guard checks those calls before the answer is returned.
+The SDK's retries and timeouts are not used, because the plan's model has its own. AIP's errors reach the calling code
+unchanged. The calling code executes an answer's tool calls itself, so the guard checks those calls before the answer is
+returned.
 """
 
 from __future__ import annotations
@@ -40,8 +41,9 @@ from .turn_limits import TurnLimits, governed_turn
 from .ungoverned import is_refusing, passed_models, ungoverned
 from .vendor_formats import FORMATS, RESPONSE_ID, Format
 
-# A request comes from a framework if one of these modules is on the call stack. LangChain is listed separately: AIP's hook sees
-# all requests of its chat models, whereas in the other frameworks AIP sees only the requests that agents make.
+# An SDK request comes from a framework if one of these modules is on the call stack. LangChain has its own constants, because
+# AIP's hook sees every request of LangChain's chat models. In the other frameworks, AIP's hooks see a model's requests only if
+# an agent makes them.
 LANGCHAIN_MODELS = "langchain_core.language_models.chat_models"
 LANGCHAIN_IN_THREAD = ("_generate", "_stream")  # A model without async methods runs these in a thread.
 OTHER_MODELS = ("agents.models.", "agents.extensions.models.", "pydantic_ai.models.", "litellm.")
@@ -178,7 +180,11 @@ def _leaves_turn(client: Any) -> bool:
 
 
 def _turn_of(client: Any, options: Any) -> TurnLimits | None:
-    """Return the current turn if this SDK request would go to a vendor, and no framework's hook has reported that yet."""
+    """Return the current turn's `TurnLimits` if this SDK request needs to be intercepted, else None.
+
+    A request is intercepted if it would go to a vendor. The exception is a request that a framework's hook has already reported
+    as bypassing the guard.
+    """
     turn = governed_turn() if _leaves_turn(client) else None
     return None if turn is None or _is_reported(turn, _model_of(options)) else turn
 
@@ -188,7 +194,10 @@ def _model_of(options: Any) -> str:
 
 
 def _is_reported(turn: TurnLimits, model: str) -> bool:
-    """Return whether the request comes from a framework's model that the framework's own hook has already reported."""
+    """Return whether AIP's hook in a framework has already reported this SDK request as bypassing the guard.
+
+    The call stack shows whether a framework's model is making the request.
+    """
     if not (passed := passed_models(turn)):
         return False
     is_named = any(what.endswith((model, "of the SDK")) for what in passed)

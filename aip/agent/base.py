@@ -47,7 +47,8 @@ class Agent:
     # Whether the agent's state is a conversation. If so, and a gateway client names no specific agent, each person gets a
     # separate agent.
     keeps_conversation: ClassVar[bool] = False
-    # Whether the agent stores sensitivity labels (`ctx.data_labels()`) with its data itself, so that AIP need not track them.
+    # Whether the agent itself stores sensitivity labels (`ctx.data_labels()`) together with its data. If not, AIP tracks which
+    # labels the agent's state has acquired.
     tracks_labels: ClassVar[bool] = False
     # "typed": `ctx.step` and `ctx.effect` return their function's own types. "plain": they return dicts, lists and strings.
     step_results: ClassVar[Literal["typed", "plain"]] = "typed"
@@ -184,7 +185,11 @@ def _doc_of(kind: type[Agent]) -> str:
 
 
 def _capability_doc(kind: type[Agent], spec: Capability) -> str:
-    """Return a capability's description. It begins with the docstring of `kind` if the capability is inherited from AIP."""
+    """Return a capability's description.
+
+    The user's agent class `kind` may inherit the capability from a built-in AIP class. The description then begins with the
+    docstring of `kind`.
+    """
     authors = _doc_of(kind) if _is_ours(spec.owner) and not _is_ours(kind) else ""
     if not authors:
         return spec.doc
@@ -194,7 +199,8 @@ def _capability_doc(kind: type[Agent], spec: Capability) -> str:
 def _outputs(spec: Capability) -> dict[str, Any]:
     """Return the manifest fields that hold the schema of a capability's result.
 
-    `output` uses pydantic's aliases. If that differs, `output_by_field` uses the field names, as messages do.
+    The field `output` holds the schema with pydantic's field aliases. Messages use the plain field names instead. If the schema
+    with plain names is different, it is added as `output_by_field`.
     """
     output, by_field = spec.output_schema(), spec.output_schema(by_alias=False)
     return {"output": output} if output == by_field else {"output": output, "output_by_field": by_field}

@@ -163,7 +163,7 @@ class Context:
             target: An address (`type/key`) or a name in this run's plan. With None the registry picks a live agent.
             timeout_s: Seconds; by default `limits.call_timeout_s` (60). Never longer than this turn has left.
             idempotency_key: Becomes the receiver's `ctx.idempotency_key`. Pass the same key in a retry; `ctx.key` builds one.
-                Under `aip/v2`, repeating an identical call without a key stops this work before the receiver performs an effect.
+                Under `aip/v2`, repeating a call needs a key. Otherwise this message or task stops before the receiver's effect.
 
         Raises:
             AgentFailed: The receiver's code raised. An `AIPError` arrives as its own class.
@@ -220,14 +220,14 @@ class Context:
         """Send a durable message, and return its id once it is on disk (docs/reference/semantics.md, Q1).
 
             await ctx.send("archive", {"text": report}, "store")
-            await ctx.send("reviewer", "Please look at chapter 2")      # a text, for the one text parameter
+            await ctx.send("reviewer", "Please look at chapter 2")      # fills the capability's one text parameter
 
-        The answer is stored with the message, not returned.
+        This method does not return the receiver's answer. The answer is stored with the message.
 
         If a time is given, the message becomes a timer (docs/guides/schedules.md):
 
             await ctx.send(ctx.agent, {"order": "A17"}, "remind", after="3d", key="A17")
-            await ctx.send(ctx.agent, {}, "tidy", every="1h", key="tidy")       # also in `on_start`: it keeps its schedule
+            await ctx.send(ctx.agent, {}, "tidy", every="1h", key="tidy")       # repeating this call keeps the due time
 
         Args:
             target: An address (`type/key`), a name in this run's plan, `queue/NAME` or `topic/NAME`.
@@ -235,8 +235,8 @@ class Context:
             capability: The capability to call. By default the receiver's only capability, or `ask` if it has several.
             at: A datetime with a time zone, or seconds since the Unix epoch.
             after: Seconds, a `timedelta` or a text such as `3d`, up to 366 days.
-            every: The period, written like `after`. Then `at` or `after` is the first time. Whole days keep the local
-                hour of an `at` with a `ZoneInfo`.
+            every: The period of a repeating timer, written like `after`. `at` or `after` then sets the first delivery. If `at`
+                has a `ZoneInfo` and the period is whole days, the timer fires at the same local hour despite daylight saving.
             key: Names the timer for `cancel_timer`. The new timer replaces any timer of this agent with the same key.
             cron: A schedule in place of `at`, `after` and `every`, such as `0 9 * * 1-5`.
             timezone: The time zone of `cron`, such as `Europe/Zurich`; by default UTC.
@@ -321,16 +321,16 @@ class Context:
 
             left = await ctx.update(Books.take, usd)
 
-        The function gets a copy of the current state, and changes it in place. If it raises, nothing has changed. In durable work
-        this is a step, which takes effect once.
+        `function` gets a copy of the current state, and changes that copy in place. If `function` raises, the state is
+        unchanged. In durable work an update is a recorded step, so it takes effect only once.
 
         Args:
             function: A synchronous function of the state and the arguments, such as a method of the state's class.
-            args: With `kwargs`, its further arguments. They are recorded, and a replay stops if they differ.
+            args: The function's arguments after the state. All arguments are recorded, and a replay stops if they differ.
             kwargs: The function's keyword arguments.
 
         Raises:
-            UsageError: The agent's class has no `State`, or the state does not fit that class.
+            UsageError: The agent's class has no `State`, or the state is not valid for the `State` class.
             InvalidPayload: An argument or the result cannot be recorded, or the state exceeds `limits.checkpoint_bytes_max`.
         """
         from .state import update
@@ -348,7 +348,9 @@ class Context:
         return await (self.step("aip.state", current) if self._turn.is_durable else current())
 
     def handling(self, *errors: type[AIPError]) -> AbstractContextManager[None]:
-        """Let durable code catch `errors` within a `with` block. Elsewhere, these errors suspend the work.
+        """Let durable code catch `errors` within a `with` block.
+
+        Outside such a block, these errors suspend the current message or task.
 
             with ctx.handling(aip.EffectInDoubt):
                 try:
@@ -442,7 +444,7 @@ class Context:
     def progress(self, fraction: float | None = None, text: str = "") -> Awaitable[None]:
         """Report this turn's progress to its caller. Reports are cheap, and may be coalesced.
 
-        The report is made when this returns, so `await` is optional.
+        The call itself makes the report, so you need not `await` the result.
 
         Args:
             fraction: The part that is done, from 0 to 1, or None if that is unknown.
@@ -457,16 +459,17 @@ class Context:
             if await ctx.question(f"Delete {path}?", bool): ...
             seat = await ctx.question("Where do you want to sit?", Seat)      # a pydantic model, or a JSON Schema
 
-        An answer is a string, a number, a boolean, a choice, or an object of these. For the schema `aip.Message` it is a whole
-        message, with files if the caller's protocol supports them. If there is no answer yet, the turn ends here with
-        `InputNeeded`: the caller sends the message again with the answer, and the work starts again from its beginning. So ask
-        before you act, or give effects a key. Questions that are asked at the same time (`asyncio.gather`) are presented
-        together.
+        An answer is a string, a number, a boolean, a choice, or an object of these. With the schema `aip.Message`, the answer
+        is a whole message. That message can have files if the caller's protocol supports them.
+
+        If there is no answer yet, the turn ends here with `InputNeeded`. The caller then resends its message with the answer,
+        and the capability runs again from its beginning. So ask before you act, or give each effect an idempotency key.
+        Concurrent questions (`asyncio.gather`) are presented together.
 
         Args:
-            text: The question as the person reads it. After an answer that does not fit, it is asked again with the reason.
+            text: The question as the person reads it. If the answer is invalid, the question is repeated with the reason.
             schema: The type of the answer, a pydantic model, or a JSON Schema.
-            name: Lets callers answer in advance under this name. Any caller may answer, so authorise actions with `Approval`.
+            name: A name under which callers can answer in advance. Any caller may answer, so use `Approval` to authorise actions.
 
         Raises:
             InputDeclined: The caller declined, or cannot answer.
@@ -659,19 +662,21 @@ class Context:
             await ctx.effect("tickets", {"method": "POST", "url": "https://…", "json": {…}})   # the gateway does it
             await ctx.effect("pay", pay, invoice)                                               # this agent does it
 
-        If `action` is a request (a mapping), `name` is a connector of the platform's effects.yaml that the plan grants this
-        agent (`effects:`). The effect gateway, which alone holds the connector's secrets, checks policy and kill switch, and
-        performs the request (docs/guides/effects.md). The connector decides whether an effect in doubt may be repeated. If
-        `action` is a function (async, or sync and run in a thread), the agent performs the effect itself.
+        If `action` is a mapping, it is a request to the connector `name`. That connector must be defined in the platform's
+        effects.yaml, and the plan must grant it to this agent (`effects:`). The effect gateway checks the policy and the kill
+        switch, and then performs the request (docs/guides/effects.md). Only that gateway has the connector's secrets. The
+        connector decides whether an effect with an unknown outcome may be repeated.
+
+        If `action` is a function, the agent performs the effect itself. A synchronous function runs in a thread.
 
         Args:
-            name: The connector of a request. With a function, a name of your choice, under which people see the effect.
+            name: For a request, the connector's name. For a function, any name; it identifies the effect to people.
             action: The request for the connector, or the function that performs the effect.
-            args: With `kwargs`, the arguments of the function. They are recorded, and a retry stops if they differ.
+            args: The function's positional arguments. All arguments are recorded, and a retry stops if they differ.
             key: The idempotency key, as from `ctx.key`. This agent does not repeat an effect with the same key for 90 days.
-                Without a key, a second effect with the same name and arguments stops this work (docs/concepts/effects.md).
+                Without a key, repeating the same name and arguments stops the message or task (docs/concepts/effects.md).
             idempotent: Whether the function may run again when its outcome is unknown.
-            timeout_s: Seconds. By default a function has the rest of this turn, and a request `limits.call_timeout_s` (60).
+            timeout_s: Seconds. By default the rest of this turn for a function, or `limits.call_timeout_s` (60) for a request.
             kwargs: The function's keyword arguments. A request takes none.
 
         Raises:
@@ -710,7 +715,8 @@ class Context:
 
             if self._turn.is_durable:
                 return await record(action)
-            # The result needs unpacking if an earlier, durable turn performed this effect and stored it with its types.
+            # An earlier, durable turn may have performed this same effect. Its stored result is then packed with type
+            # information, and must be unpacked.
             from ..runtime.transcripts.typed_values import unpack
 
             return unpack(await keys.rules.unrecorded(name, action, key, record))
@@ -767,9 +773,10 @@ class Context:
         """Restrict this turn's permissions: return a context that may call these capabilities and no others.
 
             careful = ctx.only("tools.git.git_log", "models.*")
-            await careful.call("historian", "explain", {...})      # `Denied`: it is not among them
+            await careful.call("historian", "explain", {...})      # raises `Denied`: not in the list above
 
-        The restriction also applies to the calls that those agents make. Narrowing twice leaves what both allow.
+        The restriction is inherited: it also applies to any calls that the called agents make. Calling `only` on a restricted
+        context allows just the capabilities that are in both lists.
 
         Args:
             capabilities: Each is `AGENT.CAPABILITY`, with the agent's name in the plan or its type, or `effects.CONNECTOR`. A
@@ -796,9 +803,11 @@ class Context:
 
             await ctx.add_tasks({"part_1": {"agent": "writer", "capability": "draft", "with": {"chapter": 1}}})
 
-        The tasks are durable when this returns. Tasks that depend on this turn's task wait for them too, and see their outcomes
-        as `tasks.NAME.added`. The plan's `limits.dynamic_tasks` limits their number, and adding the same tasks again changes
-        nothing. Raises `PlanInvalid` with every mistake, or `UsageError` if the run accepts no more tasks.
+        The new tasks are durable when this returns. Other tasks may depend on the task that this turn executes. Those
+        dependents also wait for the new tasks, and can read their outcomes as `tasks.NAME.added`. The plan's
+        `limits.dynamic_tasks` limits the number of added tasks. Adding the same tasks again changes nothing.
+
+        Raises `PlanInvalid`, which lists every mistake in `tasks`, or `UsageError` if the run accepts no more tasks.
 
         Args:
             tasks: The new tasks by name, each written as in a plan's `tasks:`.
@@ -808,8 +817,9 @@ class Context:
     async def data_labels(self, *more: str) -> Sequence[str]:
         """Add sensitivity labels (`more`), such as `pii`, to this turn's answer. Return all labels of the run or conversation.
 
-        Policies can test labels. But labels stay with the run, or with the conversation if there is no run, and do not follow
-        stored data. So an agent that stores data for others should store the labels too, and pass them on to its readers.
+        Policies can test these labels. The labels belong to the run, or to the conversation if there is no run. They are not
+        attached to data that an agent stores. So if an agent stores data for others, it should store the labels too. It should
+        then add those labels to each answer that contains the data.
         """
         return await self._turn.data_labels(more)
 
@@ -851,8 +861,8 @@ class Context:
         """Return a proxy for a persistent memory: `await ctx.memory("ada").recall(query="where does Ada live?")`.
 
         Args:
-            name: The memory's name. Without one it is this agent's own: `guestbook/ada` has the memory `ada`. An agent of a run
-                uses the memory named after it in the plan, which other runs share.
+            name: The memory's name. The default is this agent's key, so `guestbook/ada` uses the memory `ada`. Within a run,
+                the default is the agent's name in the plan, so different runs share that memory.
         """
         return AgentRef(self, memory_address(self._turn.agent, name))
 
@@ -865,9 +875,10 @@ class Context:
 
 
 def _unbroken(turn: Turn) -> Turn:
-    """Return `turn`, unless it has broken an `aip/v2` rule. Then raise that error again, since user code may have caught it.
+    """Return `turn`. If the turn has already broken an `aip/v2` rule, raise the error for that violation again.
 
-    Durable turns are skipped, since the code that records their steps makes this check.
+    User code may have caught the error the first time. Durable turns are not checked here, since they get the same check when
+    their steps are recorded.
     """
     if turn.is_explicit and not turn.is_durable and turn.keys.misuse is not None:
         raise turn.keys.misuse

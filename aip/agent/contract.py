@@ -75,20 +75,20 @@ def capability(
     A plain function in the `tools` of an `LLMAgent` needs this decorator only to set options.
 
     Args:
-        function: The method, or the capability's name, which is by default that of the method.
+        function: The decorated method, or a name for the capability. The default name is the method's name.
         cost: Amounts by unit, charged to the caller's budget before each call starts.
         timeout_s: Seconds that a call may run. The caller's own deadline applies too.
         resource: A URI template, such as `notes://{name}`, whose variables are the method's arguments. MCP clients then see a
             resource instead of a tool (docs/guides/mcp.md).
-        prompt: Offer it to MCP clients as a prompt: it returns a text or messages for a model.
-        durable: Record the answers of its calls, effects and steps, so that a repeated attempt continues after them
-            (docs/guides/durable.md). By default false, or as in the capability that it overrides.
+        prompt: Offer the capability to MCP clients as a prompt. The method must return a text or messages for a model.
+        durable: Record the results of the method's calls, effects and steps, so that a retry does not repeat them
+            (docs/guides/durable.md). The default is false, but an override inherits the base class's setting.
         effect: Make the whole method one effect, which runs once for an idempotency key.
         approval: Make each call wait until a person has approved it.
 
     Raises:
-        UsageError: When the class is defined: the name is taken, or the method has `*args`, `**kwargs` or positional-only
-            parameters, is a synchronous generator, or is an effect that streams.
+        UsageError: The name is taken, or the method is unsupported. A method must not have `*args`, `**kwargs` or positional-only
+            parameters, be a synchronous generator, or stream with `effect`. The error is raised when the class is defined.
     """
     name = function if isinstance(function, str) else None
     if name is not None:
@@ -226,9 +226,10 @@ class Capability:
         return replace(self, _gives=_any_value())
 
     def for_model(self, is_explicit: bool) -> Capability:
-        """Return a copy of this capability for tool calls by a model. `is_explicit` selects the rules of `aip/v2`.
+        """Return a copy of this capability for tool calls by a model.
 
-        Otherwise `aip/v1` applies: calls share mutable default values, and pydantic's field aliases are ignored.
+        If `is_explicit` is true, the copy follows `aip/v2`. If it is false, the copy follows `aip/v1`. Under `aip/v1`, calls
+        share mutable default values, and pydantic's field aliases are ignored.
         """
         if self._takes is None:
             self._build()

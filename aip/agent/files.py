@@ -20,7 +20,8 @@ BARE_BYTES_MIN = (
     # shown as they are.
     256
 )
-# The length of a progress line, with a margin: `ctx.progress` truncates at 500 characters.
+# The maximum length of one line of progress text. It leaves a margin below the 500 characters at which `ctx.progress`
+# truncates.
 LINE_CHARS_MAX = 480
 
 
@@ -45,10 +46,10 @@ def files_in(value: Any) -> list[File]:
 
 
 def bytes_as_links(arguments: Any) -> tuple[Any, list[File]]:
-    """Replace each file whose bytes are inline in `arguments` with a link. Return the new arguments and the replaced files.
+    """Replace each inline file in `arguments` with a link. Return the new arguments and the replaced files.
 
-    An approver is shown the result if the receiver's parameter types are unknown. All other values are kept, including any
-    extra fields of the dict that held a file's bytes.
+    An approver is shown the new arguments if the types of the called capability's parameters are unknown. Nothing else in the
+    arguments changes. For example, a dict may hold a file's bytes next to other fields, and those fields are kept.
     """
     files: list[File] = []
 
@@ -80,7 +81,10 @@ def bytes_as_links(arguments: Any) -> tuple[Any, list[File]]:
 
 
 async def load_files(turn: Turn, value: Any) -> None:
-    """Load the content of each file in `value` that is only a link. Any file marks the turn as having read untrusted input."""
+    """Load the content of the files in `value` that are so far just links.
+
+    Files count as untrusted input. So any file in `value`, linked or inline, marks the turn as having read untrusted input.
+    """
     for file in files_in(value):
         if is_link(file):
             load(file, *(await turn.read_file(file.link, True))[:2])
@@ -111,7 +115,8 @@ async def answer_with_files(turn: Turn, answer: Any, is_effect: bool = False) ->
 async def attached(turn: Turn, prompt: str, files: Sequence[File], agent: Any) -> str:
     """Store `files`, and return `prompt` with their links appended.
 
-    A file whose content cannot be extracted for a model raises `Unreadable`, unless `agent` has a workspace to open it in.
+    Raise `Unreadable` if a file's content cannot be extracted for a model. This check is skipped if `agent` has a workspace,
+    since the agent can open the file there.
     """
     for file in opened(files):
         has_workspace = workspace_of(
@@ -122,7 +127,10 @@ async def attached(turn: Turn, prompt: str, files: Sequence[File], agent: Any) -
 
 
 def report_left_out(ctx: Context, gaps: Iterable[str]) -> None:
-    """Report each notice in `gaps`, about content that did not reach the model, as progress lines that the broker stores."""
+    """Tell the caller which content did not reach the model. Each notice in `gaps` describes one omission.
+
+    The notices are sent as progress reports with the prefix `LEFT_OUT`. The broker stores reports that have this prefix.
+    """
     for gap in gaps:
         ctx.log.warning("left out: %s", gap)
         for line in textwrap.wrap(gap, LINE_CHARS_MAX, subsequent_indent="… "):

@@ -23,7 +23,7 @@ HAS_WORKSPACE: dict[str, Any] = {"x-aip-workspace": True}
 def agent_name(setting: str, folder: str) -> str:
     """Return the name of the built-in agent that gives access to `folder`. `setting` is `knowledge` or `skills`.
 
-    Only the last part of an absolute path is used, since paths differ between nodes.
+    If `folder` is an absolute path, the name is built from its last component alone, since absolute paths differ between nodes.
     """
     path = os.path.normpath(folder)
     path = os.path.basename(path) if os.path.isabs(path) else path

@@ -21,10 +21,13 @@ if TYPE_CHECKING:
 
 
 def agent_of(thing: Any) -> type[Agent]:
-    """Return an agent class unchanged, or wrap a plain callable in an agent class with one capability of the same name.
+    """Return an agent class for `thing`.
+
+    An agent class is returned unchanged. A plain callable is wrapped in a new agent class. That class has one capability, which
+    is named after the callable.
 
     Raises:
-        UsageError: `thing` is neither an agent class nor a callable, or has no capability and is not `open_ended`.
+        UsageError: `thing` is neither an agent class nor a callable. Or it is a class without capabilities or `open_ended`.
     """
     if inspect.isclass(thing) and issubclass(thing, Agent):
         if not thing.capabilities and not thing.open_ended:

@@ -1,14 +1,14 @@
 """Enforces a capability's effect and approval when code calls it as a method, as in `await self.refund(900)` (semantics G6).
 
-A capability is *guarded* if it has `effect` or `approval`. The table shows how a method call of such a capability is handled.
-Under `aip/v2` only the first row applies, and the other calls raise `UsageError`.
+A capability is *guarded* if it has `effect` or `approval`. The table shows what happens when code calls such a capability as a
+method. Under `aip/v2` only the first two rows apply, and all other calls raise `UsageError`.
 
     kind of call                                       what happens
-    A call outside a turn, or one that is part of an   The function runs directly.
-    authorised call, such as a `super()` call
+    A call outside a turn                              The function runs directly.
+    A part of an authorised call, such as `super()`    The function runs directly.
     A call of an async capability of the turn's agent  It becomes `ctx.call_own`. Results and exceptions keep their types.
-    Any other call (it cannot wait or be recorded)     It raises `UsageError` if it needs an approval, or if a policy rule would
-                                                       stop or count it. Otherwise the function runs directly.
+    Any other call, such as a synchronous one          It cannot wait or be recorded. So it raises `UsageError` if it needs an
+                                                       approval, or if a policy rule would stop or count it. Otherwise it runs.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ _KEY = re.compile(rf"{re.escape(METHOD_CALL)}[0-9a-f]{{16}}-\d+(~\d+)?\Z")
 
 
 class _Admitted(NamedTuple):
-    """An authorised call of a capability with an effect or approval. `entered` lists the method and `super()` methods it ran."""
+    """An authorised call of a capability that has an effect or an approval.
+
+    `entered` lists the functions that the call has entered so far: the capability's method, and any `super()` methods.
+    """
 
     turn: Any
     spec: Capability
@@ -83,9 +86,9 @@ def guarded(function: Any) -> Any:
 
 @contextmanager
 def admitted(turn: Any, spec: Capability, method: Any) -> Iterator[tuple[Capability, Any]]:
-    """Mark the call of the capability `spec` as authorised for the enclosed block, so that its method runs directly.
+    """Within the `with` block, treat the call of the capability `spec` as authorised. Its `method` then runs without a check.
 
-    Yield the `Capability` to validate the call against, and the method to run.
+    Yield a pair: the `Capability` that validates the arguments and the result, and the function to call.
     """
     token = _ADMITTED.set(_Admitted(turn, spec))
     try:
@@ -125,7 +128,8 @@ def _in_place(call: _Call | None) -> Iterator[None]:
         return
     if not call.is_admitted:
         call.check()
-    # Add the function to `entered`. Entering it again is recursion and is checked anew; a `super()` method is not in the list.
+    # Remember that this call has entered the function. Entering the same function again is recursion, which is checked as a new
+    # call. A `super()` method is a different function, so it counts as part of this call.
     outer = _ADMITTED.get()
     entered = outer.entered if outer and call.is_admitted else ()
     token = _ADMITTED.set(call.spec and _Admitted(call.turn, call.spec, (*entered, call.function)))
@@ -138,7 +142,10 @@ def _in_place(call: _Call | None) -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class _Call:
-    """A call of a guarded function within a turn. `spec` is None if the function is not a capability of the turn's agent."""
+    """A call, within a turn, of a function that has an effect or an approval.
+
+    `spec` is the function's `Capability`. It is None if the function is not a capability of the turn's agent.
+    """
 
     turn: Any
     function: Callable[..., Any]
@@ -221,7 +228,10 @@ class _Call:
 
     @property
     def _has_older_steps(self) -> bool:
-        """Whether an older AIP release began this work, and may have recorded the steps inside this method as its caller's."""
+        """Whether this method may have steps that an older AIP release recorded in an earlier attempt.
+
+        Older releases ran such a method directly. They recorded its steps as steps of the calling capability.
+        """
         takes_context = self.spec is not None and self.spec.context_parameter is not None
         return takes_context and getattr(turn_of(self.turn.context), "ran_methods_in_place", False)
 
@@ -231,8 +241,8 @@ class _Call:
 
         contexts = (value for value in (*self.args, *self.kwargs.values()) if isinstance(value, Context))
         ctx: Context = next(contexts, None) or self.turn.context
-        # Put a digest of the call into its idempotency key. A call counter is not enough: a retry of non-durable work may skip
-        # calls that already finished, so the same count could then belong to a different call.
+        # Put a digest of the call into its idempotency key. Numbering the calls would not be enough. A retry of non-durable
+        # work may skip finished calls, and the same number would then mean a different call.
         about = f"{self.name} {ENCLOSING_EFFECT.get()}".encode(errors="replace") + digest_of(
             [codec.decode(codec.encode(arguments))]
         )
@@ -245,8 +255,9 @@ class _Call:
             raise typed_values.unpack_error(bytes.fromhex(packed)) from error
 
     def check(self) -> None:
-        """Raise `UsageError` if this call must not run directly: a direct call cannot wait for approval or be counted by a
-        rule.
+        """Raise `UsageError` if this call must not run as a plain function call.
+
+        A plain function call cannot wait for an approval, and policy rules that count calls cannot count it.
         """
         if self._has_older_steps:
             return

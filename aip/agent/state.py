@@ -80,8 +80,8 @@ async def update(
     action = type(described)(apply)
     action.digest, action.shown, action.__module__ = described.digest, described.shown, __name__
     result = await turn.update(name, key, action)
-    # The checkpoint holds the function's result only until the step is recorded, so drop that result. Save the checkpoint at
-    # the end of the turn, since saving here would race with the turn's other asyncio tasks.
+    # The step is recorded by now, so the checkpoint no longer needs the function's result. Drop the result, but save the
+    # checkpoint only at the end of the turn. Saving here would race with the turn's other asyncio tasks.
     if mark in memory.updates:
         del memory.updates[mark]
         turn.keys.at_end = functools.partial(_save_again, turn)
@@ -91,7 +91,8 @@ async def update(
 async def _save(turn: Turn, memory: Memory, state: bytes | None, results: Mapping[str, Any] = {}) -> None:
     """Save the state as a checkpoint.
 
-    If the save is cancelled, the new state stays in memory, since it may already be in the journal.
+    If saving fails, the previous state is restored in memory. If saving is cancelled, the new state stays, because the
+    checkpoint may already be in the journal.
     """
     before = memory.declared
     memory.updates.update(results)
@@ -105,7 +106,10 @@ async def _save(turn: Turn, memory: Memory, state: bytes | None, results: Mappin
 
 
 async def _save_again(turn: Turn) -> None:
-    """Save the checkpoint again, to drop the `ctx.update` results that it held only until their steps were recorded."""
+    """Save the checkpoint again, without the `ctx.update` results that are no longer needed.
+
+    The checkpoint holds an update's result only until that update has been recorded as a step.
+    """
     memory, lock = _memory(turn)
     async with lock:
         with suppress(AIPError):  # This is only cleanup, which the next `ctx.update` also does.

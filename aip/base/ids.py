@@ -1,9 +1,10 @@
 """Addresses of agents, names of capabilities, and ids of messages and runs.
 
-An *address* is `type/key`. `type` names the code and, once it is placed, the pool that runs it: `greeter@3f2a9c01d2e4`, or
-`greeter@acme.3f2a9c01d2e4` in the project acme. `key` names one agent of the type. Every sender and receiver has an address:
-agents, runs (`run/r-…`), clients (`client/…`). A *capability* is `name` or `domain.name`, the same in code, YAML, cards and
-discovery.
+An *address* is `type/key`. `type` names the agent's code. After deployment, the type also names the pool of processes that runs
+the code: `greeter@3f2a9c01d2e4`, or `greeter@acme.3f2a9c01d2e4` in the project acme. `key` names one agent of the type. Every
+sender and receiver has an address: agents, runs (`run/r-…`) and clients (`client/…`).
+
+A *capability* is named `name` or `domain.name`. The same name is used in code, in YAML, in agent cards and in discovery.
 
 An agent of a run has the key `RUN.NAME.REPLICA`, where NAME is its name in the plan. An agent of a service has the key
 `RUN.NAME:KEY`, where KEY is the key that its callers use. Agents of one class that are configured differently have different
@@ -36,8 +37,9 @@ ANY = "any"  # The key in `type/any`: the address that callers use if any agent 
 LAST = "last"  # Selects the newest run on the command line.
 OWN_CODE = "aip."  # The prefix of built-in classes in the `use:` of a plan's agents.
 WELL_KNOWN = {"memory": "aip.memory:Memory"}  # Built-in agents with well-known addresses: type -> class.
-# Maps the agent settings `knowledge` and `skills` to the built-in agent class that serves the folder which the setting names
-# (`aip/agent/folders.py`). Those agents run in the same process as the built-in `memory` agents.
+# The agent settings `knowledge` and `skills` each name a folder (`aip/agent/folders.py`). This maps each setting to the
+# built-in agent class that gives access to such a folder. Agents of these classes run in the same process as the built-in
+# `memory` agents.
 SERVED_BY = {"knowledge": "aip.memory.knowledge:Knowledge", "skills": "aip.memory.skills:Skills"}
 # The name and the class of the agent that `workspace: true` adds to a plan.
 WORKSPACE, WORKSPACE_CLASS = "aip-workspace", "aip.compute.workspace.agent:Workspace"
@@ -49,9 +51,10 @@ SERVERS = ("tools", "models")  # The plan sections whose name prefixes their age
 GUARDED = "guard."
 PROJECT_PAYS = "project:"
 CALLS = "calls"  # The name of a project's sub-account that pays for its users' calls to agents.
-# The name of the label that carries a plan's `untrusted:` setting on its run and on the run's messages.
+# The name of a label on a run and on its messages. The label's value is the plan's `untrusted:` setting.
 PLAN_SETTING = "aip.untrusted"
-# The message label that identifies a plan's policy rules. The colon prevents a clash with the labels of tasks.
+# The name of a message label. Its value identifies the policy rules of the run's plan. The name has a colon so that it cannot
+# clash with a task's labels.
 PLAN_RULES = "aip:rules"
 _OF_RUN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.")
 _IN_PLAN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.([a-z][a-z0-9_.-]*)(?:\.[0-9]+|:([^.]+))\Z")
@@ -109,9 +112,9 @@ def check_address(address: str) -> str:
 def key_of(name: str) -> str:
     """Encode any name as an agent key: `ada@example.org` becomes `ada=40example.org`.
 
-    Characters other than letters, digits and `_.:+-` are escaped as UTF-8 bytes, each written as `=` and two hexadecimal
-    digits. The first character is also escaped if the key would look like that of a run's agent. Raises `UsageError` if the
-    name is empty or too long.
+    Letters, digits and `_.:+-` are kept. Any other character is encoded as UTF-8, and each byte is written as `=` and two
+    hexadecimal digits. The keys of a run's agents begin with a run id. If `name` begins that way too, its first character is
+    escaped. Raises `UsageError` if the name is empty or too long.
     """
     try:
         key = _UNSAFE.sub(
@@ -147,11 +150,12 @@ def well_known(name: str, project: str = "") -> str:
 
 
 def served_key(run: str, name: str, key: str) -> str:
-    """Return the address key `RUN.NAME:KEY` of the agent that a service's clients call by the short address `PLAN.NAME/KEY`.
+    """Return the key `RUN.NAME:KEY` for the full address of a service's agent.
 
-    Raises `UsageError` if `key` is too long.
+    Clients call that agent by the short address `PLAN.NAME/KEY`. Raises `UsageError` if `key` is too long.
     """
-    # Escape the dots in `key`, since `ctx.spawn` appends a dot and a suffix to an agent's key to name its children.
+    # Escape the dots in `key`. `ctx.spawn` names a child agent by appending a dot and a suffix to the parent's key. So a key
+    # with a plain dot would look like a child's key.
     served = f"{run}.{name}:{key.replace('.', '=2E')}"
     if not KEY.match(served):
         raise UsageError(
@@ -162,10 +166,10 @@ def served_key(run: str, name: str, key: str) -> str:
 
 
 def child_key(run: str, name: str, levels: int, mark: str) -> str:
-    """Return the address key of a sub-agent that another agent starts to delegate work (`aip/models/team.py`).
+    """Return the key for the address of a sub-agent. An agent starts sub-agents to delegate work (`aip/models/team.py`).
 
-    The sub-agent is an instance of the plan's agent `name`, and may start descendants `levels` deep. `mark` is a hexadecimal
-    string that distinguishes it from the other instances.
+    The sub-agent is an instance of the agent `name` in the plan. `levels` is the number of further levels of sub-agents that it
+    may start. `mark` is a hexadecimal string that makes the key unique.
     """
     return f"{run}.{name}:child-{levels}-{mark}"
 
@@ -177,7 +181,10 @@ def levels_below(address: str) -> int | None:
 
 
 def event_queue(name: str) -> str:
-    """Return the queue address for outside events of this name, shortened with a digest if long. Raises `UsageError`."""
+    """Return the address of the queue for outside events called `name`.
+
+    A long name is shortened and gets a digest as its suffix. Raises `UsageError` if the name is invalid.
+    """
     if (
         not isinstance(name, str)
         or not 0 < len(name) <= EVENT_CHARS_MAX
@@ -211,9 +218,12 @@ def is_well_known(address: str) -> bool:
 def memory_address(agent: str, name: str | None = None) -> str:
     """Return the address of the memory `name` in the project of `agent`.
 
-    Without `name`, return the agent's own memory, which has the agent's key: `guestbook/ada` has `memory/ada`. An agent of a
-    run has a different key in each run, so its memory uses the agent's name in the plan instead. An agent that clients call as
-    `PLAN.NAME/KEY` uses KEY. Delegated sub-agents share the memory of the plan's agent that they are instances of.
+    Without `name`, return the address of the agent's own memory. That memory normally has the same key as the agent:
+    `guestbook/ada` uses `memory/ada`. There are three special cases.
+
+    An agent of a run has a different key in each run, so its memory is named after the agent's name in the plan. A service's
+    agent with the short address `PLAN.NAME/KEY` uses `memory/KEY`. A sub-agent is an instance of one of the plan's agents, and
+    shares that agent's memory.
     """
     if name is None:
         match = _IN_PLAN.match(agent)
@@ -235,8 +245,8 @@ def person_name(person: str) -> str:
 def owner_of_memory(address: str) -> str:
     """Return the normalised name of the person who owns the memory agent at `address`, or "" if no person owns it.
 
-    A memory belongs to a person if its name is a person's id: `user:ada`, or an e-mail address. For the memory of a
-    conversation the result is "", because the guard checks access to those separately (`aip/runtime/guard/conversations.py`).
+    A memory belongs to a person if it is named after the person's id, such as `user:ada` or an e-mail address. A conversation's
+    memory gives "", because the guard has a separate access check for conversations (`aip/runtime/guard/conversations.py`).
     """
     if not is_well_known(address) or _OF_CONVERSATION.search(address):
         return ""
@@ -265,9 +275,10 @@ def plain_type(address: str) -> str:
 
 
 def is_guarded(address: str) -> bool:
-    """Return whether the address stands for an outside program: one run under `aip guard`, or a client of the model proxy.
+    """Return whether the address stands for an outside program.
 
-    Unlike the addresses of deployed agents, such an address has no `@DIGEST`.
+    Such a program was started with `aip guard`, or is a client of the model proxy. Its address has no `@DIGEST`, unlike the
+    address of a deployed agent.
     """
     return address.startswith(GUARDED) and "@" not in address
 
@@ -335,7 +346,11 @@ def is_standing(address: str) -> bool:
 
 
 def record_name(address: str) -> str:
-    """Return the name under which an agent's reputation is stored: its type if it is in a run or `type/any`, else its address."""
+    """Return the name under which an agent's reputation is stored.
+
+    The name is normally the agent's address. For an agent of a run, and for the address `type/any`, the name is the agent's
+    type.
+    """
     return address if is_standing(address) and not address.endswith(f"/{ANY}") else type_of(address)
 
 

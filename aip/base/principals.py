@@ -3,8 +3,8 @@
     id                            kind      issuer     used for
     user:ada                      person               users of API keys, certificates, or the first configured token issuer
     user:customers/7              person    customers  users of an additional token issuer, here `customers`
-    user:/q83v/Ej+R               person               a first-issuer user with a name that has a slash or is already taken
-    user:app/shop/7               person    app/shop   a user named by an application
+    user:/q83v/Ej+R               person               users of the first token issuer, if their name has a slash or is taken
+    user:app/shop/7               person    app/shop   users whose id an application supplies, here `shop`
     user:did:wba:example.com      agent                an outside agent, authenticated by its decentralized identifier (DID)
     user:webhook/desk.orders      trigger   webhook    a webhook; a cron trigger has the issuer `cron`
 
@@ -24,7 +24,8 @@ Kind = Literal["person", "trigger", "agent", ""]
 TRIGGERS = ("webhook", "cron")
 APP = "app"
 RESERVED = (*TRIGGERS, APP)  # These names cannot be used for an issuer.
-# The principal attribute that holds the id as the caller's credential spells it, if the stored id differs in letter case.
+# The name of a principal attribute. It holds the person's id exactly as the caller's credential spells it. The attribute is set
+# only if the stored id has a different letter case.
 AS_SENT = "aip.id_as_sent"
 ISSUER_CHARS_MAX = 40
 ISSUER = rf"[a-z0-9.-]{{0,{ISSUER_CHARS_MAX}}}"
@@ -54,7 +55,11 @@ def subject_of(id: str) -> str:
 
 
 def person_of_issuer(issuer: str, subject: str) -> str:
-    """Return the principal id of an issuer's subject. A slash in the subject is never mistaken for the end of an issuer name."""
+    """Return the principal id of the user `subject` of the token issuer `issuer`, which may be "".
+
+    In an id, a slash ends the issuer's name. So a subject with a slash gets a leading slash if `issuer` is empty: `a/b` gives
+    `user:/a/b`.
+    """
     return f"user:{issuer}/{subject}" if issuer or "/" in subject else f"user:{subject}"
 
 
@@ -88,9 +93,10 @@ def spelled_in(ids: Collection[str], id: str) -> str:
 
 
 def unlisted_spelling(ids: Sequence[str]) -> str:
-    """Given spellings `ids` of one e-mail address, return another spelling that differs from them all in letter case.
+    """Return a new upper/lower-case spelling of an e-mail address. `ids` lists the known spellings of that address.
 
-    Evaluating a policy for it shows how the policy treats a person whom it does not name.
+    A policy does not mention the new spelling. So evaluating the policy for that spelling shows how the policy treats people
+    whom it does not name.
     """
     before, _, address = ids[-1].rpartition("/" if "/" in ids[-1] else ":")
     swapped = address.translate(_SWAPPED)
@@ -100,16 +106,21 @@ def unlisted_spelling(ids: Sequence[str]) -> str:
 
 
 def address_parts(texts: Iterable[str]) -> tuple[str, ...]:
-    """Return the words in `texts`, the strings of a policy, that contain `@` or begin with `user:`, shortest first."""
+    """Return the words of a policy that look like people's ids, shortest first.
+
+    `texts` holds the policy's strings. A word looks like an id if it contains `@` or begins with `user:`.
+    """
     words = {word.rstrip(".") for text in texts for word in _WORD.findall(text.replace("\\", ""))}
     parts = (word for word in words if "@" in word or word.startswith("user:"))
     return tuple(sorted(parts, key=lambda part: (len(part), part)))
 
 
 def spellings_by(parts: Iterable[str], id: str) -> list[str]:
-    """Return `id` and its case variants. Each of `parts` that occurs in an e-mail `id`, ignoring case, gives one variant.
+    """Return the e-mail `id`, followed by its variants in the letter case of `parts`.
 
-    A variant is the previous one with that part's letter case copied in, so the last one matches as many `parts` as possible.
+    For example, the parts `Ada@` and `@Example.org` turn `ada@example.org` into `Ada@example.org` and then `Ada@Example.org`.
+    Each variant builds on the previous one, so the last variant matches as many parts as possible. A part is skipped if it does
+    not occur in `id` in any letter case.
     """
     spellings = [id]
     lower = id.translate(_LOWER)

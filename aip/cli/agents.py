@@ -321,8 +321,8 @@ def type_of(platform: PlatformAPI, address: str) -> Mapping[str, Any]:
         kind = resolve(address, types).partition("/")[0]
     except NotFound:
         return {}
-    # `kind` may be missing from `types`, since the built-in memory agent is deployed only at its first message. An older
-    # gateway returns entries without `schemas`.
+    # The agent's type may be missing from `types`: the built-in memory agent is deployed only when it gets its first message.
+    # Also, an entry has no `schemas` if it comes from an older gateway.
     for entry in types:
         if entry["type"] == kind:
             schemas = entry.get("schemas") or {name: {} for name in entry["capabilities"]}
@@ -331,10 +331,10 @@ def type_of(platform: PlatformAPI, address: str) -> Mapping[str, Any]:
 
 
 def split_target(target: str, capability: str | None) -> tuple[str, str]:
-    """Split `agents:Greeter.web.search` or `greeter/ada.greet` into target and capability, at the first dot after `:` or `/`.
+    """Return `(target, capability)`. If `capability` is not given, take it from the end of `target`.
 
-    Dots before that split belong to the module, and dots after it belong to the capability. If an agent's key contains dots,
-    the capability must be given as a separate argument.
+    `target` is then split at the first dot after its `:` or `/`. For example, `agents:Greeter.web.search` gives
+    `agents:Greeter` and `web.search`. So if an agent's key contains a dot, the capability must be given as a separate argument.
     """
     if capability:
         return target, capability
@@ -476,7 +476,10 @@ def upgrade(
 
 
 def _new_code(target: str, source: str | None) -> tuple[Path | str, str]:
-    """Return `(folder or URL of the new code, entry)`. The entry is `target` if that has the form `module:Class`, else ""."""
+    """Return the location of the new code (a folder or URL), and the class to upgrade.
+
+    The class is `target` if `target` has the form `module:Class`. Otherwise the class is "".
+    """
     entry = target if ":" in target else ""
     if source is not None:
         from ..client.deployment.releases import url_of

@@ -181,7 +181,8 @@ def _account(project: str) -> str:
     from ..governance.projects import ProjectStore
 
     if project.startswith(SLOTS):
-        # A name with this prefix is already an account: it collects the fees that runs pay for one kind of node.
+        # This is already the name of an account, not of a project. Such an account collects the fees that runs pay for using
+        # one kind of node.
         return project
     return account_of(ProjectStore(current_session().home).page().project(project).name)
 

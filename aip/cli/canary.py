@@ -19,9 +19,11 @@ CODES = {"all": ExitCode.OK, "back": ExitCode.FAILED, "stays": ExitCode.DENIED_O
 
 
 def follow(session: Session, platform: Platform, rows: Sequence[dict[str, Any]]) -> ExitCode:
-    """Print the progress of an upgrade's canaries, and store each canary's outcome in its row, under the key `trial`.
+    """Print the progress of an upgrade's canary versions until each one has an outcome.
 
-    Return exit code 1 if a version was rolled back, otherwise 4 if a version remains a canary, otherwise 0.
+    Each dict in `rows` describes one upgraded version. A canary's outcome is stored in its dict, under the key `trial`.
+
+    Return exit code 1 if any version was rolled back. Otherwise return 4 if any version is still a canary, and 0 if none is.
     """
     watched = [row for row in rows if platform.trial(row["to"])["state"] == "watched"]
     try:
@@ -45,7 +47,8 @@ def _follow(session: Session, platform: Platform, row: dict[str, Any]) -> None:
             session.say(f"{text.clock_time(now)} {row['agent']}: canary until {until}{_counted(trial)}")
         time.sleep(POLL_EVERY_S)
         last, trial = trial, platform.trial(row["to"])
-    # Fill missing values from the previous poll: after a restart, the platform reports only the outcome and not the counts.
+    # After a restart, the platform still reports the canary's outcome, but no longer its statistics. So take any missing values
+    # from the previous poll.
     row["trial"] = {
         **last,
         **{key: value for key, value in trial.items() if value is not None},

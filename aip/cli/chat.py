@@ -313,9 +313,10 @@ class Talk:
             raise error
 
     def _show(self, turn: str, view: TurnView, after: str, told: Collection[str]) -> Json:
-        """Print the turn's events that follow the event `after`, and return the last event printed.
+        """Print the turn's events, starting after the event whose cursor is `after`. Return the last event printed.
 
-        Stop at the `end` event or, on a terminal, at an `interrupt` event with a request whose id is not in `told`.
+        Stop at the `end` event. On a terminal, also stop at an `interrupt` event that brings a new question or approval
+        request. `told` holds the ids of the requests that the user has already seen.
         """
         stream = self._api.events(self._conversation, turn, after=after, wait=self._is_attended)
         with closing(stream) as events:
@@ -337,7 +338,11 @@ class Talk:
             view.note("  stopped")
 
     def _error_of(self, end: Json) -> AIPError | None:
-        """Return the error of a turn that failed, or that needs input while no user can be prompted. None means success."""
+        """Return the error to report for a turn whose last event is `end`, or None if the turn succeeded.
+
+        A turn that is still waiting also gives an error. For example, it may need input while there is no terminal to prompt
+        on.
+        """
         from ..client.chat import error_of
 
         if end["state"] == "done":
@@ -390,8 +395,8 @@ class Talk:
             InvalidPayload,
             Denied,
         ) as error:  # Do not raise: a question or approval that is still pending is prompted for again.
-            # If the request asked the user to log in somewhere, the login itself has already answered it, so the error is
-            # expected.
+            # The agent may have asked the user to log in somewhere. The login itself answers such a request, so a second answer
+            # is expected to fail. Do not report that error.
             if LOGIN_FIELD not in (interrupt["schema"] or {}):
                 report_error(self._session, error)
         return True

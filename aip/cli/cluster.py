@@ -170,10 +170,11 @@ def render(session: Session, file: Path | None, kind: str, to: Path | None, **op
     help="For Kubernetes: a definition from your cluster (kubectl get crd … -o yaml); repeatable.",
 )
 def check(session: Session, file: Path, definitions: tuple[Path, ...]) -> None:
-    """Check a file against the schema of its launcher.
+    """Check a cluster file against the schema of the tool that launches it: `ray up` or KubeRay.
 
-    For `ray up`, the schema comes from the installed Ray. For KubeRay, the check uses your cluster's resource definitions and
-    the operator's rules. If the operator enables feature gates that are off by default, also pass its Deployment with --crd.
+    For `ray up`, the schema comes from the installed Ray. For KubeRay, the check uses your cluster's custom resource
+    definitions and the rules of the KubeRay operator. Your KubeRay operator may enable feature gates that are off by default.
+    In that case, also pass the operator's Deployment with --crd.
     """
     _check(_text(file), str(file), [_text(crd) for crd in definitions])
     show_value(

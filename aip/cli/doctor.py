@@ -68,8 +68,8 @@ RAY_VERSION = "2.61"  # Pinned, because ray_head.py depends on this version's se
 # Warn if importing Ray takes longer. It takes about 0.4 s on a machine from 2020, and each actor does it.
 RAY_IMPORT_WARN_S = 1.2
 RAY_IMPORT_TIMEOUT_S = 60.0
-# Modules that slow down importing Ray if they are installed. Ray imports jsonschema, which imports this module, which spends 1
-# s of CPU compiling a grammar.
+# Modules that slow down `import ray` if they are installed. Ray imports jsonschema, and jsonschema imports `rfc3987_syntax`.
+# That import spends a second of CPU time compiling a grammar.
 SLOW_IMPORTS = ("rfc3987_syntax",)
 # An idle Ray takes 0.3 GiB, and each cell 50 MB. With less memory than this, Ray's memory monitor kills workers early.
 MEMORY_BYTES_MIN = 2 * 2**30
@@ -498,7 +498,10 @@ def _opa(facts: Facts) -> Finding:
 
 
 def _headquarters(facts: Facts) -> Finding:
-    """If this platform is an edge site, check that it can reach its central platform. Otherwise its effects eventually stop."""
+    """If this platform is an edge site, check that it can reach its central platform.
+
+    An edge site stops performing effects after it has been disconnected for too long.
+    """
     site = facts.headquarters
     if site is None:
         return Finding("headquarters", Status.OK, "this platform is not an edge site")
@@ -700,7 +703,11 @@ def _settings_of(home: Home) -> tuple[str, str]:
 
 
 def _platform(home: Home) -> tuple[PlatformRecord | None, str, int]:
-    """Return the running platform's `PlatformRecord` or None, its `Facts.record_state`, and the number of non-AIP raylets."""
+    """Return `(record, state, raylets)` for the data directory `home`.
+
+    `record` describes the running platform, and is None if no platform runs. `state` is the value for `Facts.record_state`.
+    `raylets` counts the Ray node processes on this machine that do not belong to this platform.
+    """
     record, state, ours = None, "absent", set[int]()
     try:
         record = read_record(home)

@@ -163,9 +163,10 @@ def check(session: Session, path: Path | None) -> None:
     """,
 )
 def list_in_doubt(session: Session) -> None:
-    """List effects that started and whose outcome is unknown. Check them in the system that they act on.
+    """List the effects that have started but have no known outcome. Check each one in the outside system that it acts on.
 
-    Without a running platform this reads the audit log, and shows no IDs. `aip approve` lists them too, with their arguments.
+    If no platform is running, this command reads the audit log and shows no IDs. `aip approve` also lists these effects, and
+    shows their arguments.
     """
     from ..governance.audit.lookup import open_effects
     from ..governance.audit.segments import log_path
@@ -259,7 +260,10 @@ def configured_connectors(session: Session) -> Collection[str]:
 
 
 class InForce(NamedTuple):
-    """The active connectors, and the platform whose effect gateway returned them (None if they came from the file)."""
+    """The connectors that are in use, and their source.
+
+    `platform` is set if the connectors came from its effect gateway. It is None if they were read from effects.yaml.
+    """
 
     connectors: Mapping[str, Json]
     platform: Platform | None
@@ -282,7 +286,10 @@ def connectors_in_force(session: Session) -> Iterator[InForce]:
 
 
 def _kept(found: InForce) -> Mapping[str, Json]:
-    """Return the number of queued effects for each connector, and the reason if its receiver is unreachable."""
+    """Map each connector's name to `{"kept": number of queued effects, "away": reason}`.
+
+    The reason says why the connector's outside system is unreachable. It is "" if there is no such problem.
+    """
     if found.platform is None or not any(config.get("keep") for config in found.connectors.values()):
         return {}
     try:

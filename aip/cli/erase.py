@@ -46,9 +46,12 @@ def erase(
 ) -> None:
     """Erase a person's data in all projects, and list what remains.
 
-    This removes their conversations, messages, transcripts, memories, log lines and ended runs, and destroys their key for the
-    audit log. It cannot be undone, and is safe to repeat. It exits with 4 if some of their data is kept, such as an unfinished
-    run, or if someone else's record names them, such as a webhook event. Starts the platform if none is running.
+    This removes the person's conversations, messages, transcripts, memories, log lines and ended runs. It also destroys the key
+    that encrypts their values in the audit log. Erasing cannot be undone, and is safe to repeat. The command starts the
+    platform if none is running.
+
+    The exit code is 4 if some of the person's data remains, such as an unfinished run. It is also 4 if someone else's record,
+    such as a webhook event, names the person.
     """
     from ..client.erasure import NOT_REACHED, Erasure
     from ..client.namesakes import refusal

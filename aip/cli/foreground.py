@@ -134,7 +134,10 @@ def _only_foreground(home: Home) -> Iterator[None]:
 
 
 def _start(home: Home, options: LaunchOptions, say: Callable[[str], None]) -> Platform:
-    """Start a platform that never stops when idle. Adopt the running platform instead if it responds and has no idle timeout."""
+    """Start a platform that has no idle timeout, and return it.
+
+    A platform may already be running. If it responds and has no idle timeout, return it instead. Otherwise restart it.
+    """
     if (running := find(home)) is not None:
         launcher.refuse_embedded(running)
         with closing(Platform(home, running)) as platform:
@@ -142,7 +145,8 @@ def _start(home: Home, options: LaunchOptions, say: Callable[[str], None]) -> Pl
         if can_stay:
             refuse_unmet(running, options, has_other_idle_stop=False)
             say("adopting the running platform")
-        else:  # The platform hangs, or has an idle timeout since a command like `aip submit` started it.
+        else:
+            # The platform hangs, or it has an idle timeout. Commands like `aip submit` start platforms with such a timeout.
             say("restarting the running platform, which would stop when idle or does not answer")
             launcher.stop(home, on_progress=say, drain_s=DRAIN_S)
             running = None
@@ -258,7 +262,8 @@ class _HealthMonitor:
         if running is None or running.platform_id != self._platform.record.platform_id:
             return "Ray's head has ended"
         now = time.monotonic()
-        # Cap the time counted since the last check, since the whole machine may have been paused.
+        # The whole machine may have been paused since the last check, and that pause must not count as a hang of the platform.
+        # So count at most `GAP_S_MAX` seconds per check.
         gap_s, self._looked_at = min(now - self._looked_at, GAP_S_MAX), now
         stopped = [name for process, name in self._vital if _is_stopped(process)]
         self._stopped_s = self._stopped_s + gap_s if stopped else 0.0

@@ -13,10 +13,11 @@ from typing import Protocol
 
 from ...errors import BudgetExceeded
 
-# A million dollars, more than any budget. Trying to reserve this amount shows whether a money limit applies.
+# A million dollars, which is more than any budget. So reserving this amount fails exactly if spending is limited in money.
 UNPRICED_USD_MICRO = 10**12
 _MICRO = "_micro"
-# A periodic limit is named by its path in the plan, such as `per_person.per_day.usd_micro`. Units never contain a dot.
+# The name of a daily or monthly limit is its dotted path in the plan, such as `per_person.per_day.usd_micro`. The last part is
+# the unit, since a unit's name never contains a dot.
 PER_DAY, PER_MONTH, PER_PERSON = "per_day", "per_month", "per_person"
 OF_TRIGGER = "triggers."  # The prefix of a trigger's limits, as in `triggers.invoices.per_day.tokens`.
 
@@ -81,9 +82,11 @@ Reserve = Callable[..., AbstractAsyncContextManager[HeldBudget]]
 async def money_limit(reserve: Reserve) -> str:
     """Return a message that describes the money limit on the current turn, or "" if there is no such limit.
 
-    Callers use this to refuse work without a known price before it costs anything.
+    Some work has no known price, so its cost cannot be checked against a money limit. Callers use this function to refuse such
+    work before it starts.
 
-    The limit is detected by calling `reserve` for more money than any budget has, and releasing the money at once.
+    To detect a limit, this function calls `reserve` for more money than any budget has. If that succeeds, there is no limit,
+    and the reservation is released at once.
     """
     try:
         async with reserve(usd_micro=UNPRICED_USD_MICRO) as held:

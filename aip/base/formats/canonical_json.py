@@ -1,14 +1,14 @@
 """Canonical JSON (RFC 8785, JCS): one spelling for each value, so that hashes and signatures over it are well defined.
 
+    type      canonical form
     objects   members sorted by the UTF-16 code units of their names, no spaces
     strings   escaped only where JSON demands it; UTF-8
     numbers   as ECMAScript prints an IEEE 754 double: the shortest digits that read back as the same number
-
     bytes     as base64 in a string, with the unused bits of its last letter zero (RFC 4648 section 3.5)
 
-`canonical` raises `NotCanonical` for values without a canonical form, and never rounds: NaN and infinities, integers that a
-double cannot hold exactly, half a surrogate pair, names that are not strings, values deeper than `DEPTH_MAX`. `make_canonical`
-replaces such values by strings, for callers that must record something in any case.
+Some values have no canonical form: NaN, infinities, integers too large for a double, unpaired surrogates, non-string keys, and
+nesting deeper than `DEPTH_MAX`. `canonical` raises `NotCanonical` for such values, and never rounds. `make_canonical` replaces
+them with strings, for callers that must always record something.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ def _encoded(text: str) -> bytes:
 
 
 def make_canonical(value: Any, depth: int = 0) -> Any:
-    """Return the value with each part that has no canonical form replaced by a string."""
+    """Return a copy of `value` that can be written as canonical JSON. Unsupported parts, such as NaN, become strings."""
     if isinstance(value, bool) or value is None:
         return value
     if isinstance(value, str):

@@ -1,17 +1,19 @@
 """Validates values against JSON Schemas, and checks whether two schemas are compatible.
 
+    entry point                             purpose
     violations(value, schema)               checks against a plan's or an agent's schema, and yields paths and messages
     UntrustedSchema(schema).problems(value) does the same, within limits, for schemas of outside servers and callers
 
 Source: json-schema.org. Drafts 4, 6, 7, 2019-09 and 2020-12 are supported. `$schema` selects the draft, by default 2020-12.
 `format` and the `unevaluated…` keywords are never evaluated, and references must point into the same document.
 
-Plans are checked before they run, so `violations` accepts partly known values: `UNKNOWN` stands for the result of an
-expression, and fits every schema. It therefore reports only violations that hold for any value of the unknown parts: `not`,
-`if`, `contains` and a `oneOf` that matches twice are not evaluated, and an unresolvable reference constrains nothing.
+Plans are checked before they run, when the results of their expressions are not known yet. So a value passed to `violations`
+may contain the placeholder `UNKNOWN`, which fits every schema. `violations` reports a violation only if it holds whatever the
+unknown parts turn out to be. It therefore ignores `not`, `if`, `contains` and unresolvable references. It also accepts a value
+that matches several alternatives of a `oneOf`.
 
-An untrusted schema is in effect a small program. Its author may also control the values that it checks, and a slow check blocks
-other work. So limits apply both when the schema is read and when it is used:
+An untrusted schema is in effect a small program. Its author may also control the values to be checked, and a slow check blocks
+other work. So limits apply both to reading such a schema and to using it:
 
 - References out of the document are refused: following one would fetch whatever address it names.
 - A check fails after `STEPS_MAX` steps of about a microsecond each. With references, a schema of a few hundred bytes could

@@ -1,6 +1,7 @@
 """Parses the JSON strings that models and chat clients send where a list or an object is expected.
 
-Schemas may come from untrusted code, so each traversal follows the value, whose size is limited, and never the schema alone.
+A schema may come from untrusted code, and may be recursive. So this module descends into a schema only as far as the value
+goes. The value's size is limited.
 """
 
 from __future__ import annotations
@@ -43,8 +44,8 @@ def _read(value: Any, schema: Any, root: Schema, levels: int, scalars: bool) -> 
         if not scalars and not isinstance(meant, list | dict):
             return value
         value = meant
-    # Pass on every schema alternative that accepts the value's type, not just the first. A string nested in the value is then
-    # parsed as JSON only if no alternative allows a string at that position.
+    # Several alternatives of the schema may accept the value's type. Use all of them for the nested values, not just the first.
+    # That way a nested string is parsed as JSON only if no alternative allows a string in its position.
     taking = [option for option in options if takes_type(option, value)]
     if isinstance(value, list):
         return [

@@ -22,7 +22,8 @@ from functools import lru_cache
 
 # MCP clients prefix a tool's name with the server's, and allow 60 or 64 characters in total.
 PUBLISHED_CHARS_MAX = 48
-# The size of the caches of normalised names. Checking a message against kill orders or permissions needs such a name.
+# The number of normalised names that each cache holds. Names are cached because checking a message against kill orders or
+# permissions normalises its capability's name.
 CACHED_MAX = 8_192
 _RESERVED = "aip."
 _DIGEST_CHARS = 6
@@ -34,7 +35,8 @@ _SEPARATORS = re.compile(r"[^\w.]+")
 def normal_name(name: str) -> str:
     """Return the name in snake case. Dots are kept, since they separate domains."""
     words = _SEPARATORS.sub("_", _HUMP.sub("_", name).lower()).strip("_.")
-    # Capabilities that begin with `aip.` are always allowed, so a name such as `AIP.start` must not normalise to that prefix.
+    # The guard always allows capabilities whose name begins with `aip.`. So leave a name like `AIP.start` unchanged: as
+    # `aip.start` it would always be allowed.
     return name if not words or words.startswith(_RESERVED) else words
 
 

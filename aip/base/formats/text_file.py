@@ -97,9 +97,10 @@ def stray(line: str) -> Stray | None:
 
 
 def stray_in(lines: Sequence[str], number: int) -> Stray | None:
-    """Return the first character that only looks valid, such as a curly quote, in line `number` (from 1) of `lines`.
+    """Return the first look-alike character, such as a curly quote, in line `number` of `lines`. Lines count from 1.
 
-    Return None if `number` is out of range. That can happen because a YAML parser counts more characters as line ends.
+    Return None if `number` is out of range. A YAML parser can report such a number, because it also breaks lines at characters
+    other than the newline.
     """
     return stray(lines[number - 1]) if 0 < number <= len(lines) else None
 

@@ -1,8 +1,10 @@
 """Keeps renamed modules importable under their former names, which older programs and stored data use.
 
-`import actors.cell` returns the module `aip.actors.cell` itself, never a second copy of its classes. A program's own
-`actors.py` takes precedence. A wheel also installs this folder as the package `actors`, for programs that import it before
-`aip`.
+For example, `import actors.cell` returns the module `aip.actors.cell` itself, so its classes are never duplicated. If a program
+has its own `actors.py`, that file takes precedence.
+
+A program may import `actors` before it imports `aip`. To support that, the wheel also installs this folder as the top-level
+package `actors`.
 """
 
 from __future__ import annotations
@@ -346,7 +348,10 @@ class _AliasLoader:
         sys.modules[module.__name__] = importlib.import_module(current(module.__name__))
 
     def get_code(self, name: str) -> CodeType:
-        """Return the code that `python -m` runs. Users' existing `ray up` files run modules by their former names."""
+        """Return the code that `python -m` runs for the former module name `name`.
+
+        This is needed because users' existing `ray up` configuration files still start modules by their former names.
+        """
         return compile(
             f"import runpy; runpy.run_module({current(name)!r}, None, '__main__', True)", name, "exec"
         )
@@ -417,7 +422,8 @@ class FormerNames:
         if current(name) == name:
             return None
         parent = name.rpartition(".")[0]
-        # A former name under `aip.` always resolves to the renamed module: a file of that name is only a type checker stub.
+        # A former name that begins with `aip.` always resolves to the renamed module. A file with the former name may still
+        # exist, but it is only a stub for type checkers.
         if name.startswith("aip."):
             ours = True
         elif parent in MODULES:

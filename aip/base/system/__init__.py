@@ -1,16 +1,16 @@
 """Hides the differences between Linux and macOS. Other modules use these functions instead of system-specific calls.
 
     operation           Linux                               macOS
-    sync one file       fsync, fdatasync                    F_FULLFSYNC: fsync leaves the data in the drive's cache
+    sync one file       fsync, fdatasync                    F_FULLFSYNC, since fsync leaves the data in the drive's cache
     sync many files     syncfs (`shared_sync.py`)           one sync per file
     allocate space      fallocate                           writes zeros; cannot reserve space for later appends
-    inspect processes   /proc, which needs no import        psutil
-    usable processors   those of the affinity mask          all
+    inspect processes   /proc (avoids importing psutil)     psutil
+    usable processors   those in the CPU affinity mask      all processors
     socket path limit   107 bytes                           103 bytes
     fork without exec   used for workers and code imports   not used: Apple's frameworks may crash in the child
 
-Features that need Linux's kernel call `require_linux`: sandboxes, replicas, attestation, and keys in shared memory.
-`tests/base/test_system.py` lists their modules. No Mac has run this code; `tests/ray/as_macos` imitates one on Linux.
+Some features need the Linux kernel: sandboxes, replicas, attestation, and keys in shared memory. They call `require_linux`, and
+`tests/base/test_system.py` lists their modules. This code has never run on a Mac; `tests/ray/as_macos` imitates macOS on Linux.
 
 Sources: fsync(2), fcntl(2), setrlimit(2), clock_gettime(3) and unix(4) of macOS; proc(5) and unix(7) of Linux; psutil 7.2.
 """

@@ -68,7 +68,11 @@ def _call_with_taps(logger: logging.Logger, record: logging.LogRecord) -> None:
 
 @contextmanager
 def without_log_files() -> Iterator[None]:
-    """Redirect log files outside the temporary folder to the null device, so that imports work without write access."""
+    """Within the `with` block, make `logging` file handlers write to the null device.
+
+    Log files in the temporary folder are exempt. Some modules open a log file when they are imported. This redirection lets
+    such imports succeed without write access.
+    """
     open_file = logging.FileHandler._open
 
     def open_allowed(self: logging.FileHandler) -> TextIOWrapper:

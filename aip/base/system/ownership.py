@@ -46,7 +46,10 @@ OWNER: ContextVar[Owner | None] = ContextVar("aip_owner", default=None)
 
 
 def owned(resource: T, release: Callable[[T], None]) -> T:
-    """Release the resource when the current actor ends. `release` must be idempotent. On Ray this does nothing."""
+    """Return `resource`, and have `release(resource)` called when the current actor ends.
+
+    `release` must be idempotent. An actor on Ray has its own process, so nothing is registered for it.
+    """
     if (owner := OWNER.get()) is not None:
         owner.add(resource, release)
     return resource

@@ -64,8 +64,12 @@ def private_file(
 
 @lru_cache(FOLDERS_MAX)
 def _remove_old_drafts(folder: Path) -> None:
-    """Remove old temporary files of killed writers. Each process does this once per folder, since listing one can be slow."""
-    # Cleanup must not fail a write, and this user may lack access to the folder or a draft.
+    """Remove the old temporary files that killed processes have left in `folder`.
+
+    Each process does this only once per folder, since listing a folder can be slow.
+    """
+    # This user may lack access to the folder or to a temporary file. Ignore such errors, since cleanup must not make a write
+    # fail.
     with suppress(OSError):
         for path in folder.iterdir():
             if is_draft(path) and time.time() - path.stat().st_mtime > DRAFT_AGE_MAX_S:
@@ -159,7 +163,8 @@ def sync_folder(folder: Path) -> None:
 def is_own(folder: Path) -> bool:
     """Return whether only this user can access a folder; False for a symlink.
 
-    This matters in shared memory, where any user can create a folder.
+    Use this check for folders in shared memory. Any user can create a folder there, so an existing folder may be someone
+    else's.
     """
     status = folder.lstat()
     return status.st_uid == os.geteuid() and not status.st_mode & 0o077

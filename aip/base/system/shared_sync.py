@@ -1,8 +1,10 @@
-"""Makes many small files durable with one sync of their file system, where that is as safe as an fsync of each.
+"""Makes many small files durable with one sync of their whole file system, instead of one fsync per file.
 
-An fsync waits for the disk each time. syncfs(2) gives the same guarantee for all files at once, but it also waits for what
-other programs have written, so a few files are still synced one by one. It is used only where it reaches the disk and reports
-a failed write: on ext4, XFS and Btrfs, from Linux 5.17 on ("vfs: make sync_filesystem return errors from ->sync_fs").
+Each fsync waits for the disk. syncfs(2) gives the same guarantee for all files at once. But syncfs also waits for the writes of
+other programs, so a small number of files is still synced one by one.
+
+syncfs is safe only if it really flushes to disk and reports failed writes. So it is used only on ext4, XFS and Btrfs, from
+Linux 5.17 on (kernel commit "vfs: make sync_filesystem return errors from ->sync_fs").
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
 """`aip audit`: reads, verifies, exports and trims the audit log.
 
+module       contents
 query        aip audit tail, query, trace
 verify       aip audit verify, key, witness, root
 export       aip audit export, verify-export, prove, receipt, report

@@ -128,13 +128,14 @@ def log_of(session: Session, path: Path | None) -> Path:
 class LogReader:
     """Reads an audit log while it is being written. `new()` yields the complete entries that it has not yielded yet.
 
-    The active segment is closed from time to time and then compressed. The reader recognizes its current segment by the first
-    line, and reads that segment to its end before it moves on.
+    The log consists of segment files. From time to time the active segment is closed, and later it is compressed. So the reader
+    recognizes a segment by that segment's first line. It finishes each segment before it opens the next one.
     """
 
     def __init__(self, path: Path, first: int = 0) -> None:
         self._path = path
-        # The index of the audit entry at which reading starts. It advances to the first entry of each new log segment.
+        # The index of the audit entry at which reading starts. When the reader moves to another segment file, this becomes the
+        # index of that file's first entry.
         self._first = first
         self._first_line = b""
         self._inode = 0  # The inode of the log segment being read; 0 if that segment is closed to writes.

@@ -118,9 +118,12 @@ def tail(
     "--messages", is_flag=True, help="Print single messages of the `flush` entries, as long as they are kept."
 )
 def query(session: Session, path: Path | None, limit: int, messages: bool, **options: Any) -> None:
-    """Print the entries that match, oldest first by the time that their producer recorded.
+    """Print the matching entries, oldest first.
 
-    Personal values are shown if their keys are in AIP_HOME/keys/persons, and as erased if their key was destroyed.
+    Entries are sorted by their timestamps, which come from the processes that produced them.
+
+    A personal value is decrypted if the person's key is in AIP_HOME/keys/persons. If that key was destroyed, the value is shown
+    as erased.
     """
     log, selection = log_of(session, path), selection_of(options)
     if messages:

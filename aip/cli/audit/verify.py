@@ -76,7 +76,10 @@ def verify(session: Session, path: Path | None, keys: tuple[str, ...], checkpoin
 
 
 def verify_log(log: Path, trusted: list[Verifier], checkpoints: tuple[Path, ...] = ()) -> Report:
-    """Verify a log against the given checkpoints. With trusted keys, also verify the signature of its own checkpoint."""
+    """Verify a log, and check it against the checkpoint files in `checkpoints`.
+
+    The log also stores a checkpoint of its own. If `trusted` has keys, that checkpoint must be signed with one of them.
+    """
     from ...governance.audit import verify as verify_entries
     from ...governance.audit.merkle_tree import Unverified
     from ...governance.audit.segments import checkpoint_path
@@ -225,9 +228,9 @@ def witness(session: Session, path: Path | None, memory: Path, keys: tuple[str, 
 def root(session: Session, paths: tuple[Path, ...], memory: Path, keys: tuple[str, ...]) -> None:
     """Combine the checkpoints of several platforms' logs under one signed root.
 
-    You then need to keep only one signature elsewhere, and one key verifies entries of all these logs. A log that does not
-    continue its previous checkpoint is refused with exit code 8; the logs listed before it are still added. Without --trust the
-    key beside a log is accepted the first time, and no other key later.
+    You then need to keep only one signature elsewhere, and one key verifies entries of all these logs. Each log must extend the
+    checkpoint that was last added for it. Otherwise the command stops with exit code 8, but the logs listed earlier are still
+    added. Without --trust, the first run trusts the public key stored next to each log, and later runs accept only that key.
     """
     from ...governance.audit.merkle_tree import Unverified
     from ...governance.audit.root_log import RootFolder

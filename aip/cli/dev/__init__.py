@@ -1,5 +1,6 @@
 """`aip dev`: runs a platform, a gateway and a folder's plan in one command, and reloads on each saved edit.
 
+module     purpose
 edits      detects saved edits
 loop       deploys each edit as a new version, and prints the run's log
 gateway    provides the gateway and its access key
@@ -68,8 +69,8 @@ def dev(path: Path, inputs: tuple[tuple[str, str], ...], port: int | None, no_op
     collect_inputs(inputs)  # Reject invalid inputs before anything starts.
     with contextlib.suppress(KeyboardInterrupt), _ended_by_signals(), contextlib.ExitStack() as stack:
         stack.enter_context(serving())
-        # Store the path of the plan's folder in the data directory (creating it) before the platform starts. Services resume as
-        # soon as it starts, and may need secrets from that folder's `.env`.
+        # Services resume as soon as the platform starts, and may need secrets from the `.env` file in the plan's folder. So
+        # store that folder's path in the data directory first. This also creates the data directory if it is missing.
         stack.enter_context(offer(session.home, "folder", str(file.parent.resolve())))
         managed = stack.enter_context(_OwnPlatform(session))
         from .gateway import access_key, gateway
@@ -81,8 +82,8 @@ def dev(path: Path, inputs: tuple[tuple[str, str], ...], port: int | None, no_op
         try:
             loop.run()
         except KeyboardInterrupt:
-            # Pause the service only if the platform stays up. Otherwise the service stops with the platform, and resumes at its
-            # next start.
+            # If the plan is a service, pause it only if the platform keeps running. Otherwise the service stops together with
+            # the platform, and resumes when the platform next starts.
             loop.end("Ctrl-C", services=not managed.decide_end(loop.run_id))
 
 
