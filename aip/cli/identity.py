@@ -204,9 +204,10 @@ def revoke(session: Session, path: Path, out: Path | None) -> None:
 @click.argument("path", metavar="FILE", type=PATH)
 @click.option("--out", type=PATH, help="The file to write (default: stdout).")
 def status_list(session: Session, path: Path, out: Path | None) -> None:
-    """Write the status list of a credential of this platform, for receivers that cannot fetch it.
+    """Write the revocation status list for a credential that this platform issued.
 
-    Receivers pass the list to `aip identity verify --status`. The list does not expire, and does not show later revocations.
+    This is for verifiers that cannot fetch the list over HTTP. They pass the file to `aip identity verify --status`. The list
+    does not expire, and does not show later revocations.
     """
     _write(session, _issuer(session).status_list_of(read_file(path)), out)
 
@@ -278,8 +279,8 @@ def _is_revoked(session: Session, found: Verified, issuers: Issuers, path: Path 
     from ..identity.status import is_revoked
 
     local = _own_issuer(session) if path is None and found.statuses else None
-    # If this platform issued the credential, read its revocations directly. Its status list would have to be signed first,
-    # which may need a running platform.
+    # If this platform issued the credential, read the platform's revocation records directly. Using a status list would mean
+    # signing that list first, which may need a running platform.
     if local is not None and local.did == found.issuer:
         revoked = set(map(str, local.revoked()))
         return any(entry.get("statusListIndex") in revoked for entry in found.statuses)

@@ -82,9 +82,9 @@ def _write_holders(session: Session, rows: Sequence[Json], absent: str = "missin
 @HOLDERS
 @WITHOUT
 def spread(session: Session, holders: int | None, without: tuple[str, ...]) -> None:
-    """Secret-share the issuing key among four or more nodes, and erase it from the data directory.
+    """Split the key that signs credentials into secret shares, held by four or more nodes.
 
-    The public key is unchanged.
+    The private key is then erased from the data directory. The public key is unchanged.
     """
     rows = _deal(session, "spread", holders, without)
     show_value(session, rows[0], lambda: _write_holders(session, rows))
@@ -142,7 +142,10 @@ def _deal(
 )
 @click.option("--yes", is_flag=True, help="Replace the shares that were dealt before.")
 def recovery(session: Session, people: tuple[str, ...], need: int, out: Path, yes: bool) -> None:
-    """Give people recovery shares. Enough shares together restore the encryption key and the keys that the nodes hold."""
+    """Split the platform's keys into recovery shares, one for each person.
+
+    Enough shares together can restore the encryption key, and any key that is secret-shared among the nodes.
+    """
     from aip.actors.keys.recovery import deal_shares
     from aip.actors.records.running import find
 
@@ -180,7 +183,10 @@ def recovery(session: Session, people: tuple[str, ...], need: int, out: Path, ye
 @click.option("--key", type=click.Choice(["issuing", "home"]), help="Recover only this key.")
 @click.option("--dry-run", is_flag=True, help="Verify that the shares recover the keys, and change nothing.")
 def recover(session: Session, paths: tuple[Path, ...], key: str | None, dry_run: bool) -> None:
-    """Recover keys from recovery shares: restore the issuing key to the data directory, and decrypt its files."""
+    """Recover the platform's keys from recovery shares.
+
+    This restores the key that signs credentials to the data directory, and decrypts the files in that directory.
+    """
     from aip.actors.keys.recovery import Recovered, read_share
 
     shares = [read_share(path) for path in paths]

@@ -188,8 +188,8 @@ def show(session: Session, message: str) -> None:
 def cancel(session: Session, message: str) -> None:
     """Cancel a message, and any work that an agent is doing on it.
 
-    Durable work that has already started then runs its `finally` blocks in a separate clean-up message, whose state `aip
-    messages show` prints. Cancelling a clean-up message abandons the clean-up.
+    If the agent has already started durable work, that work still runs its `finally` blocks. They run as a separate clean-up
+    message, which you can inspect with `aip messages show`. Cancelling a clean-up message abandons the clean-up.
     """
     with session.platform() as platform:
         record = platform.cancel_message(message)
@@ -269,10 +269,10 @@ def failed(session: Session, **chosen: Any) -> None:
 @click.option("--all", "of_all", is_flag=True, help="All dead letters.")
 @click.option("--fresh", is_flag=True, help="Start one MESSAGE as new work, which repeats its effects.")
 def retry(session: Session, message: str | None, of_all: bool, fresh: bool, **chosen: Any) -> None:
-    """Resend a message that ended without an answer and print the new id, or resend all that match a cause or period.
+    """Resend a message that ended without an answer, such as a dead letter, and print the new message's id.
 
-    Durable work resumes from its recorded steps. Stalled messages are retried immediately. The command fails if a dead letter
-    could not be resent.
+    You can also resend all dead letters of a cause or period. Matching messages that have stalled are then retried immediately
+    too. Durable work resumes from its recorded steps. The command fails if a dead letter could not be resent.
     """
     _check_named(message, of_all, chosen)
     if fresh and not message:
@@ -307,7 +307,10 @@ def retry(session: Session, message: str | None, of_all: bool, fresh: bool, **ch
 @_selecting
 @click.option("--all", "of_all", is_flag=True, help="All dead letters.")
 def dismiss(session: Session, message: str | None, of_all: bool, **chosen: Any) -> None:
-    """Dismiss dead letters. They no longer appear in lists or alerts, and a redelivery does not revive them."""
+    """Dismiss dead letters, so that they no longer appear in lists or alerts.
+
+    A dead letter from a trigger is normally retried if its external event arrives again. A dismissed one is not.
+    """
     _check_named(message, of_all, chosen)
     with session.platform() as platform:
         count = platform.dismiss_messages(message or "", **chosen)

@@ -3,12 +3,12 @@
 Do not rename this module: its name is part of the protocol between two installations of AIP.
 
 The job's folder contains `submission.json`, and the plan's folder as `plan/`. This module submits the plan to the cluster's
-platform, and starts a platform on the cluster's Ray if none is running. SIGTERM cancels the run, which is then followed to its
-end.
+platform, and first starts that platform if necessary. On SIGTERM it cancels the run, and keeps reporting until the run ends.
 
-Progress is printed as records. Ray mixes them with other output of the job, so each record is a line that begins with the
-control character RS (RFC 7464, JSON text sequences): `{"say": …}`, `{"run": …}`, `{"view": …}`, `{"file": …}`, `{"end": …}`,
-`{"error": …}`. After the first view only changed tasks are sent (`ViewPatches`), since the view of a large run is large.
+The job prints its progress as JSON records: `{"say": …}`, `{"run": …}`, `{"view": …}`, `{"file": …}`, `{"end": …}` and
+`{"error": …}`. Ray mixes these with the job's other output. Each record's line therefore begins with the control character RS
+(RFC 7464, JSON text sequences). A `view` record holds the run's state, which can be large. After the first such record, only
+changed tasks are sent (`ViewPatches`).
 """
 
 from __future__ import annotations
@@ -156,7 +156,7 @@ def submit(session: Session, submission: dict[str, Any]) -> None:
             follow(platform, run_id, submission["files"])
         except KeyboardInterrupt:
             if submission.get("update"):
-                # Ctrl-C during an update must not cancel the service, which may have been running before.
+                # This submission updates a service that may already have been running. Ctrl-C must not cancel that service.
                 raise
             platform.cancel(run_id, "Ctrl-C")
             follow(platform, run_id, submission["files"])

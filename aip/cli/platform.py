@@ -338,7 +338,10 @@ def show_status(session: Session, status: Json) -> None:
 
 
 def headquarters_line(site: Json) -> str:
-    """Describe an edge site's connection to its headquarters, and how long effects continue without contact."""
+    """Describe an edge site's connection to its headquarters, the central platform from which it gets kill orders.
+
+    If the connection has failed, also say how much longer the site may perform effects.
+    """
     if not site["problem"]:
         return f"of {site['of']}, heard {text.duration(site['silent_s'])} ago"
     left = f"effects end in {text.duration(site['left_s'])}" if site["left_s"] else "effects have ended"

@@ -196,7 +196,7 @@ def quota(
 ) -> None:
     """Limit what a project can use: agents, slots, usd (a day), stored_bytes.
 
-    The limits apply to new runs, and to calls immediately.
+    New limits apply to calls immediately. They also apply to runs that start afterwards.
     """
     from ..governance.projects import Quota
 
@@ -238,12 +238,19 @@ def _unit(name: str) -> str:
 @click.argument("role", required=False)
 @click.option("--take-back", is_flag=True, help="Revoke it.")
 def grant(session: Session, name: str, what: str, role: str | None, take_back: bool) -> None:
-    """Make a person a member of a project, offer an agent to its end users, or let its plans use a resource.
+    """Add a member to a project, or grant access to an agent, a plan or a resource.
 
-    WHAT is one of four things. `user:NAME` with a ROLE (user, approver, viewer, operator, admin) adds a member who logs in with
-    a token. `chat:SERVICE.AGENT` lets people with the role `user` chat with that agent. `rehearse:PLAN` lets a deploy key
-    rehearse everyone's turns of that plan without reading them. A resource is one of secret:NAME, cloud:NAME, connector:NAME,
-    origin:URL, agent:module:Name, image:NAME@sha256:DIGEST or workspace.
+    WHAT is one of four things.
+
+    `user:NAME` with a ROLE (user, approver, viewer, operator, admin) adds a member, who logs in with a token.
+
+    `chat:SERVICE.AGENT` lets people with the role `user` chat with that agent.
+
+    `rehearse:PLAN` lets the project's deploy keys rehearse (replay with new code) everyone's recorded turns of that plan. It
+    does not let them read those turns.
+
+    A resource's name lets the project's plans use that resource: secret:NAME, cloud:NAME, connector:NAME, origin:URL,
+    agent:module:Name, image:NAME@sha256:DIGEST or workspace.
     """
     from ..base.principals import is_same
     from ..governance.projects import Role
@@ -506,7 +513,7 @@ def offer(
         elif name not in seller.offers:
             raise NotFound(f"{project} has no offer {name!r}", hint=f"see `aip project show {project}`")
         updated = page.put(msgspec.structs.replace(seller, offers=offers))
-    # Deposit the stake, from which buyers are compensated for bad answers. Until then the offer cannot be bought.
+    # `stake` is the seller's deposit, which compensates buyers for bad answers. The offer cannot be bought until it is paid in.
     if stake:
         with session.started_local_platform() as platform:
             platform.get(platform.bank.stake(f"{project}/{name}", stake, person()))

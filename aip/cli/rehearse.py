@@ -196,12 +196,16 @@ class Gate:
         return {**about, "is_checked": is_checked, "violations": reasons, "report": summary, "cases": cases}
 
     def admit(self, session: Session, platform: PlatformAPI, typed: RunAddress, plan: Path) -> None:
-        """Exit the command with a failure, unless the rehearsal passed and used exactly this plan and folder."""
+        """Check that the rehearsal run `typed` passed, and otherwise exit the command with a failure.
+
+        Also fail if the file `plan` or its folder differs from the version that was rehearsed.
+        """
         from ..compute.bundle import digest_of, files_of
 
         run, folder = _find(platform, typed), plan.resolve().parent
         result, tried = self.judge(platform, run), platform.run(run)["rehearsal"]
-        # Hash the plan's files only after scoring the rehearsal, which may take minutes, to notice edits made meanwhile.
+        # Scoring the rehearsal (above) may take minutes. Hash the plan's files afterwards, to catch edits made during that
+        # time.
         here = digest_of(folder, files_of(folder)), hashlib.sha256(plan.read_bytes()).hexdigest()
         if here != (tried["code"], tried["plan"]):
             result["violations"].append(f"{plan} or a file beside it differs from what was rehearsed")

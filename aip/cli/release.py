@@ -196,8 +196,8 @@ def root(
 ) -> None:
     """Show or change the signers of a repository.
 
-    A change remains a draft until enough of both the old and the new signers have signed it. Review the draft, then sign it by
-    passing only `--key`.
+    A change is first saved as a draft. It needs enough signatures from the old signers, and also from the new signers. To sign
+    an existing draft, review it and then run this command with no option but `--key`.
     """
     changes = bool(signers or threshold or root_signers or publishers or expires)
     with _repository(folder, new=changes) as repo:

@@ -50,7 +50,7 @@ def _score(title: str, form: str, unrated: str = "-", *, right: bool = False) ->
 
 
 def _weakest(row: Row) -> str:
-    """Return the name of the weakest factor, which determines the agent's overall score."""
+    """Return the name of the lowest-scoring factor of an agent's reputation. The overall score equals that factor's score."""
     return next((name for name, score in row["factors"].items() if score == row["score"]), "")
 
 

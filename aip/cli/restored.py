@@ -115,11 +115,13 @@ _decision("cancel", "Cancel restored work. Its clean-ups and compensations run, 
 )
 @click.option("--dry-run", is_flag=True, help="Only print what would become of the held work.")
 def settle(session: Session, log: Path, complete: bool, dry_run: bool) -> None:
-    """Use the original platform's audit log to decide the work that is held after a restore from backup.
+    """Resolve the work that is on hold after a restore from backup, using the original platform's audit log.
 
-    LOG is the old data directory, a copy of its folder audit/, or an export. The log is verified first. The kill orders, key
-    revocations, erasures and spending that it records after the backup are applied again, and the effects that it records are
-    not repeated. Starts the platform if none is running. Exit code 4 if some work stays held.
+    LOG is the old data directory, a copy of its folder audit/, or an export. The log is verified first. It shows what happened
+    after the backup was taken. Kill orders, key revocations, erasures and spending from that period are applied again. Effects
+    from that period are not repeated.
+
+    Starts the platform if none is running. Exit code 4 if some work stays on hold.
     """
     from ..operations.backup.settle import Settler
     from .audit.log import recorder

@@ -46,8 +46,9 @@ def settings() -> None:
 def show(session: Session) -> None:
     """Show every effective setting, and where its value comes from.
 
-    Limits are read when the platform starts, so later edits to them are shown next to the effective value. All other settings
-    follow the file. If the file is invalid, the last valid values stay in force.
+    The platform reads its limits only at startup. If you edit a limit later, both the edited and the effective value are shown.
+    Edits to all other settings in aip.yaml take effect without a restart. If aip.yaml is invalid, the last valid values stay in
+    force.
     """
     from ..storage.settings.file import SECTIONS, SettingsInvalid, check, read
 

@@ -1,8 +1,8 @@
 """`aip submit`: runs a plan on this machine's platform, or on a cluster, and follows it.
 
-With `--address` the plan's folder is sent to a cluster as a Ray job. `on_head` submits the plan to the platform there and
-prints the run's progress, which `JobPlatform` reads from the job's output. The display and the exit codes are the same as for a
-local run.
+With `--address` the plan's folder is sent to a cluster as a Ray job. That job (`on_head.py`) submits the plan to the cluster's
+platform, and prints the run's progress. `JobPlatform` reads the progress from the job's output. The display and the exit codes
+are the same as for a local run.
 """
 
 from __future__ import annotations
@@ -195,7 +195,8 @@ def submit(
 
                 show_indexing(session, platform, run_id)
 
-        if update:  # Do not follow an update, since Ctrl-C would cancel a service that was already running.
+        # Skip `follow`, which cancels the run on Ctrl-C. That would stop a service that was already running.
+        if update:
             show_folders()
             *_, view = platform.watch(run_id)
             click.get_current_context().exit(show_outcome(session, platform, view))
@@ -279,7 +280,7 @@ class JobPlatform:
         self._end: Json = {}
         self._files: dict[str, str] = {}
         self._foreign_lines: deque[str] = deque(maxlen=FOREIGN_LINES_MAX)
-        # Read in a thread, because Ctrl-C would kill a blocked iterator while more output is still to come.
+        # Read the job's output in a thread. In the main thread, Ctrl-C would end the output iterator and lose later output.
         threading.Thread(target=self._read, name="aip-job", daemon=True).start()
 
     def _read(self) -> None:

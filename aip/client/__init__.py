@@ -6,8 +6,10 @@
             print(view["state"])
 
 Begin with `interface.py`, which defines the methods of every client. `local.py` is the client for the platform's own machine,
-and `remote.py` is the HTTP client. The `deployment` package checks and packs a plan, and starts its pools. The clients are
-imported on first use, because every `aip` command reads the platform's address (`Place`) but only some commands connect.
+and `remote.py` is the HTTP client. The `deployment` package checks and packs a plan, and starts its pools.
+
+Every `aip` command imports this package for `Place`, a platform's address. Only some commands connect to a platform, so the
+client classes are imported on first use.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Gives an approver access to the files that are linked in the arguments of the call to approve.
+"""Lets an approver open the files that a call's arguments link to, while the call awaits approval.
 
-A file is looked up as the waiting call would look it up: among the files of the call's person and conversation. A link that a
-model has invented therefore cannot open any other file.
+A call is made for one person, in one conversation. Links are resolved only among that person's and conversation's files, just
+as the call itself would resolve them. So if a model invents a link, the approver cannot open any other file with it.
 """
 
 from __future__ import annotations

@@ -2,8 +2,11 @@
 
 The work comes from the runs, the broker, the checkpoint shard and the ledger.
 
-An id names exactly one approval, never a later approval of the same work, so a late or repeated decision has no effect. The run
-or the broker checks the person's role when it applies a decision; the `mine` field of a row follows the same rule.
+One piece of work may need several approvals in turn, and each approval has its own id. A late or repeated decision therefore
+has no effect.
+
+The run or the broker checks the person's role when it applies a decision. A listed row's `mine` field says whether the person
+would pass that check.
 """
 
 from __future__ import annotations
@@ -150,7 +153,8 @@ def _with_current_totals(
 ) -> list[ApprovalRow]:
     """Update each row's `totals`, the running sums that policy rules limit.
 
-    Each sum gets its current value, and the amount that other calls awaiting approval would add to it.
+    Each entry of `totals` gets the sum's current value. It also gets the pending amount: what the other calls that await
+    approval would add.
     """
     if not (periods := {total["key"]: total["period"] for row in rows for total in row.get("totals", ())}):
         return rows
@@ -194,7 +198,7 @@ def _of_runs(
 
 
 def _in_doubt(platform: WaitSource, project: str | None) -> list[ApprovalRow]:
-    """Return the rows of the messages that wait for the outcome of an effect."""
+    """Return a row for each message that is blocked because the outcome of one of its effects is unknown."""
     return platform._waits(Reader("aip", project=project), WaitQuery(all=True, kinds=("doubt",)))["rows"]
 
 
@@ -218,10 +222,10 @@ def all_pages(read: Callable[[str], WaitPage], limit: int | None = None) -> list
 
 
 def _may_resolve(doubt: Doubt, role: str, is_approver: IsApprover) -> bool:
-    """Return whether a person with `role` may record the outcome of an effect whose outcome is unknown (`doubt`).
+    """Return whether a person with `role` may record the outcome of `doubt`, an effect with an unknown outcome.
 
-    Admins and the platform's owner (role "") always may. An operator must be among the effect's approvers, if it has any,
-    because the answer "it did not happen" runs the effect again.
+    Admins and the platform's owner (role "") always may. Operators may too, but if the effect has approvers, the operator must
+    be one of them. The reason is that recording "it did not happen" runs the effect again.
     """
     return role in ("", "admin") or (role == "operator" and is_approver(doubt.project, doubt.approvers, True))
 
@@ -305,7 +309,7 @@ def decide(
     verdict_of(id, row["kind"], Decision(approve, by, answer=answer, arguments=arguments), row["name"])
     if row["kind"] == "approval":
         platform.get(platform.broker.decide(of, name, approve, by, role, comment, **more))
-    # A `project` of None means that the caller owns the platform, and so may answer any message's question.
+    # `mine` means that the question is for this person. The platform's owner (`project` is None) may answer any question.
     elif row["mine"] or project is None:
         platform._answer_as(by, of, {name: answer})
     else:
@@ -327,7 +331,10 @@ def resolve(
     role: str = "",
     project: str | None = None,
 ) -> Resolved:
-    """Record the outcome of an effect in doubt and resume its work. `project`, if set, limits the search to that project."""
+    """Record the outcome of the effect `id`, which was unknown so far, and resume the work that waits for it.
+
+    If `project` is set, only that project's effects are found.
+    """
     from ..runtime import codec
     from ..runtime.state.doubt import not_in_doubt
 
@@ -335,7 +342,7 @@ def resolve(
         raise UsageError(f"`happened` must be True or False, not {happened!r:.80}")
     result = codec.decode(codec.encode(result))
     if isinstance(result, dict) and any(isinstance(key, bytes) for key in result):
-        # Bytes keys are reserved: they mark encoded values that name a class to import on decoding (`typed_values.py`).
+        # The encoding in `typed_values.py` reserves bytes keys. Such a key would make the decoder import a class by name.
         raise UsageError("the result of an effect cannot have bytes as keys", hint="use text")
     if not id or not (doubts := platform.get(platform.shard.doubts(project, id))):
         raise not_in_doubt(id)
@@ -348,7 +355,7 @@ def resolve(
     runs = platform._run_list.unfinished()
     gates = [(run["run"], gate["task"]) for run in runs for gate in run["gates"] if gate.get("doubt") == id]
     platform.get(platform.shard.resolve(id, happened, result, by, comment))
-    # Waking the waiting work may fail; it then finds the effect's outcome by itself later.
+    # Ignore a failure to wake the waiting messages and runs. They will find the effect's outcome by themselves later.
     with suppress(AIPError):
         if messages:
             platform.get(platform.broker.take_resolved())

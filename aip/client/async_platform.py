@@ -142,7 +142,8 @@ class AsyncPlatform:
         return AsyncUserClient(self, NamedUser.of(id, app, role, timeout_s))
 
     async def _prepared(self, call: Call) -> tuple[Call, Callable[[Any], Any]]:
-        # Apply the timeout here too, so that it covers the wait for a free thread. Deploying a class has no time limit.
+        # Waiting for a free thread counts against the call's timeout. If the call deploys a class first, this step is
+        # unlimited.
         async with within(None if call.deploys else call.remaining_s + GRACE_S):
             return await self._in_thread(lambda client: client._prepared(call))
 

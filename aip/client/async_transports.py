@@ -1,7 +1,7 @@
-"""Variants of the local and remote clients for `AsyncPlatform`, which wait for an agent or a run without holding a thread.
+"""Variants of the local and remote clients for `AsyncPlatform`. They wait for an agent or a run without blocking a thread.
 
-A stream is an async generator or a plain generator. A plain generator does not sleep: it yields the number of seconds that its
-caller should wait.
+Their streaming methods return an async generator or a plain generator. A plain generator must not sleep in its thread. To
+pause, it yields a float, and `AsyncPlatform` then sleeps for that many seconds.
 """
 
 from __future__ import annotations

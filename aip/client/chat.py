@@ -43,19 +43,19 @@ class ChatAPI(Protocol):
 
         Args:
             text: The person's message.
-            agent: A name from `agents`; `PLAN.AGENT` in a service.
+            agent: A name that the method `agents` lists. A service's agent is named `PLAN.AGENT`.
             conversation: The id of the conversation to continue. Without it a new one begins.
-            history: Earlier messages as `{"role", "content"}`. Without a `conversation`, the turn continues the one that has
-                this history, or else begins one.
+            history: Earlier messages as `{"role", "content"}`. Without a `conversation`, these select the conversation to
+                continue. If no conversation has this history, a new one begins.
             key: An idempotency key: for seven days, the same key returns the same turn.
-            temporary: Delete the conversation after seven idle days, or earlier to make room.
+            temporary: Delete the conversation after seven idle days, or earlier if the person's storage is full.
             files: Up to 20 attachments, as `aip.File` or paths.
 
         Raises:
             UsageError: Neither `agent` nor `conversation` is given.
             InvalidPayload: The text is empty, or has more than 256 KiB; or a file cannot be read.
             QueueFull: The conversation has 20 open turns.
-            ChatLimit: The conversation is full, or there are too many.
+            ChatLimit: The conversation is full, or the person or project has too many conversations.
         """
 
     def upload(self, file: File) -> str:

@@ -137,7 +137,8 @@ class ChatClient:
         try:
             await self._broker.chat_delete(self._who, conversation)
         except NotFound:
-            # The conversation is already deleted: a broker restart caused the request to be sent twice.
+            # A broker restart can cause this request to be sent twice. The first copy has then already deleted the
+            # conversation.
             return
 
 

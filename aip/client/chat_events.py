@@ -1,7 +1,8 @@
 """Reads a turn's events from the broker, and its newest text directly from the agent's cell (`delivery/live_text.py`).
 
-A long poll is always pending at the broker, which eventually has every event. Text from the cell merely arrives sooner. That
-text uses the same cursors, and is removed from the broker's response so that the reader does not get it twice.
+The broker eventually has every event, so a long poll to the broker is always pending. The cell only supplies the same text
+sooner. Both sources use the same cursors (positions in the turn's events). Text that came from the cell is removed from the
+broker's response, so the reader does not get it twice.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from ..messaging.turn_log import Cursor, Event
 from ..results.chat import TurnEvent
 from ..runtime.delivery.live_text import Follower, LiveText
 
-# Polls the broker for a turn's events. For its three arguments, see `after`, `told` and `ticket` of `BrokerClient.chat_events`.
+# A function that polls the broker for a turn's events. Its arguments are a cursor, a token from the previous reply, and the id
+# of the text being streamed. `BrokerClient.chat_events` describes them, in that order.
 Ask = Callable[[str, str, str], Awaitable[ChatNews]]
 
 
@@ -31,9 +33,9 @@ class Passage:
         self._end = start  # The cursor at the end of the text taken so far.
 
     def after(self, cursor: Cursor) -> str | None:
-        """Return the live text that has arrived after `cursor`, the reader's position.
+        """Return the text that the cell has streamed beyond `cursor`, the reader's position in the answer.
 
-        Return None if the live text before `cursor` differs from the text that the reader has received.
+        The reader already has the text up to `cursor`. Return None if the cell streamed a different text up to that position.
         """
         text, known = self._follower.take(), cursor.position - self._end.position
         before = self._end.behind(Event("text", text[:known])) if known else self._end
@@ -102,7 +104,10 @@ def _begun(request: Awaitable[ChatNews], wake: asyncio.Event) -> asyncio.Future[
 
 
 def _strip_delivered(said: str, events: list[TurnEvent]) -> bool:
-    """Strip `said`, the text that the reader already has, from the start of `events`. Return False if it is not there."""
+    """Remove the prefix `said` from the first text event, because the reader has already received that text.
+
+    Return False if `events` does not begin with that text.
+    """
     if not (events and events[0]["type"] == "text" and events[0]["text"].startswith(said)):
         return False
     events[0]["text"] = events[0]["text"][len(said) :]

@@ -14,7 +14,7 @@ from ..identity.did import ProofRefused
 from ..identity.proof import DOCUMENT_BYTES_MAX, Json, read_document
 
 FETCH_S = 5.0
-# Allow plain HTTP only for this machine. Over a network, an attacker could replace the current list with an old list.
+# Allow plain HTTP only to localhost. On a network, an attacker could substitute an old list of revoked credentials.
 _SAFE = re.compile(r"https://|http://(127\.0\.0\.1|localhost|\[::1\])[:/]")
 
 

@@ -53,7 +53,7 @@ NOT_REACHED = (
 
 
 def erase_folders(home: Home, person: str) -> int:
-    """Remove a person's folders from the stores whose erasure consists only of deleting a folder."""
+    """Delete a person's folder from each store that needs no other erasure step. Return how many folders were deleted."""
     return sum(remove_person(home, store, person) for store in stores.ALL if store.erasure.step == "folder")
 
 
@@ -161,7 +161,7 @@ class Erasure:
                 time.sleep(min(GRACE_S, max(0.0, touched_s + GRACE_S - time.time())))
                 self.erased["runs"] += len(platform.get(platform.orchestrator.remove_run(run, by)))
         for tenant, name in product(tenants, self._spellings):
-            # Erasing conversations also compacts the journals, which still contain the runs that were removed above.
+            # The journals still contain records of the runs removed above. This step compacts the journals, which drops those.
             with self._trying("conversations"):
                 done = erase_under(platform, name, tenant, by)
                 self.erased.update({kind: done[kind] for kind in ("messages", "agents", "transcripts")})
@@ -194,7 +194,8 @@ class Erasure:
                 self.erased.update(self._mentioned().erase(by))
         with self._trying("the audit log"):
             self._erase_audit(vault, reason)
-        # Erase the person's name last, and only if none of their data remains (`kept`), since that data may refer to it.
+        # `kept` lists the person's data that could not be erased. That data may refer to the person's entry in the names file,
+        # so remove the entry last, and only if `kept` is empty.
         if not self.kept and names_file(home).current().began_at:
             with self._trying("their name"), names_file(home).changed() as names:
                 names.forget(person)

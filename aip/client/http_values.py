@@ -19,8 +19,8 @@ from ..storage.settings import Limits
 JSON, MSGPACK, EVENT = "application/json", "application/vnd.msgpack", "msgpack"
 UNHANDLED = "AIP-Unhandled"  # This header marks a refusal after which any request can safely be sent again.
 
-# These limits are loose because an HTTP body is larger and deeper than the values in it. The real limits apply elsewhere: to
-# the body's size in the gateway, and to each value in the platform.
+# These limits are loose because an HTTP body wraps its values, which adds size and nesting. The real limits are enforced
+# elsewhere. The gateway limits the body's size, and the platform limits each value.
 _LIMITS = Limits(payload_bytes_max=sys.maxsize, payload_depth_max=200)
 
 

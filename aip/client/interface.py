@@ -4,11 +4,12 @@
     RunReader         reads runs            every `TaskReader` and `RunWatcher`
     TaskReader        reads runs and tasks  `local_runs.StoredRuns`, which reads files, and every platform
     TranscriptSource  reads transcripts     `StoredRuns`, every platform, and `aip.orchestration.stored_runs.transcript_reader`
-    RunWatcher        follows active runs   every platform, and `aip submit --address` for the run of a Ray job
+    RunWatcher        follows active runs   every platform, and `aip.cli.submit.JobPlatform`, which reads a Ray job's output
     PlatformAPI       controls a platform   `local.Platform`, `remote.RemotePlatform`
-    KillSwitch        manages kill orders   `aip.actors.kill.service.KillService` (on files) and `remote.RemotePlatform`
+    KillSwitch        manages kill orders   `aip.actors.kill.service.KillService` (local) and `remote.RemotePlatform`
 
-The command line and the gateway are written against these interfaces. `AsyncPlatform` takes its signatures from them.
+"Every platform" means the implementations of `PlatformAPI`. The command line and the gateway are written against these
+interfaces. `AsyncPlatform` takes its method signatures from them.
 """
 
 from __future__ import annotations
@@ -60,7 +61,8 @@ if TYPE_CHECKING:
 
     R = typing_extensions.TypeVar("R", default=Any)
 
-EFFECT_LINES_MAX = 20  # The maximum number of effects in a warning or a prompt. `retry_effects` returns more.
+# A warning or a prompt lists at most this many effects. `retry_effects` can return more.
+EFFECT_LINES_MAX = 20
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -163,11 +165,11 @@ class TaskReader(RunReader, Protocol):
         """Return a summary of each run, newest first."""
 
     def task(self, run_id: str, task: str, unit: int | None = None) -> TaskDetail:
-        """Return a task's attempts, the source of its error, and the input and output of one of its units.
+        """Return a task's attempts, the source code at its error, and its input and output.
 
         Args:
             task: The task's name in the plan.
-            unit: The number of an item of a `for_each`, or of a vote; by default the first that failed.
+            unit: Selects one item of a `for_each` task, or one vote of a voting task, by number. Default: the first that failed.
         """
 
 
@@ -222,7 +224,7 @@ class RunWatcher(RunReader, Protocol):
 class PlatformAPI(RunWatcher, TaskReader, Protocol):
     """A running platform.
 
-    `by` names the person who acts. A gateway ignores it: there, the person is the owner of the key.
+    Many methods take `by`, the name of the acting person. A gateway ignores `by`, and uses the owner of the caller's API key.
     """
 
     @property
@@ -236,8 +238,8 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
         Args:
             id: The application's id of the signed-in user: a number, a UUID, or a text without spaces.
-            app: The application's name. Through a gateway, the key must be that of `user:APP`, with `--names-users`.
-            role: A `user` chats. An `approver` decides the approvals that ask for `role:approver`.
+            app: The application's name. A gateway requires an API key that was created for `user:APP` with `--names-users`.
+            role: `user` lets the person chat. `approver` lets them decide the approvals that require `role:approver`.
             timeout_s: The maximum time that each method waits for the platform.
 
         Raises:
@@ -282,15 +284,15 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         Args:
             inputs: Values for the plan's `inputs`, by name.
             idempotency_key: A repeated submission with this key returns the first run.
-            by: The person who acts; by default this account's user. A gateway always takes the owner of the key.
-            rank_by: Tasks on the longest path start first: by earlier durations (`measured`), or by number of tasks (`hops`).
-            update: Continue a running service with this plan and code. It keeps its state.
+            by: The acting person; by default the operating system's user. A gateway always uses the API key's owner.
+            rank_by: Tasks on the longest path start first. `measured` sums a path's earlier durations; `hops` counts its tasks.
+            update: Update a running service to this plan and code. The service keeps its state.
 
         Raises:
             PlanInvalid: The plan has mistakes, which `details["problems"]` lists.
             UsageError: The inputs do not fit the plan.
             StepsDiverged: The update uses `aip/v2`, and its code does not match the recorded steps of waiting work.
-            KeyReused: The key belongs to a different submission.
+            KeyReused: The idempotency key belongs to a different submission.
         """
         return self._submit(Path(plan_path), inputs, idempotency_key, by, rank_by, update)
 
@@ -322,13 +324,13 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
         Args:
             since_s: The age in seconds of the oldest turn to replay; by default seven days.
-            budget: As in a plan: `{"usd": 3}`. Other units get the plan's overall, daily or monthly limit.
+            budget: Spending limits by unit, such as `{"usd": 3}`. Omitted units get the plan's overall, daily or monthly limit.
             agent: Only the turns of this agent of the plan.
             rating: Only the turns that were rated `good`, or `bad`.
             limit: The maximum number of turns to replay, latest first.
-            noise: The number of turns that also run with the unchanged version, as a control.
-            rules_only: Use the recorded model answers. This is automatic if only `rules.yaml` has changed.
-            allow_side_effects: Run the code without a sandbox, so whatever it does outside of tools and effects really happens.
+            noise: The number of turns that are also replayed with the old code, as a control.
+            rules_only: Reuse recorded answers instead of calling the model. This is automatic if only `rules.yaml` has changed.
+            allow_side_effects: Run the code without a sandbox. Its direct I/O, outside of tools and effects, then really happens.
 
         Raises:
             NotFound: No recorded turn matches.
@@ -400,9 +402,9 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         Args:
             all: Also list the rows that other people have to decide.
             failed: Also list a row for each entry of `failed_messages`.
-            kinds: Only rows of these kinds, such as `approval`, `login` or `event`. Waits for events are listed only on request.
+            kinds: Only rows of these kinds, such as `approval` or `login`. Name `event` to see work that waits for an event.
             agent: Only the rows of this agent.
-            id: Only the row with this id, or the rows of this message.
+            id: Only the row with this id, or all rows of the message with this id.
             limit: The maximum number of rows.
         """
 
@@ -438,8 +440,8 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         Args:
             id: The `id` of a row of `approvals`.
             arguments: Corrected arguments. The call is approved with these in place of all its original arguments.
-            totals: The sums that policy rules limit, as the person saw them in the row. If one has grown, they are asked again.
-                Without `totals`, they are asked again only if a sum marked `is_binding` has grown since the first request.
+            totals: The row's `totals` (running sums that policy rules limit), as the approver saw them. If a sum has since grown,
+                the approver is asked again. Without `totals`, this happens only if a sum marked `is_binding` has grown.
 
         Raises:
             InvalidPayload: The `arguments` are invalid. The approval stays open.
@@ -450,7 +452,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def retry_effects(
         self, run_id: str, task: str, *, all: bool = False, fresh: bool = False
     ) -> RetryEffects:
-        """List the effects already performed that `retry` with these arguments may repeat. This changes nothing.
+        """Preview a `retry` with these arguments: list the task's past effects that it may repeat. This changes nothing.
 
         Args:
             task: The task's name in the plan.
@@ -556,19 +558,19 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """Call an agent and return its answer. This also raises the errors of `Context.call`.
 
         Args:
-            target: `type/key`, or locally `module:Class[/key]` of the current folder, which is deployed first.
+            target: An address `type/key`. A local client also takes `module:Class[/key]`, and deploys it from the current folder.
             timeout_s: Seconds until the deadline, which restarts after each question.
-            idempotency_key: The agent's `ctx.idempotency_key`, under which its effects are recorded. Keep it in a retry.
+            idempotency_key: The agent's `ctx.idempotency_key`, under which its effects are recorded. Reuse it when you retry.
             answers: Answers to the agent's questions (`ctx.question`), by their ids or names.
             on_question: Gets each open question (`id`, `kind`, `name`, `text`, `schema`). Returns the answer, or None to decline.
             result_type: A type that pydantic validates, such as `list[Invoice]`.
 
         Raises:
-            InputNeeded: A question is open, without `on_question`. Call again with all `answers` and the same key.
-            ApprovalNeeded: The work waits for a person, and continues as the message `details["message_id"]`. The same call
-                under `details["idempotency_key"]` gets its outcome.
-            Sleeping: The work sleeps, and continues in the same way.
-            InvalidPayload: The arguments do not fit; or the answer, which is in `details["result"]`, does not fit `result_type`.
+            InputNeeded: The agent asks, and `on_question` is unset. Call again with all `answers` and the same idempotency key.
+            ApprovalNeeded: The work waits for a person, and continues as the message `details["message_id"]`. To get the outcome,
+                repeat the call with the idempotency key in `details["idempotency_key"]`.
+            Sleeping: The work sleeps, and continues as a message. Get its outcome as for `ApprovalNeeded`.
+            InvalidPayload: The arguments are invalid, or the answer does not fit `result_type`. See `details["result"]` for it.
         """
         call = Call(
             target, capability, arguments, timeout_s, idempotency_key, answers, on_question, result_type
@@ -599,7 +601,8 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         return self._all_parts(*self._prepared(call))
 
     def _all_parts(self, call: Call, convert: Callable[[Any], R]) -> Generator[R, None, None]:
-        while True:  # After a question the agent restarts from the beginning, so its parts are yielded again.
+        # After each question the agent starts over, so the chunks that it had streamed are yielded again.
+        while True:
             try:
                 with closing(self._parts(call)) as parts:
                     yield from map(convert, parts)
@@ -731,13 +734,18 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def council_vote(
         self, name: str, number: int, approve: bool, *, comment: str = "", member: str = "", by: str = ""
     ) -> QuestionRow:
-        """Cast a vote on question `number` of the council `name`, and return the question once the vote is counted.
+        """Cast a vote on question `number` of the council (group of voters) `name`.
 
-        `member` names the voter. Through a gateway, the voter is always the project of the API key.
+        Return the question once the vote is counted.
+
+        `member` names the voter. A gateway ignores `member`, and votes as the project that owns the caller's API key.
         """
 
     def council_decision(self, name: str, number: int) -> DecisionView:
-        """Return a council's decision on question `number`, signed by more of its members than may be dishonest (f + 1)."""
+        """Return the signed decision of the council (group of voters) `name` on question `number`.
+
+        A council tolerates up to f dishonest members. The decision has f + 1 signatures, so at least one is honest.
+        """
 
     def statement(self, project: str = "", since: float = 0.0, until: float = 0.0) -> Statement:
         """Return a project's balance, and the amounts that it has paid and received each day (docs/advanced/economy.md)."""
@@ -788,7 +796,10 @@ def _answered(call: Call, needed: InputNeeded) -> Call:
 
 
 def questions_for(call: Call, needed: InputNeeded) -> tuple[OnQuestion, Iterable[Question]]:
-    """Return the caller's `on_question` callback and the open questions. Raises `needed` if either is missing."""
+    """Return the `on_question` callback of `call`, and the open questions that the error `needed` carries.
+
+    Re-raises `needed` if there is no callback, or no question.
+    """
     from ..runtime.guard.question import questions_in  # Imported here because few agents ask questions.
 
     questions = questions_in(needed)
@@ -814,9 +825,10 @@ def effect_lines(made: RetryEffects) -> list[str]:
 
 
 def is_kept_by_default(made: RetryEffects, fresh: bool) -> bool:
-    """Return whether a retry reuses the task's recorded steps even without `keep`. `made` is the result of `retry_effects`.
+    """Return whether a retry reuses the task's recorded steps even without the option `keep`.
 
-    This is False with `fresh`, and also if the steps cannot be reused but starting over would repeat no effect.
+    `made` is the result of `retry_effects`. The answer is always False with `fresh`. It is also False if the steps cannot be
+    reused and there are no effects to repeat. The task can then safely start over.
     """
     return (
         made.get("keeps_by_default", False) and not fresh and bool(made["total"] or not made["why_not_kept"])

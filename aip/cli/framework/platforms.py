@@ -181,8 +181,8 @@ class LocalClient:
         from ...compute.bundle import digest_of, files_of
 
         if not self._home.code.is_dir() or any(entry.startswith(OWN_CODE) for entry in entries):
-            # The cache, shared with `aip submit`, is keyed by the digest of `folder`, so it cannot cover built-in agents. Its
-            # directory is missing until a plan is first submitted.
+            # The cache's key is the digest of `folder`. Built-in agents are not in that folder, so they cannot be cached. `aip
+            # submit` shares the cache, and creates the cache's directory at the first submission.
             return None
         try:
             return self._home.code / f"{digest_of(folder, files_of(folder))}.manifests.json"

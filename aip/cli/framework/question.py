@@ -24,9 +24,12 @@ def can_ask(session: Session) -> bool:
 
 
 def answer(session: Session, question: Question, given: Mapping[str, str]) -> Any:
-    """Answer an agent's question from `given` or by prompting the user. A `roots` request gets the current folder.
+    """Answer an agent's question from `given`, which holds the `--answer` values by name, or else prompt the user.
 
-    The CLI has no model, so a `sample` request is declined. Raises `InputNeeded` if the user cannot be prompted.
+    The agent may also ask for MCP `roots` (folders to work in), and then gets the current folder. A `sample` request asks for a
+    model's answer. The CLI has no model, so it declines by returning None.
+
+    Raises `InputNeeded` if the user cannot be prompted.
     """
     key = question.name or question.id
     match question.kind:

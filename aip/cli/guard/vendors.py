@@ -18,7 +18,7 @@ from ...storage.settings import Home
 from ..framework.server import LOOPBACK
 from .dotenv import dotenv_files
 
-# The vendor's own SDK reads the first variable. LiteLLM and LangChain read the others.
+# Each vendor's environment variables for its base URL. The vendor's SDK reads the first; LiteLLM and LangChain the others.
 BASE_URLS = {
     "openai": ("OPENAI_BASE_URL", "OPENAI_API_BASE"),
     "anthropic": ("ANTHROPIC_BASE_URL", "ANTHROPIC_API_BASE", "ANTHROPIC_API_URL"),
@@ -43,7 +43,8 @@ class Vendors:
 
     Keys come from the environment, then from `aip secret set`, then from a `.env` file.
 
-    If the guarded program finds one of these keys and sends it to the proxy, the call is governed and forwarded with that key.
+    The guarded program may find a real API key by itself, and send it to the proxy. The proxy then governs the call as usual,
+    and forwards it with that key.
     """
 
     def __init__(
@@ -64,7 +65,7 @@ class Vendors:
             if not keys:
                 with suppress(NotFound):
                     keys[usual.key] = secret.resolve(secret.PREFIX + usual.key, home)
-            # Maps each API key to its vendor's base URL. A `.env` file can set the URL only for the keys in that file.
+            # Maps each API key to its base URL. A base URL from a `.env` file applies only to the API keys from the same file.
             urls = dict.fromkeys(keys.values(), url)
             for path, variables in self._files.items():
                 written = _keys(vendor, variables)

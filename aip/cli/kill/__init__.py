@@ -1,5 +1,6 @@
 """`aip kill`: the kill switch.
 
+module       commands
 orders.py    aip kill TARGET, status, drill
 reset.py     aip kill reset, which lowers or revokes a kill order with the signatures of several operators
 watch.py     aip kill watch
@@ -13,7 +14,7 @@ RAISE = "raise"
 
 
 class KillGroup(CommandGroup):
-    """Runs `raise` unless the first word is the name of a command, so that `aip kill TARGET` works."""
+    """A command group that defaults to its subcommand `raise`, so that `aip kill TARGET` issues a kill order."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if not args or args[0] not in (*self.commands, *ctx.help_option_names):
@@ -60,7 +61,9 @@ def kill() -> None:
     TARGET is an agent (greeter/ada), a type of agents (greeter), run/ID, plan:NAME, pool:ID, tenant:NAME, capability:NAME or
     node:NAME.
 
-    From the moment this returns, no message to, from or on behalf of the target is delivered and none of its effects starts,
-    until the kill order is revoked. There is no confirmation, since an emergency stop must not wait. Processes that do not
-    respond and effects whose outcome is unknown are listed. If nothing has that name, similar names are printed.
+    Once this command returns, the target's effects cannot start. Messages to, from or on behalf of the target are not
+    delivered. This lasts until the kill order is revoked.
+
+    The command asks for no confirmation, since an emergency stop must not wait. It lists unresponsive processes, and effects
+    with an unknown outcome. If TARGET matches nothing, the command prints similar names.
     """

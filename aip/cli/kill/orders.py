@@ -105,11 +105,11 @@ def raise_order(
     target = order["target"]
     state = "killed" if level == "terminate" else f"under {_level_of(order)}"
     if order["near"] is not None and target.startswith("capability:"):
-        # No known name matches the kill order's target. It may still be an MCP server's tool, since those are not stored.
+        # The target matches no known capability. It may still be an MCP server's tool, because AIP does not store tool names.
         state = f"{state}, if an MCP server has this tool; no deployed agent declares it"
     elif order["near"] is not None and target.startswith((GUARDED, "models.openai", "models.anthropic")):
-        # No known name matches the kill order's target. It may still name a program under `aip guard` or an API key of the
-        # model proxy, since those names are not stored.
+        # The target matches no known name. It may still be a program under `aip guard`, or an API key of the model proxy. AIP
+        # does not store the names of either.
         state = f"{state}, for each guarded program or key that has this name"
     elif order["near"] is not None:
         state = "nothing has this name now; the order applies if it appears"

@@ -52,8 +52,8 @@ SHUTDOWN_S = 1  # Keep the shutdown wait short, since event streams never end by
 def watch(session: Session, after: int | None, serve: bool, host: str, port: int, secret_name: str) -> None:
     """Print each kill order that is issued, lowered or revoked, until Ctrl-C.
 
-    With --serve, clients that reconnect continue after their last event (Last-Event-ID). The token is sent unencrypted, so put
-    a TLS proxy in front if you listen on anything but loopback.
+    With --serve, the orders are served over HTTP as Server-Sent Events. A reconnecting client continues after its last event
+    (Last-Event-ID). Clients send a bearer token (see --token) unencrypted, so use a TLS proxy unless you listen on loopback.
     """
     import asyncio
 

@@ -1,5 +1,6 @@
 """`aip plan`: creates, checks, simulates and publishes plans.
 
+module      commands
 check       aip plan check, graph, schema
 make        aip plan make
 diff        aip plan diff

@@ -81,7 +81,10 @@ def check_file(path: Path, client: Client, outer: Setup | None = None) -> Plan:
 
 
 def check_rules(plan: Plan, path: Path, known: Mapping[str, Mapping[str, Any]] | None) -> None:
-    """Raise `DrawnPlanInvalid` if a plan's rules are invalid. Tool names are checked only if `known` has the manifests."""
+    """Raise `DrawnPlanInvalid` if a plan's policy rules are invalid.
+
+    `known` maps the plan's agents to their manifests. If it is None, the tool names in the rules are not checked.
+    """
     from ...client.deployment.plan_rules import checked_rules
 
     if problems := checked_rules(plan, str(path), path.parent, path.parent, known)[1]:

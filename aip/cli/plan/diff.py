@@ -47,10 +47,10 @@ class Side:
 @click.argument("first", metavar="A")
 @click.argument("second", metavar="B")
 def diff(session: Session, first: str, second: str) -> None:
-    """Compare two plans: files, or the plans of runs.
+    """Compare two plans, A and B. Each is a plan file, or a run whose plan is used.
 
-    If A is a run, the command also lists the tasks of B that could not reuse that run's results. Exit code 0 if the plans are
-    equivalent, otherwise 1.
+    If A is a run, the command also lists which tasks of B could not reuse A's results. Exit code 0 if the plans are equivalent,
+    otherwise 1.
     """
     from ...orchestration.planner import difference, runs_again
     from ...orchestration.planner.difference import as_json

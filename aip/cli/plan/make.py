@@ -92,8 +92,9 @@ def make(
 ) -> None:
     """Generate a plan for a goal.
 
-    Without a model, the planner combines declared methods, AIP's templates (map-reduce, review-loop, debate, pipeline), and
-    capabilities that match words of the goal. Exit code 3 if it finds no plan.
+    Without a model, the planner builds the plan from three sources. These are your recipes in methods.yaml, AIP's templates
+    (map-reduce, review-loop, debate, pipeline), and the agents' capabilities. It chooses capabilities by matching words of the
+    goal. Exit code 3 if it finds no plan.
     """
     from ...orchestration.planner import capabilities_of, capabilities_of_registry
     from ...orchestration.planner import make as make_plan

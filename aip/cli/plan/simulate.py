@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 RUNS = 200  # With 200 runs, ten values lie above the p95, and a plan of 100 tasks takes a few seconds.
 PATH_SHOWN_MAX = 12
 ASSUMED_SHOWN_MAX = 8
-# Ranks tasks by their earlier durations or, without measurements, by path length (`hops`).
+# This `--rank-by` value prioritizes tasks by their durations in earlier runs. Without such runs it acts like `hops`, which
+# counts the tasks on the longest path.
 MEASURED = "measured"
 RANKS = ("hops", MEASURED)
 

@@ -56,9 +56,11 @@ NO_TESTS = 5  # pytest's exit code when it finds no tests.
 def upgrade(session: Session, path: Path, dry_run: bool, tests: Path | None, no_tests: bool) -> None:
     """Move a plan from aip/v1 to aip/v2, and list the code that has to change with it.
 
-    The defaults of aip/v1 are written into the plan explicitly, along with a reference to the rules.yaml next to it. The
-    command first runs the project's tests with pytest and reads the plan's local transcripts, to find lines of code that work
-    only under aip/v1. Each is listed with its fix. Exit code 1 if there is such a line, or if a test failed.
+    The command first looks for lines of code that work only under aip/v1. For this it runs the project's tests with pytest, and
+    reads the plan's local transcripts. It lists each such line with a fix.
+
+    Then it writes the defaults of aip/v1 into the plan as explicit settings. If a rules.yaml lies next to the plan, it adds a
+    reference to that file. Exit code 1 if a line of code has to change, or if a test failed.
     """
     from ...base.system.private_file import write_private
     from ...client.deployment.plan_rules import rules_to_name

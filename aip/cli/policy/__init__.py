@@ -1,5 +1,6 @@
 """`aip policy`: manages the policies that allow or deny actions.
 
+module     commands
 check      aip policy test, check, explain
 diff       aip policy diff
 draft      aip policy draft

@@ -1,7 +1,7 @@
 """`aip policy test | check | explain`, and the helpers that read and evaluate a policy for them.
 
-Decisions are made as on a platform, with one difference: only `aip policy check` compares the fast engine (regorus) with the
-reference engine (rego-cpp), whereas a platform does so for every policy that it activates.
+These commands make decisions as a platform does, with one difference. A platform compares the fast Rego engine (regorus) with
+the reference engine (rego-cpp) whenever it activates a policy. Among these commands, only `aip policy check` does that.
 """
 
 from __future__ import annotations
@@ -100,7 +100,10 @@ def show_rules(session: Session, described: dict[str, Any]) -> None:
 
 
 def remembered(rule: dict[str, Any]) -> str:
-    """Describe a policy rule's running total (`total`) and the sources that it requires for arguments (`origin`)."""
+    """Describe two optional settings of a policy rule, as text.
+
+    `total` is a running sum over several calls. `origin` says where the values of a call's arguments must come from.
+    """
     total, words = rule["total"], ""
     if total:
         words = f" (total of {total['of']} by {' and '.join(total['by'])} per {total['per']})".replace(
@@ -117,7 +120,10 @@ def logged(mode: str) -> str:
 
 
 def warn_of_names(session: Session, bundle: Bundle, plans: Sequence[Path] = ()) -> list[str]:
-    """Return a warning for each name in the policy's rules that is unknown to `plans` (by default, to the deployed agents)."""
+    """Return a warning for each unknown tool or argument name in the policy's rules.
+
+    The known names come from the plan files in `plans`. If `plans` is empty, they come from the deployed agents.
+    """
     from ...governance.policy.rules import RuleBook
 
     if (book := RuleBook(bundle.data)).is_empty:
@@ -247,8 +253,9 @@ def _load_engine(bundle: Bundle, *, tests: bool) -> LocalEngine:
 def _prepare(session: Session, bundle: Bundle, *, compare: bool) -> Prepared:
     """Run a policy through the checks that precede its activation, on the engines that aip.yaml selects.
 
-    Comparing the fast Rego engine with the reference engine is slow. Unless `compare` is set, it is skipped for a policy that
-    only adds rules to AIP's default Rego, which is known to compile. `aip policy reload` compares them later, to choose one.
+    One check compares the fast Rego engine with the reference engine, which takes long. Some policies only add rules to AIP's
+    default Rego, which is known to compile. For these the comparison is skipped, unless `compare` is set. `aip policy reload`
+    still makes the comparison later, to choose an engine.
     """
     from ...governance.policy import rollout
     from ...governance.policy.engine import RegorusEngine

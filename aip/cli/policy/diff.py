@@ -1,11 +1,11 @@
 """`aip policy diff OLD NEW`: finds decisions that differ between two policies.
 
 A textual diff does not help: moving a rule changes nothing, while changing one number may allow an action. So both policies are
-evaluated on the same inputs, either recorded or generated from values that the policies mention. Finding no difference is
-evidence, not proof, so the number of inputs is printed.
+evaluated on the same inputs. The inputs are recorded, or are generated from values that the policies mention. Finding no
+difference is evidence, not proof, so the number of inputs is printed.
 
-The inputs contain the results of the rules' conditions, but not a call's arguments. Rules on arguments are therefore compared
-by their text.
+A rule may have a condition on a call's arguments. An input contains only the result of that condition, and not the arguments.
+Evaluation therefore cannot reveal a changed condition, so such rules are compared by their text.
 """
 
 from __future__ import annotations
@@ -69,7 +69,8 @@ def diff(
 ) -> None:
     """Find decisions that differ between two policies.
 
-    OLD and NEW are folders or archives. Exit code 0 if no decision and no rule on arguments differs, else 1.
+    OLD and NEW are folders or archives. Rules about a call's arguments are compared by their text. Exit code 1 if any decision
+    or any such rule differs, otherwise 0.
     """
     from ...governance.policy.input_generator import generate
 
@@ -92,9 +93,10 @@ def diff(
 
 
 def written_rules(data: Any) -> dict[Any, str]:
-    """Return a line of text for each rule and `untrusted` setting in a policy's `data`, to compare two policies.
+    """Describe each rule and each `untrusted` setting in a policy's `data`, so that two policies can be compared.
 
-    A rule gets one line per capability. The mapping's keys are equal for entries that differ only in order or whitespace.
+    Return a mapping from a comparison key to a line of text. A rule gets one entry per capability. Changing only order or
+    whitespace in the policy leaves the keys the same.
     """
     import msgspec
 

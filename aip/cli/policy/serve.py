@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from ...protocols.opa.server import PolicyFollower
 
 PORT = 8181  # OPA's default port.
-# Twice the number of requests that may wait for the policy engine; more would get a 503 anyway.
+# At most 256 requests may queue for the policy engine, and the rest get a 503. Twice as many connections are therefore enough.
 CONNECTIONS_MAX = 512
 SHUTDOWN_S = 10  # How long shutdown waits for open requests. It equals the time limit of one request.
 
@@ -60,8 +60,8 @@ SHUTDOWN_S = 10  # How long shutdown waits for open requests. It equals the time
 def serve(session: Session, host: str, port: int, secret_name: str, log_decisions: bool) -> None:
     """Serve OPA's REST API with the active policy, until Ctrl-C.
 
-    A new policy is served as soon as it is activated. The token is sent unencrypted, so put a TLS proxy in front if you listen
-    on anything but loopback.
+    A new policy is served as soon as it is activated. Clients send a bearer token (see --token) unencrypted, so use a TLS proxy
+    unless you listen on loopback.
     """
     import asyncio
 

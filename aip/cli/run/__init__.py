@@ -1,5 +1,6 @@
 """`aip run`, and the commands that act on runs.
 
+module     commands
 show       aip run list, show, events, files; aip logs
 control    aip cancel, pause, resume, retry
 approve    aip approve
@@ -8,8 +9,9 @@ diff       aip run diff
 remove     aip run rm
 trace      aip run trace
 replay     aip run replay
-follow     follows a run until it ends, for `aip submit`
-view       parses a run's JSON into typed values, which `screen` draws
+
+Three modules have no commands. `follow` follows a run for `aip submit`. `view` parses a run's JSON into typed values, and
+`screen` draws those values.
 """
 
 import click

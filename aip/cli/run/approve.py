@@ -188,7 +188,7 @@ def _decide(
     if typed is not None and not takes_answer:
         raise UsageError(f"{name} asks for a decision, not for an answer", hint="leave out --answer")
     more: dict[str, Any] = {"arguments": corrected(row["arguments"], changes)} if changes else {}
-    # A run's view has the totals from when the approval was requested, so fetch the current totals.
+    # `totals` are running sums that policy rules limit. A row from a run has their values at request time, so refresh them.
     if row.get("totals") and not row["message"]:
         row = next(iter(platform.approvals(all=True, id=row["id"])), row)
     is_news = _has_grown(session, row, totals, deny)
@@ -210,12 +210,13 @@ def _decide(
 
 
 def _has_grown(session: Session, row: Json, seen: Sequence[float], deny: bool) -> bool:
-    """Return whether the approver must confirm again, because a sum that a policy rule limits (such as refunds) has grown.
+    """Return whether the approver must confirm again, because a running total has grown.
 
-    `seen` holds the totals that the approver accepted with `--total`. It defaults to the totals at the time of the request.
+    A policy rule can limit a running total, such as today's refunds. The approval `row` lists these totals. `seen` holds the
+    values that the approver accepted with `--total`. If `seen` is empty, the values at the time of the request are used.
 
-    Without a terminal the approver cannot confirm, so raise `UsageError`. Only print a warning if `seen` is empty and no rule
-    ties the approval to the earlier sum (`is_binding`).
+    Confirming needs a terminal. Without a terminal, a grown total raises `UsageError`. There is one exception: `seen` is empty,
+    and no total is marked `is_binding`. Then print a warning and return False.
     """
     from ..framework.question import can_ask
 

@@ -127,8 +127,10 @@ def retry(address: RunAddress, each: bool, keep: bool, fresh: bool, dry_run: boo
 
     In a for_each task, only unfinished items run again; if all have finished, every item does.
 
-    The task keeps its recorded steps, and only --fresh repeats an effect. For an aip/v1 plan, a terminal prompts you to keep or
-    repeat the effects; without a terminal or a flag they are repeated, and a warning lists them.
+    In an aip/v2 plan, the task reuses its recorded steps, and effects are repeated only with --fresh.
+
+    In an aip/v1 plan, choose with --keep or --fresh whether effects are repeated. Without either flag, you are asked on a
+    terminal. If there is no terminal, the effects are repeated and a warning lists them.
     """
     from ...client.interface import is_kept_by_default
 

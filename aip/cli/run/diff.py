@@ -126,8 +126,8 @@ class RunRecord:
 def fold(run_id: str, events: Iterable[Json]) -> RunRecord:
     """Apply all events of a run's journal, and return the resulting state."""
     record = RunRecord(run_id)
-    # The spending that `calls_charged` events have already counted, by task. An attempt's result includes these amounts again,
-    # so they are subtracted from that result.
+    # Spending can be reported twice: first in a `calls_charged` event, and again in the attempt's result. This holds each
+    # task's amounts from those events, which are later subtracted from the result.
     charged_ahead: dict[str, Counter[str]] = defaultdict(Counter)
     running: dict[int, tuple[str, int]] = {}  # The task and unit of each running attempt, by lease.
     for event in events:
@@ -231,10 +231,11 @@ def _task(name: str, a: TaskRecord | None, b: TaskRecord | None, opened: Open) -
 
 
 def _first_divergence(a: RunRecord, b: RunRecord, tasks: list[dict[str, Any]]) -> dict[str, Any] | None:
-    """Return the first task whose outcome differs, in the order in which A's tasks ended, with the likely reason.
+    """Return the first task whose outcome differs between the runs `a` and `b`, with the likely reason.
 
-    That task's dependencies had equal outcomes, so the cause lies in the task itself. If its arguments were equal, the cause is
-    the agent. Otherwise it is the plan, the plan's inputs or its expressions.
+    `tasks` is sorted by when each task ended in `a`. The first differing task therefore has dependencies with equal outcomes.
+    If the task got the same arguments in both runs, its agent caused the difference. Otherwise the cause is the plan, the
+    plan's inputs or the plan's expressions.
     """
     for task in tasks:
         if task["same"]:

@@ -3,9 +3,9 @@
 On a terminal the run is drawn live; otherwise each change is printed as a line. The first Ctrl-C cancels the run and waits
 until it has ended. A second Ctrl-C exits immediately, and the cancellation continues.
 
-If a pool's cells cannot start (an environment fails to install, a node has no memory), the run waits silently: the supervisor
-retries, and only the audit log records the failures. `StartFailureWatch` therefore reads that log, and prints a warning when
-the same failure occurs a second time, since a single failure usually resolves itself.
+A pool's cells may fail to start, for example because a package cannot be installed or a node lacks memory. The supervisor then
+retries, and the run waits silently. Only the audit log records these failures, so `StartFailureWatch` reads that log. A single
+failure usually resolves itself, so a warning is printed only when a failure repeats.
 """
 
 from __future__ import annotations
@@ -274,9 +274,10 @@ class StartFailures:
 
 
 class StartFailureWatch:
-    """A context manager whose background thread prints warnings about a run's processes that fail to start.
+    """A context manager that warns, from a background thread, when a run's processes fail to start.
 
-    `log` must be opened before the run is submitted, since a pool may fail before the run has an id.
+    `log` reads the audit log, which records these failures. Open it before submitting the run, since a process may fail before
+    the run's id is known.
     """
 
     def __init__(self, session: Session, run_id: str, log: LogReader) -> None:

@@ -68,7 +68,7 @@ def documents(session: Session, address: RunAddress) -> None:
 def _folders(platform: PlatformAPI, run_id: str, wait_s: float) -> Mapping[str, str] | None:
     """Return the agent address of each of a run's folders, by name, or None if the run does not start within `wait_s`."""
     until_s = time.monotonic() + wait_s
-    # Wait until the run's own process answers, since only it lists the folders. Only its answer has the key "fsyncs".
+    # Only a view from the run's own process lists the run's folders. Wait for such a view, recognizable by its key "fsyncs".
     while "fsyncs" not in (view := platform.run(run_id)):
         if view["state"] not in ("accepted", "running", "serving"):
             return {}

@@ -64,7 +64,7 @@ class GateView:
         return council_of(self.approvers)
 
     def command(self, run_id: str) -> str:
-        """Return the command with which a person can unblock the task that waits at this gate."""
+        """Return the `aip` command with which a person can unblock this waiting task."""
         if self.doubt:
             from ...runtime.waits import how_to_resolve
 
@@ -224,7 +224,7 @@ def _task_text(task: Json, progress: Json) -> str:
 
 
 def _ballots(votes: Json) -> str:
-    """Summarize the decisions of a vote on many items, most frequent first."""
+    """Summarize a `for_each` task that votes on each item, such as `7 yes, 2 no`. The most frequent decision comes first."""
     counts = dict(votes.get("decisions") or {})
     counts |= {name: votes[name] for name in ("others", "undecided") if votes.get(name)}
     return ", ".join(f"{count} {decision}" for decision, count in counts.items())

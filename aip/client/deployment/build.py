@@ -1,21 +1,22 @@
 """Turns a plan into a `RunSpec` for the orchestrator: checks it, packs its code by digest, and groups its agents into pools.
 
-Agents share a pool, and therefore processes, if they share code, environment, isolation, resources and node. A plan's code (the
-folder that contains the plan) never shares a pool with AIP's built-in agents (`use: aip.…`: models, tool servers). Only the
-processes of built-in agents resolve secrets.
+Agents share a pool, and therefore processes, if they share code, environment, isolation, resources and node. A plan's code is
+the folder that contains the plan. That code never shares a pool with AIP's built-in agents (`use: aip.…`), such as models and
+tool servers. Only the processes of built-in agents resolve secrets.
 
-    isolation    where code is inspected   code that the pool imports       the type's class           its configuration
+    isolation    where code is inspected   code that the pool imports       class that the pool runs   configuration of that class
     cell         in a separate process     the plan's code                  the class in `use:`        `config:`
     process      in a separate process     the plan's code                  the class in `use:`        `config:`
-    container    in a sandbox              AIP only: `code_root` is ""      `aip.actors.sandboxed`     the sandbox's contents
+    container    in a sandbox              AIP only: `code_root` is ""      `aip.actors.sandboxed`     what to run in the sandbox
 
 Code with `isolation: container` is never imported outside a sandbox. A machine that cannot run sandboxes refuses the plan
 (`HostFeatureMissing`).
 
-The modules for sandboxes and effects are imported only for plans that need them, because a user waits while a plan is checked.
+The modules for sandboxes and effects are imported only when a plan needs them. This keeps checking a plan fast.
 
-Agents of one class with different configurations are different types (`writer.3f2a9c01@…`). So are agents of different classes
-with the same name, which is common with agent frameworks; the first such class in a bundle keeps the plain name.
+If two agents have the same class but different configurations, they get different type names (`writer.3f2a9c01@…`). Two
+different classes may also have the same name, which is common with agent frameworks. The first of them in a bundle keeps the
+plain type name, and the others get a hash suffix.
 """
 
 from __future__ import annotations
@@ -218,14 +219,17 @@ def prepare(
     All errors are found before the platform is contacted.
 
     If `inputs` is None, the plan is only checked and the spec cannot be run. The agents' pools belong to `project`. `rule`
-    returns the problems that the project's restrictions find in the plan and in each sub-plan. `density` is the number of
-    agents per process, unless the plan sets it.
+    checks the plan and each sub-plan against the project's restrictions, and returns the problems. `density` is the number of
+    agents per process, unless the plan sets its own.
 
-    Models get the current catalogue prices, or keep the prices in `earlier`, the spec of the same run with older code.
-    `bundled`, if given, replaces packing `folder`: it returns the digest and path of the stored code. `trusted` is a function
-    that reads the manifests of code uploaded with a deploy key, with the code's dependencies installed. `is_confined` is set
-    for a rehearsal: the code is imported only in a sandbox, and schedules are omitted. If a service schedules this plan,
-    `environment` is that service's environment.
+    `earlier` is the same run's previous spec, if the run is getting new code. Models keep their prices from that spec, and
+    otherwise get the current catalogue prices.
+
+    `bundled` returns the digest and path of code that is already stored. If it is given, `folder` is not packed. `trusted` is
+    for code that was uploaded with a deploy key. It reads that code's manifests with the code's dependencies installed.
+
+    `is_confined` is set for a rehearsal: the code is imported only in a sandbox, and schedules are omitted. If a service
+    schedules this plan, `environment` is that service's environment.
     """
     plan = parse(source, file, DEFAULT_LIMITS)
     resolved = {} if inputs is None else resolve_inputs(plan, inputs, Path.cwd())
@@ -308,9 +312,10 @@ def prepare_schedule(
 def _admitted(
     home: Home, plan: Plan, file: str, folder: Path, code: Code, rule: Rule, is_local: bool
 ) -> Code:
-    """Raise `PlanInvalid` if `rule` finds problems in the plan. Otherwise return `code` with the plan's environment.
+    """Check the plan with `rule`, and return a copy of `code` that carries the plan's environment variables and working folder.
 
-    A plan that declares no environment keeps the one in `code`, which comes from its parent plan.
+    If the plan declares no environment, `code` keeps the environment of the parent plan. Raises `PlanInvalid` if `rule` finds
+    problems.
     """
     if refused := list(rule(plan)):
         raise invalid(file, refused)
@@ -408,8 +413,8 @@ def _spec(
     if is_local:
         warn_of_unused_rules(plan, file, here)
     packed = Path(bundle.digest, here.relative_to(root))
-    # Give uploaded code a fixed path instead of its temporary folder. The path is hashed into each tool server's type name,
-    # which must not change when the plan is updated.
+    # Uploaded code lies in a temporary folder, so substitute a fixed path. Each tool server's type name includes a hash of this
+    # path, and must stay the same when the plan is updated.
     if owner.trusted:
         here = home.code / "uploaded" / plan.name
     types, pools = _pools(_with_folders(plan, here, packed), run, bundle, manifests, owner.project)
@@ -466,7 +471,10 @@ def _with_prices(plan: Plan, earlier: RunSpec | None) -> tuple[Plan, list[Proble
 
 
 def _with_folders(plan: Plan, folder: Path, packed: Path) -> Plan:
-    """Return the plan with `folder` and `packed` (that folder's copy in the bundle) set on each tool server with a `command`."""
+    """Return the plan with two paths added to the config of each tool server that has a `command`.
+
+    `folder` is the plan's folder, and `packed` is that folder's copy in the bundle.
+    """
     places = {"folder": str(folder), "packed": str(packed)}
     servers = {
         name: replace(agent, config={**agent.config, **places})
@@ -501,7 +509,7 @@ def _unknown_connectors(home: Home, plan: Plan) -> list[Problem]:
 
 
 def _misplaced(plan: Plan, code: Code) -> list[Problem]:
-    """Return a problem for each agent that requests a kind of node but can run only on the control node."""
+    """Return a problem for each agent that sets `node` although it must run on the cluster's control node."""
     has_workdir = bool(code.environment and code.environment.workdir)
     return [
         _problem(
@@ -536,7 +544,10 @@ def _slots_over_budget(plan: Plan, demand: Demand) -> list[Problem]:
 
 
 def _not_well_known(plan: Plan) -> list[Problem]:
-    """Return a problem for each memory agent that lacks a `key` or has its own settings, since all plans share these agents."""
+    """Return a problem for each invalid declaration of a memory agent.
+
+    All plans share the memory agents. A plan must therefore give such an agent a `key`, and no settings of its own.
+    """
     problems = []
     for agent in plan.agents.values():
         if agent.use not in WELL_KNOWN.values():
@@ -724,8 +735,8 @@ def _pools(
     uses: dict[str, PoolUse] = {}
     for name, agent in plan.agents.items():
         code = own_code() if is_own(agent.use) else bundle
-        # Agents with the same `together` value run on one node. The value is the same for all plans in a folder, because these
-        # plans share processes, and a plan shares files with its sub-plans.
+        # Agents with the same `together` value run on one node. All plans in a folder get the same value, for two reasons. They
+        # share processes, and a plan shares files with its sub-plans.
         together = (
             f"{project}/{bundle.digest[:12]}" if plan.together and code is bundle and not agent.data else ""
         )
@@ -755,8 +766,9 @@ def _kind(agent: AgentSpec, base: str, pool: str, code: Code) -> str:
     if not is_contained(agent):
         config = agent.config
         if agent.use == agents.TOOL_SERVER:
-            # A tool server loses its recorded effects if its type name changes. So do not hash `packed`, a path that changes
-            # whenever a file next to the plan does, or `session: shared`, which is the default.
+            # The type name includes a hash of the config, and a tool server loses its recorded effects if that name changes. So
+            # leave out the path `packed`, which changes with every edit in the plan's folder. Also leave out `session: shared`,
+            # since it is the default.
             config = {
                 key: value
                 for key, value in config.items()
@@ -766,7 +778,8 @@ def _kind(agent: AgentSpec, base: str, pool: str, code: Code) -> str:
         kind = f"{base}{configured}@{pool}"
         if code.claim(kind, agent.use):
             return kind
-    # Sandboxed code always gets a digest in its type name, so that its untrusted manifest cannot claim another class's type.
+    # The manifest of sandboxed code is untrusted, and could claim another class's type name. So always add a digest to the
+    # name.
     return f"{base}.{_digest([agent.use, agent.config, *filter(None, [agent.image])])[:8]}@{pool}"
 
 
@@ -819,17 +832,18 @@ def _pool_of(
 
 
 def _has_plan_rules(agent: AgentSpec, like: Plan | PoolSpec | None) -> bool:
-    """Return whether `like` is a `Plan` (not a pool or None) and has policy rules that apply to `agent`.
+    """Return whether a plan's policy rules apply to `agent`.
 
-    An agent with a `key` is exempt, since it also serves callers outside the plan.
+    `like` is the source of the agent's pool settings: a plan, an older pool, or None. Only a plan can have rules. An agent with
+    a `key` is exempt, since it also serves callers outside the plan.
     """
     return isinstance(like, Plan) and agent.key is None and like.rules is not None and like.rules.inline != []
 
 
 def _density(agent: AgentSpec) -> int:
     if not is_contained(agent):
-        # 0 means the platform's default number of agents per process. The actual number would be hashed into the pool's id,
-        # which would then change whenever the default does.
+        # 0 stands for the platform's default number of agents per process. This value is hashed into the pool's id. Returning
+        # the real number would change that id whenever the default changes.
         return 0
     return IMAGES_PER_CELL if agent.image else SANDBOXES_PER_CELL
 

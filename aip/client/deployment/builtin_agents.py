@@ -1,8 +1,10 @@
-"""Preserves the state of built-in agents that have a `key`, such as an `LLMAgent`, when AIP is updated.
+"""Preserves the state of long-lived built-in agents, such as an `LLMAgent` with a `key`, when AIP is updated.
 
-The type name of such an agent contains the digest of AIP's code, so updating AIP creates a new type without any state. `aip
-upgrade` does not help, since it handles only users' classes. Instead, the first plan that uses the new type registers it as the
-successor of the older types that have the same settings.
+The type name of such an agent contains the digest of AIP's code. Updating AIP therefore creates a new type without any state.
+`aip upgrade` does not help, since it handles only users' classes.
+
+Instead, the state is carried over when a plan first uses the new type. The new type is then registered as the successor of all
+older types with the same settings.
 """
 
 from __future__ import annotations
@@ -45,7 +47,10 @@ def continue_own_agents(platform: Platform, spec: RunSpec) -> None:
 
 
 def _keyed(spec: RunSpec) -> Iterator[tuple[str, PoolSpec]]:
-    """Yield the type and pool of each built-in agent that has a `key`. Only such agents are not started with the run."""
+    """Yield the type and pool of each built-in agent that has a `key`.
+
+    These agents are recognized by their absence from a pool's `warm` list, which names the agents that start with the run.
+    """
     named = {kind for name, kind in spec.types.items() if not name.startswith(("models.", "tools."))}
     for use in spec.pools:
         for kind, entry in use.spec.types.items():

@@ -76,9 +76,9 @@ def is_database(path: Path) -> bool:
 
 
 def _unread_env_files(plan: Plan, folder: Path) -> list[str]:
-    """Return the paths of the `.env` files that the plan's code may expect, but that its agents will not see.
+    """Return the paths of the `.env` files in or near the plan's folder. The plan's agents will not see these files.
 
-    Files are left out if the plan already supplies all their variables, through `env` or as secrets.
+    A file is omitted if the plan already supplies all of the file's variables, through `env` or as secrets.
     """
     from ...base.formats.env_file import NAMES, read_env, read_files
 

@@ -1,7 +1,10 @@
 """Adds the agents that serve `knowledge` and `skills` to a plan (`aip/agent/folders.py`).
 
-A folder next to the plan is read from the bundle, so each version of a service has its own documents. Any other folder is read
-in place. That is allowed only for a plan submitted on this machine, and never for a folder that sandboxed code names.
+Both settings name a folder. A folder next to the plan is read from the bundle, the packed copy of the plan's code. Each version
+of a service therefore has its own documents.
+
+Any other folder is read from its original location. Only a plan submitted on this machine may name such a folder, and sandboxed
+code never may.
 """
 
 from __future__ import annotations
@@ -69,11 +72,12 @@ def named_folders(
 def _config(setting: str, path: Path, bundle: Path, source: Path | None) -> dict[str, Any]:
     try:
         bundle = bundle.resolve()
-        # `path` may be absolute, such as `HERE / "handbook"` in an agent's class. Keep only the part after the bundle's name.
+        # An agent's class may give an absolute path into the bundle, such as `Path(__file__).parent / "handbook"`. Use only the
+        # part of `path` below the bundle's folder.
         packed = Path(os.path.normpath(bundle / str(path).rpartition(f"/{bundle.name}/")[2]))
         if packed.is_relative_to(bundle) and (packed.is_dir() or documents_below(packed)):
-            # Encrypt the knowledge folder's files now. They were not encrypted when the code was packed if the agent computes
-            # the folder's name, or if encryption was enabled only later.
+            # Packing the code normally encrypts a knowledge folder's files. It misses them if the agent computes the folder's
+            # name, or if encryption was enabled later. So encrypt them here.
             if setting == SETTING and packed.is_dir():
                 for warning in seal_documents(bundle, [packed.relative_to(bundle)]).warnings:
                     warn_once(warning)

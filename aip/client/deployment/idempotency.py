@@ -1,13 +1,14 @@
 """Idempotency keys for submissions: a key identifies one submission, with its plans, Python code and inputs.
 
+    a used key is sent with            result
     the same submission again          returns the first run, as long as that is kept (docs/operate/retention.md)
     another submission                 raises `KeyReused`, which names what differs
 
-This follows draft-ietf-httpapi-idempotency-key-header-07, 2.4 and 2.7. The draft's 409 for a concurrent request does not occur:
-both submissions are prepared, the orchestrator accepts one, and both return that run.
+This follows draft-ietf-httpapi-idempotency-key-header-07, 2.4 and 2.7. That draft answers a concurrent duplicate with HTTP 409,
+which AIP never does. Instead, both submissions are prepared, the orchestrator accepts one, and both return that run.
 
-A submission is compared with the first run's files, so keys stored by an earlier version of AIP work too. Only `.py` files are
-compared, because a run often writes its own report beside the plan.
+A repeated submission is compared directly with the first run's stored files. This also works for runs that an earlier version
+of AIP stored. In the plan's folder only `.py` files are compared, because a run often writes its own report there.
 """
 
 from __future__ import annotations
@@ -31,9 +32,10 @@ class KeyReused(UserError):
 
 
 def first_run(home: Home, wanted: RunSpec, run: str) -> str:
-    """Return `run`, the run id that submitting the spec `wanted` produced, after checking that the run matches `wanted`.
+    """Check that the run with the id `run` matches the submitted spec `wanted`, and return that id.
 
-    Raises `KeyReused` if a different submission with the same idempotency key created that run.
+    Submitting `wanted` returns an older run if the idempotency key was used before. Raises `KeyReused` if that older run came
+    from a different submission.
     """
     if run == wanted.run:
         return run
@@ -58,7 +60,8 @@ def _differences(home: Home, first: RunSpec, wanted: RunSpec) -> Iterator[str]:
         if before.get(name) != now.get(name):
             yield f"input {name}"
     old, new = _code(home, first), _code(home, wanted)
-    # Skip the code comparison if the first run was upgraded (`predecessors`): its spec no longer names the submitted code.
+    # A run with `predecessors` has received new code since its submission. Its original code is unknown, so skip the
+    # comparison.
     if old == new or first.predecessors:
         return
     for file in sorted(_modules(old) & _modules(new)):

@@ -125,7 +125,10 @@ def incomplete_prices(plan: Plan, now_s: float) -> Iterator[Problem]:
 
 
 def unused_prefixes(plan: Plan) -> Iterator[Problem]:
-    """Yield a warning for each model named `PROVIDER:NAME` whose endpoint would receive the prefix as part of the name."""
+    """Yield a warning for each model whose name still has a provider prefix, as in `openai:NAME`.
+
+    The model's endpoint would receive the whole string as the model name, including the prefix.
+    """
     for model in models_of(plan.agents.values()):
         name = str(model.config.get("model"))
         prefix = provider_in(name)

@@ -30,7 +30,7 @@ Manifests = Mapping[str, Mapping[str, Any]]
 
 
 def unused_rules(plan: Plan, file: str, folder: Path) -> list[Problem]:
-    """Return a problem for each rules file in the plan's folder that the plan neither names nor declines with `rules: []`."""
+    """Return a problem for each unused rules file in the plan's folder. A plan with `rules: []` opts out of this check."""
     if plan.rules is not None and plan.rules.inline == []:
         return []
     named = os.path.normpath(plan.rules.file) if plan.rules else ""

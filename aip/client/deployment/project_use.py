@@ -30,7 +30,7 @@ FILES_PER_S = 600
 def use_of(home: Home, tenant: str, now: float) -> Use:
     """Return a project's quota usage, computed from the stored files of its runs and calls.
 
-    Agents outside of runs are not counted, because only a running platform has that number.
+    Long-lived agents, which belong to no run, are not counted. Only a running platform knows how many there are.
     """
     usage, ledger = tally_of(home, tenant), stored_ledger(home)
     usage.of_today = ledger.of_run
@@ -39,10 +39,10 @@ def use_of(home: Home, tenant: str, now: float) -> Use:
 
 
 class StoredBytes:
-    """Measures the bytes that projects store, for a process that needs the figure on every request.
+    """Measures how many bytes each project stores. It is fast enough to be called on every request.
 
-    The size of a store with many files is cached for a while. Stores can be large, since each memory has a folder and each
-    conversation may have a memory.
+    A project's folder can contain very many files: for example, each conversation may have its own memory folder. The size of
+    such a large folder is cached for a while.
     """
 
     def __init__(self, home: Home, clock: Callable[[], float] = time.monotonic) -> None:
@@ -52,7 +52,7 @@ class StoredBytes:
         self._remembered: dict[Path, tuple[float, int]] = {}
 
     def of(self, tenant: str) -> int:
-        """Return the total size of the files of the project's runs and of its folders in other stores."""
+        """Return the bytes that a project stores: the files of its runs, plus its other folders, such as memories."""
         folders = (store.at(self._home, tenant) for store in stores.ALL if store.quota is Quota.FOLDER)
         return self._of_runs(tenant) + sum(map(self._of_folder, folders))
 
@@ -76,7 +76,7 @@ class StoredBytes:
 
 
 def stored_by(home: Home, tenant: str) -> int:
-    """Return the total size of the files of the project's runs and of its folders in other stores."""
+    """Return the bytes that a project stores: the files of its runs, plus its other folders, such as memories."""
     return StoredBytes(home).of(tenant)
 
 

@@ -1,8 +1,11 @@
 """Builds the run spec for a plan's rehearsal, and reads the cases of a rehearsal.
 
-A rehearsal replays recorded turns with new code, and a sample of them with the old code as a control. The agents of each
-version get separate pools, whose cells cannot cause side effects (`actors/cell/rehearsal`). The run has one task per pool,
-which iterates over transcript ids. Each outcome is stored as a new transcript, under the original turn's person and message.
+A rehearsal replays recorded turns with new code; each turn is one case. As a control, it also replays a sample of the turns
+with the old code.
+
+Each code version gets its own pools, whose cells cannot cause side effects (`actors/cell/rehearsal`). The rehearsal's run has
+one task per pool, and that task iterates over transcript ids. Each outcome is stored as a new transcript, which belongs to the
+same person and message as the original turn.
 """
 
 from __future__ import annotations
@@ -71,9 +74,10 @@ class Options(msgspec.Struct, frozen=True):
 def rehearsal_of(
     home: Home, spec: RunSpec, given: dict[str, Any], viewer: Viewer | None = None, counts: bool = False
 ) -> RunSpec:
-    """Return the spec of a run that replays recorded turns with the code of `spec`. `given` holds the `Options`.
+    """Return the spec of a run that replays recorded turns with the code of `spec`. `given` holds the fields of `Options`.
 
-    Turns that `viewer` may not read are skipped, unless `counts` is set, which lets the viewer see statistics about them.
+    `viewer` is the person who requests the rehearsal. By default, only turns that this person may read are replayed. `counts`
+    means that the person may see statistics about the other turns, so those are replayed too.
 
     Raises `NotFound` if no turn matches, and `UsageError` or `BundleRejected` for invalid options or rules.
     """
@@ -160,9 +164,10 @@ def _grant_hint(project: str, plan: str) -> str:
 
 
 def _budget(plan: Plan, given: dict[str, int | float]) -> dict[str, int | float]:
-    """Return the rehearsal's budget, by unit.
+    """Return a rehearsal's budget, as a map from unit (such as `usd`) to limit.
 
-    The limits in `given` come first. Every other unit gets the lowest of the plan's overall, daily and monthly limits.
+    `given` holds the limits that the user asked for, and these take precedence. Every other unit gets the lowest of the plan's
+    overall, daily and monthly limits.
     """
     limits: dict[str, int | float] = {}
     for name, amount in plan.limits.budget.items():
@@ -175,7 +180,7 @@ def _budget(plan: Plan, given: dict[str, int | float]) -> dict[str, int | float]
 def _changed_programs(plan: Plan, before: RunSpec) -> list[str]:
     """List the tool servers' `command` and `allow` settings that differ between `plan` and the earlier run `before`.
 
-    A rehearsal uses such a server's recorded list of tools, which may be outdated.
+    A rehearsal does not ask a tool server for its tools, but uses the recorded list. Such a change may make that list outdated.
     """
     old = agents.programs_of(parse(before.plan_source, before.plan_file).agents.values())
     return [
@@ -197,7 +202,7 @@ def _refuse_unpriced(pools: Iterable[PoolUse]) -> None:
 
 
 def _policies(home: Home, spec: RunSpec, plan: Plan) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return two policy configurations: the one to apply during the rehearsal, and the one that is active now."""
+    """Return the policy configuration for rehearsing `spec`, and the platform's currently active policy configuration."""
     active = rollout.active_bundle(home)
     config = in_force = config_of(active.data) if active else {}
     files = (home.code / spec.bundle / name for name in RULES_FILES if name != _rules_file(plan))
@@ -224,9 +229,10 @@ def _untried(
     in_force: dict[str, Any],
     turns: Iterator[str],
 ) -> list[str]:
-    """List the policy changes, from `in_force` to `config`, that replaying `turns` would not test.
+    """List the policy changes that replaying `turns` (transcript ids) would not test.
 
-    These are the changed rules that match no call in those turns, and all changed settings.
+    `in_force` is the active policy configuration, and `config` is the new one. A changed rule is untested if it matches no call
+    in those turns. A changed setting always counts as untested.
     """
     new, old = (
         {(repr(replace(rule, name="", file="", line=0)), rule.capability) for rule in book.rules}
@@ -288,9 +294,10 @@ def _turns(
 
 
 def _confined(spec: RunSpec, run: str, side: str) -> RunSpec:
-    """Return `spec` with its agents moved to pools that block side effects, for one `side` ("control" or "rehearsed").
+    """Return `spec` with its agents moved to pools that block side effects.
 
-    Built-in agents for models, tool servers, memory, knowledge and skills are not moved.
+    `side` is "control" for the old code or "rehearsed" for the new code, and each side gets its own pools. Built-in agents for
+    models, tool servers, memory, knowledge and skills are not moved.
     """
     shared, moved, pools = {*agents.MODEL_AGENTS, *agents.OUTSIDE, *SERVED_BY.values()}, dict[str, str](), []
     for use in spec.pools:
@@ -334,9 +341,10 @@ def _plan(name: str, tasks: list[str], budget: dict[str, Any]) -> bytes:
 def cases_of(
     home: Home, run: str, viewer: Viewer | None = None, counts: Callable[[str], bool] = lambda _: False
 ) -> Iterator[RehearsalCase]:
-    """Yield the cases of a rehearsal, with the outcomes recorded so far. This works without a running platform.
+    """Yield a case for each turn that a rehearsal replays, with the outcomes so far. This works without a running platform.
 
-    `counts(plan_name)` returns whether `viewer` may see statistics on that plan's turns, even on turns that they may not read.
+    `viewer` is the person who asks, and may lack permission to read some turns. `counts(plan_name)` returns whether that person
+    may still see statistics about those turns.
     """
     if (rehearsal := (spec := read_spec(home, run)).rehearsal) is None:
         raise UsageError(f"{run} is not a rehearsal", hint="start one: aip rehearse FOLDER")
@@ -365,8 +373,8 @@ def cases_of(
         }
 
     def side(course: Course) -> RehearsalSide:
-        # An agent with `memory.recall` saves each answer to its memory. Omit those calls, since the answer itself is already
-        # compared.
+        # An agent with `memory.recall` saves each answer through a call to its memory. Omit these calls from the comparison,
+        # which already covers the answer.
         calls = [
             shown(call) for call in course.calls if call.kind != "memory" or "session" not in call.arguments
         ]

@@ -23,10 +23,12 @@ Inputs = Mapping[str, Any]
 def check_schedule(
     plan_path: Path, source: bytes, inputs: Inputs, schedule: Schedule, by: str
 ) -> tuple[Inputs, Schedule]:
-    """Validate a schedule, and return the inputs for its run template and the schedule with its names set. Raises `UsageError`.
+    """Validate a schedule for a plan. Raises `UsageError`.
 
-    The schedule sets the `scheduled_at` input of each run. The template gets a placeholder time, so that all inputs can be
-    checked.
+    Return the inputs for the schedule's runs, and the schedule with `name`, `plan` and `by` filled in.
+
+    A plan may have the input `scheduled_at`, which is set when each run starts. The returned inputs have a placeholder time for
+    it, so that all inputs can be checked now.
     """
     plan = parse(source, str(plan_path), DEFAULT_LIMITS)
     if plan.serves:
@@ -54,7 +56,8 @@ def check_schedule(
 def of_triggers(plan: Plan, spec: RunSpec, project: str, by: str, now: float) -> Iterator[Schedule]:
     """Yield a schedule for each of the plan's triggers that has `cron`.
 
-    Raises `UsageError` if a trigger does not fit its agent's manifest, or has the name of a schedule.
+    Raises `UsageError` if a trigger's call does not match its agent's capabilities. It is also an error if a trigger has the
+    same name as one of the plan's schedules.
     """
     for trigger in msgspec.convert(plan.triggers, list[Trigger]):
         try:

@@ -45,7 +45,8 @@ class Request(msgspec.Struct, frozen=True):
 class Verdict(msgspec.Struct, frozen=True):
     """The result of replaying one piece of work.
 
-    `code` is the code of the error that ended the replay; a `message` without a code explains why the work was not checked.
+    If an error ended the replay, `code` and `message` describe that error. If only `message` is set, it explains why the work
+    could not be checked. If both are empty, the replay succeeded.
     """
 
     work: str

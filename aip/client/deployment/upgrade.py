@@ -1,26 +1,31 @@
 """Gives new code to existing agents and runs: `aip upgrade`, and `aip resume` or `aip retry` with `--code current`.
 
-**Agents outside of runs** move to the new version of their class with their checkpoints (semantics A6), in three steps:
+**Long-lived agents** belong to no run. They move to the new version of their class with their checkpoints (semantics A6), in
+three steps:
 
     1. The new version's pool is declared, and one of its cells starts. Messages still go to the old version.
-    2. The checkpoint shard records the new version as the successor. New messages go to it, while running turns finish.
-    3. The new version is registered. Type names without a code digest then resolve to it.
+    2. The checkpoint shard records the new version as the successor. It gets new messages, while running turns finish.
+    3. The new version is registered. A plain type name (one without a code digest) then resolves to it.
 
-One of the two versions always handles messages. An upgrade that stops half-way is completed by running it again: before step 2
-no name resolves to the new version, and from then on the shard redirects requests for an old version.
+One of the two versions always handles messages. If an upgrade stops half-way, running it again completes it. Stopping is safe
+at any point. Before step 2, no name resolves to the new version. After step 2, the shard redirects requests for an old version
+to the new version.
 
-With a *share* below 100 %, the new version is a canary. It gets the agents that `aip/runtime/state/version_routing.py` chooses,
-names without a digest still resolve to the old version, and the shard redirects requests for either version. A *rollback*
-performs the steps of an upgrade in the other direction. It needs no code, because both versions are deployed.
+An upgrade can be limited to a *share* of the agents, which makes the new version a canary.
+`aip/runtime/state/version_routing.py` chooses those agents. Plain type names still resolve to the old version, and the shard
+redirects each request to its agent's version.
 
-**A run** keeps its plan, for which its journal was written, and by default its code. `with_current_code` prepares its agents
-again from the plan's folder (semantics A6″). Finished tasks stay finished, and agents keep their checkpoints and the record of
-their effects. It refuses, before anything changes, if
+A *rollback* performs the steps of an upgrade in the other direction. It needs no source code, because both versions are already
+deployed.
+
+**A run** always keeps its plan, because its journal was written for that plan. By default it also keeps its code.
+`with_current_code` rebuilds the run's agents from the plan's folder (semantics A6″). Finished tasks stay finished, and agents
+keep their checkpoints and the record of their effects. `with_current_code` raises an error, and changes nothing, if
 
     an attempt is running under the old code,
-    the plan's file was edited, except for comments, its description and the removal of finished tasks,
+    the plan's file was edited (changing comments or the description, or removing finished tasks, is allowed),
     `aip plan check` would find a problem in the plan with the new code, or
-    a capability that has yet to be called takes other arguments than before.
+    the new code changes the parameters of a capability that the run still has to call.
 """
 
 from __future__ import annotations
@@ -58,7 +63,8 @@ from .build import invalid, prepare, read_plan, single
 START_WITHIN_S = 120.0
 POLL_EVERY_S = 0.2
 WATCHED_SHARE = 10  # The default percentage of agents that get the new code in a monitored canary upgrade.
-IDLE_GONE_S = 1.0  # The time that idle agents need to move to the new version. Any that take longer are busy.
+# Idle agents move to a new version within this time. An agent that takes longer counts as busy.
+IDLE_GONE_S = 1.0
 EDITS_NAMED_MAX = 10  # The maximum number of edited keys that one error message lists.
 ENDING = frozenset({RunState.COMPENSATING, RunState.CLOSING})
 # The JSON Schema keywords that do not affect validation.
@@ -98,7 +104,10 @@ class Version(NamedTuple):
 
 
 class WatchFor(NamedTuple):
-    """How long to monitor a canary (new code for some agents), and whether a rollback restores their old states (`before`)."""
+    """The options for monitoring a canary, which is a new version that runs only some of the agents.
+
+    If the canary is rolled back and `before` is set, those agents get back their state from before the upgrade.
+    """
 
     duration_s: float
     before: bool = False
@@ -117,9 +126,11 @@ def upgrade(
 ) -> list[UpgradeRow]:
     """Upgrade the agents of one class (`module:Class`), or of every class in the folder. Return one row per class.
 
-    The agents belong to `project`, or to the default project. `share` is the percentage of agents that the new version gets at
-    first. With `watch`, the outcomes of its turns decide whether it gets the rest (`aip/runtime/state/canary.py`). `by` is the
-    person who requests the upgrade.
+    The agents belong to `project`, or to the default project. `by` is the person who requests the upgrade.
+
+    `share` is the percentage of agents that move to the new version at first. Below 100, the new version is called a canary.
+    With `watch`, the canary's turns are monitored. Their outcomes decide whether the remaining agents move too
+    (`aip/runtime/state/canary.py`).
 
     Raises `NotFound` if none of the classes is deployed, and `UsageError` if a class already has a canary of another version.
     """
@@ -241,13 +252,13 @@ def _version(
 ) -> Version:
     """Prepare the new version of the class `entry`.
 
-    `standing` names the agent types that have long-lived agents, which belong to no run. The new version copies its isolation
-    and resources from the newest of these types that has this class.
+    `standing` names the agent types that have long-lived agents (agents outside of runs). Several of these types may be
+    versions of `entry`. The new version copies the isolation and resources of the newest such version.
     """
     deployed = [(kind, pool) for pool in pools for kind, use in _entries(pool).items() if use == entry]
     kind, like = next(((kind, pool) for kind, pool in reversed(deployed) if kind in standing), ("", None))
     if like is None and project:
-        # In a project, a plan must have deployed the class first, because only a plan says whether to sandbox the code.
+        # Only a plan says whether a project's code must be sandboxed. So a plan must have deployed this class before.
         raise _not_deployed(entry, f"a plan of {project} deploys it: give the agent a key")
     last = like or (deployed[-1][1] if deployed else None)
     isolation = Isolation(last.isolation) if last else Isolation.CELL
@@ -280,7 +291,7 @@ def _upgrade(
     get, registry = platform.get, platform.registry
     get(platform.orchestrator.declare_pool(spec, {}, {new: older}))
     _start_cell(platform, new, spec.pool)
-    # Agent types in a project can be called only from plans, so their registry entries need this flag.
+    # A project's agent types can be called only from plans. `in_plans_only` records that restriction in the registry.
     in_plans_only, manifest = bool(project_of(new)), version.manifests[new]
     if beside:
         _let_precede(platform, pools, beside, [new])
@@ -302,7 +313,7 @@ def _take_back(
 ) -> UpgradeRow:
     row = _row(old, [new], ALL)
     _start_cell(platform, old, _let_precede(platform, pools, old, [new]))
-    # Make `old` the newest version in the registry first. Its messages are still redirected to `new` until the rollback below.
+    # First make `old` the registry's newest version. Messages for `old` are still redirected to `new` until `take_back` below.
     platform.get(platform.registry.make_newest(name=old))
     row["moved"], row["kept"] = platform.get(platform.shard.take_back(successor=new, before=before, by=by))
     row["at_work"] = platform.get(platform.shard.staying([new]))
@@ -449,7 +460,10 @@ def _edited_keys(old: Json, new: Json, prefix: str = "") -> Iterator[str]:
 def _changed_arguments(
     remaining: Mapping[str, TaskView], old: Mapping[str, Json], new: Mapping[str, Json]
 ) -> Iterator[Problem]:
-    """Yield a problem for each remaining call whose arguments the new code changes. Values are checked later, at run time."""
+    """Yield a problem for each task in `remaining` whose capability has incompatible parameters in the new code.
+
+    `old` and `new` map agent names to manifests. Only the schemas are compared; argument values are checked at run time.
+    """
     for name, task in remaining.items():
         agent, capability = task["agent"], task["capability"]
         if agent is None or capability is None:
@@ -457,7 +471,8 @@ def _changed_arguments(
         before = old[agent]["capabilities"].get(capability)
         now = new[agent]["capabilities"].get(capability)
         if before is None or before == now:
-            # There is nothing to compare: the capability is unchanged, or the agent accepts calls without declaring it.
+            # Skip an unchanged capability. Also skip an undeclared capability (`before` is None), which has no schema to
+            # compare.
             continue
         for change in ["is gone"] if now is None else _schema_changes(before["input"], now["input"]):
             file, line, column = task["position"].rsplit(":", 2)
@@ -498,7 +513,7 @@ def _older_types(spec: RunSpec, new: RunSpec) -> dict[str, list[str]]:
     """Map each new type to its older types, newest first. A run may get new code more than once."""
     by_type: dict[str, list[str]] = {}
     for name, kind in new.types.items():
-        # An agent that the new code adds has no older type, so it falls back to its new type.
+        # A newly added agent has no older type. Default to its new type `kind`, which is filtered out below.
         last = spec.types.get(name, kind)
         older = [last, *spec.predecessors.get(last, ())]
         by_type[kind] = list(dict.fromkeys(old for old in (*by_type.get(kind, ()), *older) if old != kind))

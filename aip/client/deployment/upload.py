@@ -1,4 +1,7 @@
-"""Stores plans uploaded to a gateway with their code in a zip file. A repeated upload reuses its bundle while that exists."""
+"""Stores a plan and its zipped code, uploaded to a gateway, as a code bundle.
+
+An identical upload reuses the stored bundle, unless the bundle has been deleted.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """`aip.embed` runs the platform inside the application's own process (docs/guides/embedded.md).
 
-Start with `Embedded`, which opens and closes the platform. `application.py` reads and deploys the application's plan, and
-`worker.py` decides which of several workers holds the data directory. `actors/launch/embedded_host.py` runs the platform's
-processes.
+Start with `Embedded`, which opens and closes the platform. `application.py` reads and deploys the application's plan. An
+application may have several worker processes, and `worker.py` decides which of them runs the platform.
+`actors/launch/embedded_host.py` runs the platform's own components.
 """
 
 from __future__ import annotations
@@ -26,11 +26,12 @@ if TYPE_CHECKING:
 def embed(
     plan: str | os.PathLike[str] | Mapping[str, Any], *, home: Home | Path | str | None = None
 ) -> Embedded:
-    """Run the platform in this process, without Ray. Nothing starts until the result is entered or opened.
+    """Run the platform in this process, without Ray. Start it by using the result in a `with` block, or by calling `open()`.
 
     Args:
-        plan: The path of a plan, or its keys as a map in which `agents` may have classes. A service is started or updated.
-        home: The application's own data directory, which its workers share. Without it, `AIP_HOME` must be set.
+        plan: The path of a plan file, or the same content as a mapping, where `agents` may hold the classes themselves.
+            If the plan is a service, opening the platform starts or updates that service.
+        home: The application's own data directory, shared by its worker processes. Required unless `AIP_HOME` is set.
     """
     return Embedded(plan, home)
 
@@ -45,11 +46,13 @@ class Embedded:
         self._opened: tuple[Worker | None, Platform] | None = None
 
     def open(self) -> Platform:
-        """Start the platform, or join the worker that has started it. The platform closes when the main thread ends.
+        """Start the platform, or connect to it if another process of this application has started it.
+
+        The platform closes when the main thread ends.
 
         Raises:
             PlanInvalid: The plan has mistakes.
-            Unavailable: The plan or the data directory needs Ray, or Ray runs on this directory.
+            Unavailable: The plan or the stored work needs Ray, or a Ray-based platform is using the data directory.
             UsageError: This process has an open platform already.
         """
         from ..local import connect
@@ -62,7 +65,7 @@ class Embedded:
                 hint="open it only once, and reuse the client that it returned",
             )
         if not (self._home or os.environ.get("AIP_HOME") or LocalConnection.test_home):
-            # Two checkouts that shared ~/.aip would mistake each other for workers of one application.
+            # Do not default to ~/.aip. Two checkouts would share it, and mistake each other for workers of one application.
             raise UsageError(
                 "aip.embed needs a data directory of this application's own",
                 hint='pass home=".aip", or set AIP_HOME',
@@ -74,7 +77,7 @@ class Embedded:
         return self._opened[1]
 
     def close(self) -> None:
-        """Give work in progress 20 s to finish, then release the data directory to the next worker."""
+        """Give work in progress 20 s to finish, then release the data directory so that another process can take over."""
         opened, self._opened = self._opened, None
         if opened is not None:
             worker, platform = opened

@@ -69,8 +69,8 @@ class Application:
     def host(self, host_type: HostType, site: NodePaths, code: ImportedCode) -> EmbeddedHost:
         """Create the `EmbeddedHost` that runs the platform in this process.
 
-        The host gets the digests of the application's older bundles now, because missed schedules may use them right at
-        startup.
+        A schedule may use a bundle (packed code) from an older version of the application. Missed schedules fire right at
+        startup, so the host is given the digests of those bundles before it starts.
         """
         bundles = self.earlier_bundles()
         self._mark(code.digest).touch(0o600)
@@ -92,9 +92,10 @@ class Application:
             )
 
     def earlier_bundles(self) -> set[str]:
-        """Return the digests of this application's code bundles: the current one, and those of unfinished runs and schedules.
+        """Return the digests of this application's code bundles that are in use.
 
-        Raises `Unavailable` if a run or schedule needs code that does not belong to this application.
+        These are the current bundle, and the bundles of unfinished runs and of schedules. Raises `Unavailable` if a run or
+        schedule needs code from outside this application.
         """
         runs = [*self._unfinished_runs(), *self._templates()]
         name = parse(self.source, self.file).name
@@ -112,13 +113,18 @@ class Application:
                     f"cannot use {self.home.root}, which has unfinished work of other code: the plan {run.plan} ({run.run})",
                     hint=f"give the application its own data directory with home=…, or {TO_RAY}",
                 )
-            # Check that each run can work without Ray, except the application's own service, which is about to be redeployed.
+            # Check that each run can work without Ray. Skip the application's own service, because it is about to be
+            # redeployed.
             if not (run in own_runs and run.serves):
                 check_settings(run)
         return bundles
 
     def deploy(self, record: PlatformRecord) -> None:
-        """Start or update the service. The old code is gone, so an update gets no replay check and no automatic rollback."""
+        """Start or update the application's plan, if that plan is a service.
+
+        This process has imported only the new code. An update therefore skips the usual test replay of waiting work, and is
+        never rolled back automatically.
+        """
         with Platform(self.home, record) as platform:
             platform.get(platform.orchestrator.audited())
             if (spec := self.spec(record.in_force.density)).serves:
@@ -177,9 +183,10 @@ def _refuse_unguarded_tools() -> None:
 
 
 def _name_the_program(folder: Path) -> None:
-    """Register `__main__` in `sys.modules` under its importable name too, which is the name that Ray would use.
+    """Add the `__main__` module to `sys.modules` under its importable name too, such as `app` for app.py.
 
-    Stored values refer to the program's classes by that name, so loading them would otherwise run the program a second time.
+    Stored values refer to the program's classes by the importable name, as they do under Ray. Without this alias, loading such
+    a value would import the program and run it a second time.
     """
     program = sys.modules["__main__"]
     path = Path(getattr(program, "__file__", None) or "").resolve()

@@ -1,9 +1,9 @@
 """One worker process of an application that embeds the platform.
 
-A worker either holds the data directory and runs the platform, or stands by as a client of the worker that holds it.
+One worker, the *holder*, has the data directory's lock and runs the platform. The other workers are its clients.
 
-Each worker has a thread that watches the holder. When the holder exits, the first worker to get the directory's lock starts the
-platform from its journals, and deploys the code that it has imported. A forked child of a worker is only a client.
+Each worker has a thread that watches the holder. When the holder exits, the first worker to get the lock takes over. That
+worker starts the platform from the journals, and deploys its own imported code. A forked child of a worker is only a client.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ from .application import PlanSource, imported
 
 LOOK_EVERY_S = 0.1
 START_AGAIN_S = 5.0  # The pause before a failed takeover is retried.
-# How often a worker marks its packed code as in use. The clean-up of old data would otherwise delete undeployed code.
+# How often a worker marks its packed code as in use. A standby worker's code may not be deployed yet, so garbage collection
+# would otherwise delete that code.
 RENEW_EVERY_S = 60.0
 
 _log = logging.getLogger("aip.embedded")
@@ -137,5 +138,5 @@ def _at_exit() -> None:
 
 
 os.register_at_fork(after_in_child=_after_fork)
-# Draining needs executors, which refuse work by the time `atexit` runs. These handlers run earlier, newest first.
+# `_at_exit` needs thread pools, which refuse work by the time `atexit` runs. `threading`'s exit hooks run earlier, newest first.
 threading._register_atexit(_at_exit)  # type: ignore[attr-defined]

@@ -1,14 +1,17 @@
 """Finds one attempt of a run in its journal, and replays it in this process.
 
-The agent runs on the in-process platform of `aip.testing`, with the code that the run was submitted with, and with its original
-address and idempotency key. Effects return the results recorded in the checkpoint shard; an unrecorded effect is refused
-(`NotReplayed`). The plan's other agents run again too, except AIP's built-in agents (models, tool servers), which would contact
-outside systems and so refuse every call. Durable work instead gets the answers of models, tools and other agents from its
-transcript, if that still exists; the agent's own capabilities run again.
+The agent runs on the in-process platform of `aip.testing`. It has its original code, address and idempotency key. Effects
+return the results that the checkpoint shard recorded. An unrecorded effect is refused (`NotReplayed`).
 
-The code runs in a sandboxed thread, which blocks I/O outside of `ctx.effect` (`confined`). A replay does not restore the time
-of day, the budget or the agent's state: the agent starts from its last checkpoint, which may be newer than the attempt. Without
-a transcript, it does not restore the original answers of other agents either.
+If the agent calls other agents of the plan, they run again too. AIP's built-in agents (models, tool servers) would contact
+outside systems, so in a replay they refuse every call.
+
+Durable work is different while its transcript still exists. The transcript then supplies the answers of models, tools and other
+agents. Only the agent's own capabilities run again.
+
+The code runs in a sandboxed thread, which blocks I/O outside of `ctx.effect` (see `confined`). A replay does not restore the
+time of day, the budget or the agent's state. The agent starts from its last checkpoint, which may be newer than the attempt.
+Without a transcript, other agents may also answer differently than they originally did.
 """
 
 from __future__ import annotations
@@ -197,7 +200,10 @@ def _prepared(
 
 
 def _agent_with(stored: StoredRun, capability: str) -> str:
-    """Return an agent of the plan that has this capability, for a task whose agent was chosen through the registry."""
+    """Return the name of an agent in the plan that has `capability`.
+
+    This is for tasks that name no agent, because the registry chose their agent at run time.
+    """
     able = {
         kind
         for use in stored.spec.pools
@@ -246,7 +252,7 @@ class RecordedEffects:
     def __init__(self, inner: Checkpoints, recorded: CheckpointTable, aliases: Mapping[str, str]) -> None:
         self._inner = inner
         self._recorded = recorded
-        # Maps an agent's address in the replay, which uses its name in the plan, to its address in the original run.
+        # Maps an agent's address in the replay to its address in the original run. Replay addresses use the plan's agent names.
         self._aliases = aliases
         self.answered: list[str] = []
         self.refused: list[str] = []
@@ -268,7 +274,8 @@ class RecordedEffects:
     ) -> EffectGrant:
         address = self._aliases.get(agent, agent)
         if last := self._recorded.incarnation(address):
-            # Look up whether the original run performed or began this effect. `last` is the agent's last start number.
+            # Look up whether the original run began or finished this effect. The lookup needs the agent's latest incarnation
+            # number (`last`), which counts the agent's starts.
             grant, _ = self._recorded.decide_begin(address, last, key, False)
             if grant.status != "go":
                 self.answered.append(key)
@@ -479,7 +486,7 @@ def _credential(saved: Mapping[str, Any]) -> str:
 def agent_of_transcript(stored: StoredRun, saved: Mapping[str, Any], hint: str) -> tuple[str, Path]:
     """Return the current address and the code folder of the agent that recorded the transcript `saved`.
 
-    Raises `NotReplayed` with `hint` if the agent is sandboxed or has no code in the plan's folder.
+    Raises `NotReplayed` if the agent is sandboxed or has no code in the plan's folder. `hint` becomes that error's hint.
     """
     kind = stored.spec.types.get(saved["agent"]) or type_of(saved["address"])
     entry, code = entries(stored).get(kind, (AIP_PREFIX, Path()))
@@ -491,7 +498,11 @@ def agent_of_transcript(stored: StoredRun, saved: Mapping[str, Any], hint: str) 
 async def replay_transcript(
     stored: StoredRun, saved: Mapping[str, Any], address: str, debugger: Debugger | None, blocked: list[str]
 ) -> Replayed:
-    """Repeat a recorded call. The agent's own tools run again, except effects and tools that waited for a person."""
+    """Repeat the call that the transcript `saved` recorded.
+
+    The agent's own tools run again. Two kinds of tool return their recorded results instead: tools with effects, and tools that
+    waited for a person.
+    """
     entry, code = entries(stored)[type_of(address)]
     kind = AgentType("", entry, str(code)).load()
     steps = [step for step in saved["steps"] if not step["dropped"]]

@@ -23,7 +23,11 @@ class Debugger:
         self.stopped = False
 
     def attach(self, kind: type[Agent]) -> None:
-        """Wrap every capability, not just the called one, since a model loop catches the exceptions of its tools."""
+        """Wrap every capability of the agent class `kind`, so that an exception starts the debugger.
+
+        Wrapping only the called capability is not enough. An LLM agent calls its other capabilities as tools, and catches their
+        exceptions.
+        """
         for spec in kind.capabilities.values():
             spec.timeout_s = None  # A timeout would expire while the user is debugging.
         for name, how in {

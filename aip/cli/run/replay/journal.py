@@ -1,7 +1,8 @@
 """Replays a run from its journal, event by event, and verifies the stored state.
 
-The replay verifies that each event is a valid successor of the previous one, that the re-evaluated arguments of each attempt
-have the recorded hash, that an ended run has nothing left to do, and that the journal yields the stored view.
+The replay makes four checks. Each event must be valid after the previous event. Each attempt's arguments are evaluated again,
+and must match their recorded hash. An ended run must have nothing left to do. Finally, the state rebuilt from the journal must
+equal the stored state.
 
 It does not verify the agents' answers; `attempt.py` calls an agent again for that.
 """

@@ -35,8 +35,8 @@ def replay_turn(session: Session, id: str, debug: bool, allow_side_effects: bool
     """Run a recorded call or chat turn again in this process, with the newest submitted code.
 
     Models, other agents and effects return their recorded results. Tools without effects run again, on a copy of the agent's
-    data folder. The code cannot use the network, start programs or change other files; a tool that tries gets its recorded
-    result instead. The exit code is 1 if the agent departs from the record.
+    data folder. The code cannot use the network, start programs or change files outside that copy. If a tool tries to, the
+    tool's recorded result is used instead. The exit code is 1 if the agent behaves differently than in the transcript.
     """
     from ...framework.transcripts import find_transcript, transcripts_of
     from .attempt import agent_of_transcript, confined, importable, plan_environment, replay_transcript

@@ -1,10 +1,13 @@
-"""Replays a service's waiting durable work against a given code version, to check that the work could resume on it.
+"""Checks whether a service's waiting durable work could resume on a given code version, by replaying the work.
 
 `client/deployment/update_check.py` starts this module as a program.
 
-The recorded steps are replayed by the platform's own code, so the verdict is the one that the platform would reach. The replay
-skips sleeps, and ends at the first call or effect that has no recorded outcome. Only new steps and a framework's graph nodes
-are executed, and only while recorded steps remain. The code runs in a sandbox, as in `aip run replay`.
+The replay uses the platform's own code, so it reaches the same verdict as the platform would. It skips sleeps, and ends at the
+first call or effect without a recorded outcome.
+
+Recorded steps normally return their recorded results. Two kinds of step are really executed: newly added steps, and the graph
+nodes of an agent framework. This happens only until the recorded steps are used up. The code runs in a sandbox, as in `aip run
+replay`.
 """
 
 from __future__ import annotations
@@ -88,7 +91,7 @@ class _StoredSteps:
 
 
 class _Playback:
-    """Replays waiting work with the code of the run `version`, under the agent addresses of the original run `running`."""
+    """Replays the waiting work of the service `running` with the code from `version`. The agents keep their addresses."""
 
     def __init__(self, running: StoredRun, version: StoredRun) -> None:
         self._running, self._version = running, version
@@ -96,9 +99,10 @@ class _Playback:
         self._code = entries(version)
 
     def _name_of(self, log: Log) -> str:
-        """Return the name in the plan of the agent that recorded the transcript `log`.
+        """Return the plan's name for the agent that recorded the transcript `log`.
 
-        An agent outside of runs has no such name in its address, so it is matched by its type, ignoring the code version.
+        That name is usually part of the agent's address. A long-lived agent belongs to no run, so its address lacks the name.
+        Such an agent is matched by its type, ignoring the code version.
         """
         types, address = self._running.spec.types, log.work.agent
         alike = (name for name, kind in types.items() if plain_type(kind) == plain_type(address))

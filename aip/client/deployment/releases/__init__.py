@@ -2,24 +2,26 @@
 
 People sign a release, any web server can serve it, and platforms verify it.
 
-    metadata/N.root.json        the trusted keys. Platforms verify each version in turn, so all versions are kept.
+    path in the repository      content
+    metadata/N.root.json        the trusted keys. Platforms verify each version N in turn, so all versions are kept.
     metadata/N.targets.json     the release: hash and length of the code, signed by enough signers
     metadata/N.snapshot.json    the number of the current release, signed by a publisher
     metadata/timestamp.json     the number of the current snapshot, re-signed regularly by a publisher
     targets/SHA256.code.zip     the code
     draft/                      root.json and targets.json while they wait for signatures
 
-The platform's owner installs the first list of trusted keys as `AIP_HOME/releases/root.json`. Before any agent changes, the
-platform refuses each release on the left with the error on the right:
+The platform's owner installs the first list of trusted keys as `AIP_HOME/releases/root.json`. The platform verifies a release
+before it changes any agent, and refuses the release in these cases:
 
+    problem                                                                          error
     a release older than one already seen, or a mix of different releases            ReleaseOlder
     an expired release (so a server cannot hide newer releases for long)             ReleaseExpired
     a release with too few valid signatures                                          ReleaseUnsigned
     changed or truncated files                                                       ReleaseAltered
     files above the size limits                                                      ReleaseTooLarge
 
-This holds as long as fewer keys are stolen than the signing threshold. A stolen publisher key can hide new releases, but cannot
-mix parts of different releases.
+These checks hold unless an attacker steals enough keys to reach the signing threshold. With a stolen publisher key, an attacker
+can hide new releases, but cannot mix parts of different releases.
 
 Source: https://theupdateframework.github.io/specification/latest/. `repository.py` writes, `client.py` reads.
 """
@@ -55,7 +57,7 @@ class ReleaseOlder(ReleaseRefused):
 
 
 class ReleaseExpired(ReleaseRefused):
-    """The release was not renewed in time, or the server is hiding newer releases."""
+    """The release has expired. Its publisher did not renew it in time, or the server is withholding a newer release."""
 
     code = "release.expired"
     default_hint = "its publisher renews it: aip release publish FOLDER --key FILE"
@@ -114,7 +116,10 @@ def url_of(source: str) -> str:
 
 
 def root_file(home: Home) -> Path:
-    """Return the path of the platform's initial trusted root. If that file exists, `aip upgrade` accepts only signed releases."""
+    """Return the path of `root.json`, the platform's initial list of keys that are trusted for releases.
+
+    If that file exists, `aip upgrade` accepts only signed releases.
+    """
     return stores.RELEASES.at(home) / "root.json"
 
 

@@ -1,9 +1,12 @@
 """Writes a release repository: the drafts that signers sign, and the metadata that a publisher creates from them.
 
 A draft is published when enough signers have signed it. Each signer builds the release from their own checkout, and signs only
-if it has the same code as the draft. A new root needs signatures from both the old root's signers and its own.
+if that code matches the draft.
 
-A publication takes effect when its last file, `timestamp.json`, is written. The next publication completes an interrupted one.
+The *root* is the repository's list of trusted keys. A new root needs signatures from both the old and the new root signers.
+
+A publication takes effect when its last file, `timestamp.json`, is written. If publishing is interrupted, publishing again
+completes it.
 """
 
 from __future__ import annotations
@@ -67,7 +70,10 @@ Json = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Keys:
-    """The keys for a new root. Omitted keys stay unchanged; in a new repository, the signers hold every role."""
+    """The keys for a new version of the TUF root, the repository's list of trusted keys.
+
+    An empty field keeps that role's current keys. In a new repository, `signers` also fill the roles that are left empty.
+    """
 
     signers: Sequence[Key] = ()  # The keys that sign releases.
     # The number of signatures required. 0 means a majority, but at least the previous threshold.
@@ -128,16 +134,18 @@ class Repository:
     def make(
         self, code: Path, signer: Signer, valid: timedelta = SIGNED_FOR, *, replace: bool = False
     ) -> None:
-        """Draft a release with the code of a folder, or sign the draft if it has the same code.
+        """Sign the code in the folder `code` as the next release, which stays a draft until it is published.
 
-        In a new repository, this signer becomes the only signer.
+        If a draft with the same code exists, add the signature to that draft. In a new repository, `signer` becomes the only
+        signer.
         """
         archive = self._archive(code)
         if self._newest_root is None:
             self.sign_root(signer, Keys((signer.public_key,)), valid)
         drafted = self._release_draft and self._archived(self._release_draft.signed)
         if drafted and _content(drafted) == _content(archive):
-            # The files are the same, so sign the draft's archive. Another zlib version may compress them to other bytes.
+            # The existing draft has the same files, so sign its archive. Our archive's bytes may differ if zlib versions
+            # differ.
             archive = drafted
         file = TargetFile.from_data(CODE, archive, ["sha256"])
         version = self._release.signed.version + 1 if self._release else 1
@@ -155,9 +163,10 @@ class Repository:
         allowed: Iterable[Key],
         replace: bool,
     ) -> Metadata[T]:
-        """Return a draft of `wanted` with the signer's signature added.
+        """Return a draft with the content `wanted`, signed by `signer` if one is given.
 
-        A draft that others have signed is kept, and must match `wanted`.
+        `draft` is the existing draft, if any. If other people have signed it, it is reused unless `replace` is set. Its content
+        must then match `wanted`, or `UsageError` is raised.
         """
         keys = {key.keyid: key for key in allowed}
         own_id = signer.public_key.keyid if signer else ""
@@ -179,7 +188,10 @@ class Repository:
         return draft
 
     def _says(self, draft: Signed, wanted: Signed) -> bool:
-        """Return whether a draft has the content of `wanted`, has not expired, and expires no later than `wanted`."""
+        """Return whether `draft` can stand in for `wanted`.
+
+        Both must have the same content. `draft` must still be valid, and must not expire later than `wanted`.
+        """
         alike = draft.to_dict() | {"expires": ""} == wanted.to_dict() | {"expires": ""}
         return alike and self._now < draft.expires <= wanted.expires + CLOCKS_DIFFER
 
@@ -194,7 +206,8 @@ class Repository:
         def chosen(given: Sequence[Key], role: str) -> list[Key]:
             """Return the keys for a TUF `role`: the keys in `given`, or else the role's current keys.
 
-            If its current keys are exactly those that sign releases, the role gets the new release signers' keys instead.
+            One exception applies if `given` is empty. If the release signers held this role so far, the new release signers
+            take it over.
             """
             follows = _ids(old[role]) == _ids(old[Targets.type])
             return _unique(given) or (signers if follows else old[role])
@@ -240,8 +253,8 @@ class Repository:
     def publish(self, publisher: Signer, valid: timedelta = PUBLISHED_FOR) -> str:
         """Publish the drafts that have enough signatures, and renew the current publication.
 
-        Returns the reason why a draft cannot be published yet, or "". Raises that reason as an error if nothing can be
-        published.
+        If a draft cannot be published yet, return the reason; otherwise return "". If there is nothing to publish or renew,
+        raise the reason as an error instead.
         """
         waits: ReleaseRefused | Denied | None = None
         for root in filter(None, (self._root_draft, self._root)):
@@ -318,9 +331,10 @@ class Repository:
     # Read -----------------------------------------------------------------------------------------------------------
 
     def parts(self) -> list[Json]:
-        """Return a row for the root, the release, their drafts and the timestamp, with the signatures present and required.
+        """Return a row for each piece of metadata, with the signatures that it has and needs.
 
-        The published root is checked against its own keys, and everything else against the newest root, which may be a draft.
+        The pieces are the root (the list of trusted keys), the release, a draft of each, and the timestamp. The published root
+        is checked against its own keys. The other pieces are checked against the newest root, which may be a draft.
         """
         newest = self._newest_root
         rows: tuple[tuple[str, Metadata[Any] | None, Metadata[Root] | None, str], ...] = (
