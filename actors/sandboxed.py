@@ -1,13 +1,15 @@
 """`Sandboxed`: the proxy for an untrusted agent in its cell. The agent's own code runs in a sandbox.
 
-    types    {"worker.…@…": "aip.actors.sandboxed:Sandboxed"}      regardless of the plan's `use:`
+A pool hosts an untrusted agent type through two entries. Its class is always `Sandboxed`, whatever the plan's `use:` says:
+
+    types    {"worker.…@…": "aip.actors.sandboxed:Sandboxed"}
     configs  {"worker.…@…": {entry, code_root, config, manifest, limits, demand, image}}
 
-`sandboxed_entry` builds these two pool entries from a plan. `PoolSpec.is_sandboxed` checks that a pool has no other agents.
+`sandboxed_entry` builds these two entries from a plan. `PoolSpec.is_sandboxed` checks that a pool has only sandboxed agents.
 
-The cell never imports the agent's module, and the agent's folder is not on the cell's import path. The cell provides guard,
-mailbox, deadline, budget and audit, as for any agent. After these checks the turn continues in the sandbox. The cell carries
-out the agent's requests from the sandbox as part of that turn.
+The cell never imports the agent's module, and the agent's folder is not on the cell's import path. The cell applies the guard,
+mailbox, deadline, budget and audit, as for any agent. The turn then continues in the sandbox. The agent can send requests from
+the sandbox, and the cell carries them out as part of the turn.
 
     if the sandbox                       then
     cannot be isolated on this machine   The agent does not start, and the caller gets `HostFeatureMissing`.
@@ -15,8 +17,8 @@ out the agent's requests from the sandbox as part of that turn.
     dies more than 5 times a minute      Calls raise `SandboxDown` until the minute has passed.
     is not needed for a while            Passivation stops it, and the next message starts it again.
 
-A capability's cost and time limit come from the manifest, and are enforced here. The untrusted code itself produces the
-manifest, so deployment reads it in a sandbox too (`inspect_sandboxed`).
+The agent's manifest gives each capability's cost and time limit, and the cell enforces both. Producing the manifest runs the
+untrusted code, so deployment does that in a sandbox too (`inspect_sandboxed`).
 """
 
 from __future__ import annotations
@@ -121,7 +123,10 @@ def host_features() -> HostFeatures:
 def inspect_confined(
     folder: Path, entries: Sequence[str], variables: Mapping[str, str] | None = None
 ) -> dict[str, dict[str, Any]]:
-    """Return the manifests of the agent classes `entries`, which are imported in a sandbox for a rehearsal of trusted code."""
+    """Return the manifests of the trusted agent classes `entries`, for a rehearsal.
+
+    The classes are imported in a sandbox, so that the import has no side effects.
+    """
     with working_copy(folder) as whole:
         return inspect_for_playback(whole, entries, host_features(), random.Random(os.urandom(16)), variables)
 

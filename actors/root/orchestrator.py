@@ -312,8 +312,8 @@ class Orchestrator(Process):
     ) -> Branch:
         """Create a supervisor.
 
-        Each start of a child gets a generation number, which must never be reused. If this supervisor replaces the supervisor
-        `after`, it continues that one's numbering.
+        A supervisor gives each start of a child a generation number, which must never be reused. `after` is the supervisor that
+        the new one replaces, if any. The new supervisor continues counting from the numbers of `after`.
         """
         first = self.generation * GENERATIONS_PER_TERM if after is None else after.next_generation
         ordered = strategy is not Strategy.ONE_FOR_ONE
@@ -389,10 +389,10 @@ class Orchestrator(Process):
             await next_tick(WATCH_EVERY_S)
 
     async def _on_demand(self, name: str) -> None:
-        """Start a process at its first use, once new work is admitted.
+        """Start the process `name` at its first use. Wait first until the platform accepts new work.
 
-        Waiting matters on a full disk, where the first start would keep failing until the `control` supervisor stopped all its
-        children.
+        Without that wait, the start would keep failing on a full disk. The `control` supervisor would then give up and stop all
+        its children.
         """
         if name not in self.control.names:
             await asyncio.to_thread(resolve_name, ON_DEMAND[name])
@@ -408,7 +408,8 @@ class Orchestrator(Process):
         return list(map(process_of, range(self.site.limits.broker_partitions)))
 
     async def _child_changed(self, name: str, living: RunningChild | None, reason: str) -> None:
-        # Drop the connection to a child that started or exited, except to a run host, whose runs are watched through it.
+        # Drop the connection to a child that started or exited. Keep it if the child is a process that hosts runs, because the
+        # orchestrator watches those runs over this connection.
         if not name.startswith(RUN_HOST):
             self.peers.forget(name)
         if name == AuditClient.process:

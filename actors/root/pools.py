@@ -300,7 +300,8 @@ class Pools:
     async def adopted(self) -> None:
         """Publish the first list of running cells.
 
-        The list must include the surviving per-node cells, or calls in progress to them would be cut off.
+        Some pools have one cell on each node, and those cells may have outlived the previous orchestrator. The list must
+        include them, or their calls in progress would be cut off.
         """
         if any(pool.node_cells for pool in self.by_name.values()):
             await self.cluster.now()
@@ -339,11 +340,12 @@ class Pools:
                     0, reach - int(sum(node["Resources"].get(slots_of(kind), 0) for node in nodes.values()))
                 )
                 fit = max(0, self.spreading.free_slots(kind, nodes) + to_come) // pool.density
-                # `is_hinted` means that the autoscaler is asked for these cells' slots. It ignores a request above its maximum.
-                # Without a request, start the cells early, since a cell that waits for a node also makes it add nodes.
+                # There are two ways to get more nodes. If `is_hinted`, AIP asks the autoscaler for the slots of the new cells.
+                # The autoscaler ignores a request above its maximum. Otherwise the cells start before their nodes exist, since
+                # a cell without a node also makes the autoscaler add nodes.
                 is_hinted = coming <= fit and not kind
-                # Cells are distributed most evenly if each starts after the earlier ones have a node. But start them together
-                # if nodes are being added, since the autoscaler removes a new node that stays empty.
+                # Normally each cell starts after the earlier cells have a node, which spreads them most evenly. While nodes are
+                # being added, the cells start together instead. The autoscaler would remove a new node that stayed empty.
                 has_new_nodes |= bool(to_come) and room < coming + len(starting)
                 placed = max(0, room - len(starting)) if has_new_nodes or not starting else 0
                 if more := min(coming, fit if to_come and not is_hinted else placed):
@@ -394,7 +396,8 @@ class Pools:
     async def _load(self, cell: str, agents: int, turns: int = 0, busy: float = 0.0) -> int:
         for pool in self.by_name.values():
             if cell in pool.members:
-                # A long turn continues after its agent has moved, so count it as load, or its cell would be stopped as empty.
+                # An agent can move to another cell while its long turn still runs here. Count that turn as load, or this cell
+                # would look empty and be stopped.
                 pool.load[cell] = agents or min(turns, 1)
                 pool.busy[cell] = busy
                 if turns:

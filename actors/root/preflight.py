@@ -79,8 +79,8 @@ class _TrialTurn:
     @property
     def agent(self) -> str:
         reader = sys._getframe(2).f_globals["__name__"]
-        # `ctx.agent` is only a placeholder during this test start. AIP's own code can work with that, but user code may look up
-        # data by the address and fail, so end the test when user code reads it.
+        # This is a test start, so the agent's address is a placeholder. AIP's own code accepts that. User code might look up
+        # data by the address and fail. So end the test when user code reads `ctx.agent`.
         if sys._getframe(1).f_code.co_name == "agent" and not reader.startswith("aip."):
             raise _NeedsPlatform
         return "preflight/any"

@@ -2,20 +2,21 @@
 
 `ProjectQuotas` is part of the orchestrator, which knows all runs, cells and calls.
 
-    - A run that is submitted or continued through the gateway is counted at the maximum that its plan may use.
-    - A project's agent needs permission before it starts (`AgentQuota`, in its cell). Agents in a run's plan are already counted.
-    - A cell for waiting messages starts only if the project has slots for it.
-    - A direct call spends from the part of the day's quota that the project's runs do not use (`ledger.py`).
+    - A run may be submitted or resumed through the gateway. It then counts with the maximum usage that its plan allows.
+    - A cell asks for permission before it starts a project's agent (`AgentQuota`). The agents of a plan count with their run.
+    - Messages may be waiting for an agent that has no cell. A new cell starts only if the project has slots left.
+    - A direct call to an agent spends from the daily money quota, minus the amount that runs use (`ledger.py`).
 
-Idle cells that are kept warm do not count: they are stopped when their project needs the slots. Each check updates the usage in
-the same step, so if only one of two concurrent requests fits, the second is refused.
+Idle cells do not count, because they are stopped when their project needs the slots. Checking a quota and adding to the usage
+are one atomic step. So two concurrent requests cannot both take the last of a quota.
 
-The usage of runs is read from the run catalog when a project is first checked, and kept up to date from then on. A run counts
-from its submission to its end. A child run is part of its parent: the child's agents are counted once, in the parent's plan,
+A project's first check reads the usage of its runs from the run catalog. From then on, the usage is kept up to date. A run
+counts from its submission to its end. A child run counts as part of its parent. The parent's plan includes the child's agents,
 and the parent's task pays for the child. Cells report their running agents once a second, so a restarted orchestrator can count
-those agents without stopping any.
+the agents without stopping any.
 
-The default project has quotas only for work that comes through its gateway. Its owner may start as many agents as fit.
+In the default project, quotas apply only to work that comes through the gateway. The platform's owner may start as many agents
+as fit.
 """
 
 from __future__ import annotations

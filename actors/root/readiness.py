@@ -11,9 +11,10 @@
 The core processes are the checkpoint shard, the control node's node agent, and the processes under the `control` supervisor. A
 failing cell or run delays only its own work.
 
-The result (`is_closed`) is published with the list of running cells, so the check adds no cost to a message. Clients, the
-broker and runs read it through their `ReadyGate`, and ask the orchestrator only while the platform is closed to new work.
-Messages between agents are work in progress, and continue.
+The result is the flag `is_closed`, which means that the platform accepts no new work. The flag is published with the list of
+running cells, so the check adds no cost to a message. Clients, the broker and runs read the flag through their `ReadyGate`.
+They ask the orchestrator only while the flag is set. Messages between agents count as work in progress, and are still
+delivered.
 """
 
 from __future__ import annotations

@@ -1,12 +1,14 @@
-"""The queue of accepted runs that wait for slots. Projects take fair turns (`aip/governance/projects/fair_scheduler.py`).
+"""Queues accepted runs until slots are free. Projects are served fairly (`aip/governance/projects/fair_scheduler.py`).
 
-The orchestrator enqueues each accepted run, also after a restart. When its turn comes, a run is passed to `slot_markets.py`,
-which starts it. A run that needs no ordinary slots is passed on at once: its agents run on the control node or on special
-nodes, or it is part of another run. A run with a journal has begun before, and keeps its slots even when the orchestrator
-restarts. The queue itself is not stored, but rebuilt from the orchestrator's journal.
+The orchestrator enqueues each accepted run. When a run gets its slots, the queue passes it to `slot_markets.py`, which starts
+it. Some runs need no slots on ordinary nodes, and skip the queue. These are child runs, and runs whose agents use only the
+control node or special nodes.
 
-A run that was passivated or has ended has released its slots. To resume, it waits in the same queue: `claim` raises `RunQueued`
-and is retried until its turn comes. A place that is not claimed for `CLAIM_S` is dropped. Cancelling needs no turn.
+The queue is not stored. A restarted orchestrator rebuilds it from its journal. Runs that had already begun keep their slots.
+
+A run releases its slots when it ends or is passivated. To resume, it must queue again. Its caller retries `claim`, which raises
+`RunQueued` until the run gets its slots. The run loses its position if `claim` is not called for `CLAIM_S`. A run can be
+cancelled without queueing.
 """
 
 from __future__ import annotations
@@ -85,10 +87,10 @@ class RunQueue:
 
     @property
     def short(self) -> dict[str, int]:
-        """The total cluster sizes, in slots, to request from the autoscaler, by the name of the request.
+        """The requests for the autoscaler. Each maps a request's name to the wanted total number of slots in the cluster.
 
-        One request is named after the next run, and is large enough for that run to start. Another, prefixed with `LINE`, is
-        for the whole queue, and is at most twice the current capacity.
+        One request is named after the next run in the queue, and asks for enough slots to start that run. Another request
+        covers the whole queue, and asks for at most twice the current capacity. Its name begins with `LINE`.
         """
         capacity = self._scheduler.capacity
         more = self._scheduler.short_within(GROWTH * capacity)

@@ -36,7 +36,8 @@ from ..records.run_spec import RunSpec, folder
 from ..runs.host import RunHost, RunProcess
 from .membership import MembershipPublisher
 
-# The limits for a run that shares a process. At any of these sizes, its start or one step takes some tenths of a second.
+# A run gets a process of its own if it exceeds one of these limits. At such sizes, starting the run or taking one step blocks
+# its process for some tenths of a second.
 SHARED_SPEC_BYTES_MAX = 256 * 2**10
 SHARED_JOURNAL_BYTES_MAX = 4 * 2**20
 SHARED_AGENTS_MAX = 1_000
@@ -96,8 +97,8 @@ class RunSupervisors:
         name = run_process(spec.run)
         is_alone = name in self._survivors or needs_own_process(spec, journal_bytes)
         self._survivors.discard(name)
-        # A restarted run needs a higher generation number than it had before. A new run has had none, so it starts at the
-        # first.
+        # A run with a journal is restarting, and needs a higher generation number than it had before. A new run can use the
+        # lowest number.
         generation = self._first_generation + (self.generations_used if journal_bytes else 0)
         self._runs[spec.run] = _Supervised(self, spec, generation, is_alone)
         added, self._added = self._added, asyncio.Event()
@@ -231,7 +232,8 @@ class _Supervised:
         if not self.is_alone:
             return None  # A run in a shared host has no process to adopt; `start` reconnects to it.
         if self._may_be_hosted:
-            # The run's journal is now large enough for a dedicated process, but the run may still be in its shared host.
+            # The run's journal has grown so large that the run should get a process of its own. But the run may still be active
+            # in a shared process, and then it stays there.
             with contextlib.suppress(NotSent, CellLost):
                 if await self._client.has.once(self.run):
                     self.is_alone = False

@@ -1,14 +1,15 @@
 """Schedules: starts the runs that are due. This is part of the orchestrator.
 
-`aip.orchestration.schedules` decides which runs are due. The order of these steps gives exactly one run per planned time, no
-matter when the process crashes:
+`aip.orchestration.schedules` decides which runs are due. Starting a run takes three steps. Their order gives exactly one run
+per scheduled time, even after a crash:
 
-    1  journal the `Progress` with the time in `owed`    after a crash before this, the time is due again
-    2  submit under the key `schedule/NAME/TIME`         after a crash before this, the time is still owed
-    3  journal the `Progress` without the time           after a crash before this, resubmitting the key returns the same run
+    step                                                  after a crash just before this step
+    1  Add the time to `Progress.owed`, and journal it.   The time is found to be due again.
+    2  Submit the run with the key `schedule/NAME/TIME`.  The time is still in `owed`, so the run is submitted then.
+    3  Remove the time from `owed`, and journal that.     The run is submitted again, and the key returns the existing run.
 
-All records go into the orchestrator's single journal, where a record never becomes durable before earlier ones. A run's end is
-not journaled: after a restart it is read from the run's last view.
+All records go into the orchestrator's journal, where they become durable in order. The end of a run is not journaled. After a
+restart, it is read from the run's last saved status.
 
 A schedule's plan is parsed, checked and packed when the schedule is created. The resulting `RunSpec` is a template, and is
 stored apart from real runs. Each run copies it under an id derived from the planned time.
@@ -164,7 +165,10 @@ class Schedules:
         return state in ENDED
 
     async def _start(self, entry: ScheduleEntry, at: float) -> str:
-        """Submit the run for one planned time. A permanent error skips that time; a temporary error is raised."""
+        """Submit the schedule's run for the time `at`, and return the run's id.
+
+        After a permanent error, skip this run and return "". Raise a temporary error, so that the run stays due.
+        """
         schedule = entry.schedule
         try:
             if schedule.trigger and self._trigger:

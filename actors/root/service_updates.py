@@ -100,7 +100,7 @@ class ServiceUpdates:
                 )
             if is_watched:
                 await asyncio.to_thread(refuse_new_typos, self.process.site.home, known, spec)
-            # Test-start the agents only after the checks above, since their `on_start` may change the service's data.
+            # The checks above must pass before this test start, because an agent's `on_start` may change the service's data.
             if preflight:
                 await self._try_agents(spec, run)
             fresh = updated(known, spec)

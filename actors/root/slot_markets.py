@@ -1,9 +1,11 @@
-"""Queues runs for slots on special node kinds, and charges for them. The rules are in `aip/governance/projects/slot_market.py`.
+"""Queues runs for slots on special kinds of node, and charges the runs for those slots.
 
-A run arrives here once it has its slots on ordinary nodes (`run_queue.py`). It starts at once unless runs are bidding for slots
-on its kind of node. Once a second, the waiting runs that fit are started. Before a bidding run starts, the bank reserves its
-payment. If that fails, the run keeps waiting. A run that has begun does not queue again: after passivation or a restart, it
-resumes at the current price.
+Runs can bid money for these slots (`aip/governance/projects/slot_market.py` has the rules). A run first gets its slots on
+ordinary nodes (`run_queue.py`), and then arrives here. It starts at once if no run is bidding for its kind of node. Otherwise
+it waits. Once a second, this module starts the waiting runs that fit.
+
+Before a bidding run starts, AIP's bank reserves the money for its slots. If that fails, the run keeps waiting. A run queues
+here only once. After passivation or a restart, it resumes at the current price.
 
 The queues and bids are in memory only. After a restart of the orchestrator the bank still has the reserved payments, and runs
 keep their price.
@@ -97,7 +99,8 @@ class SlotMarkets:
 
     def ended(self, run: str) -> None:
         """Release the slots of a run that has ended or is passivated."""
-        # A resumed run may still owe payment for its slots from before the pause, even if it has no new slot price yet.
+        # `_going_on` holds resumed runs that have no new slot price yet. Such a run may still owe money for the slots that it
+        # used before it was paused.
         self._is_unpaid |= self._going_on.pop(run, None) is not None
         for market in self._markets.values():
             self._is_unpaid |= market.prices.get(run, 0) > 0
@@ -150,7 +153,10 @@ class SlotMarkets:
                 await self._go(run, await asyncio.to_thread(ownership, self._home, run))
 
     async def _hold(self, market: SlotMarket, bidder: Bidder, price: int) -> None:
-        """Reserve enough money to pay for a run's slots until its deadline. An existing hold stays, at its original price."""
+        """Reserve enough money to pay `price` for a run's slots until the run's deadline.
+
+        If money is already reserved for the run, that reservation and its price stay unchanged.
+        """
         bid, slots = bidder.demand.bid, bidder.demand.slots
         assert bid is not None
         total = cost(price, slots, bid.deadline_s)

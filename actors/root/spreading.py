@@ -1,11 +1,11 @@
 """Spreads the cells of a pool over the nodes, and adds cells and nodes for a pool whose cells are busy.
 
-A cell is busy while its event loop is using or waiting for a CPU. Calls that wait for a vendor need no CPU, so they add no cell
-or node. A turn that has begun stays in its cell, so an added cell helps only later work.
+A cell is busy while its event loop is using or waiting for a CPU. A call that waits for a model vendor needs no CPU, so it
+never causes a new cell or node. A running turn stays in its cell, so a new cell helps only later turns.
 
-On a single machine, a pool with the default number of agents per cell gets another cell only if a core is idle (`IdleCores`),
-and one of its cells is busy for at least the fraction `LOADED` of the time. Otherwise the new cell would gain nothing, and the
-first turns in it would wait for its imports.
+On a single machine, a pool with the default number of agents per cell grows only under two conditions. A core must be idle
+(`IdleCores`), and one of the pool's cells must be busy for at least the fraction `LOADED` of the time. Otherwise a new cell
+would gain nothing, and its first turns would have to wait for its imports.
 """
 
 from __future__ import annotations
@@ -90,7 +90,8 @@ class Spreading:
             pool.vendor_bound_until = None
             return most
         if pool.waiting and now - since >= WAITING_FOR_S:
-            # Keep the pool on existing nodes a while longer, so that an ended run's agents stop before they can cause growth.
+            # Request no new nodes for a while after the calls stop waiting. If their run has ended, its agents need time to
+            # stop. Until then they would still count as load, and the pool would request nodes for them.
             pool.vendor_bound_until = now + 3 * GATE_WITHIN_S
         elif pool.vendor_bound_until is None:
             has_vendor = any(

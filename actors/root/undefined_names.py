@@ -23,7 +23,8 @@ from aip.storage.settings import Home
 from ..records.pool import is_sandboxed
 from ..records.run_spec import RunSpec
 
-# The limit on the source read, starting nearest to the agents. That much takes the orchestrator about a second.
+# The maximum amount of source code to check, which takes about a second. The agents' modules are read before the modules that
+# they import.
 SOURCE_BYTES_MAX = 2**20
 MODULES_MAX = 500
 NAMED_MAX = 10  # The maximum number of names listed in an error.

@@ -1,12 +1,12 @@
-"""Watches each update of a service for `limits.update_watch_s`, and rolls back one whose work fails (semantics R14).
+"""Watches each update of a service for `limits.update_watch_s`, and rolls it back if the new version fails (semantics R14).
 
-    1  the update stores the previous version with the new one, and its failure counts as a baseline
-    2  the broker and the new cells are polled for failures once a second, which `aip/runtime/state/update_verdict.py` judges
-    3  a rollback updates the service to the stored previous version, and stores the reason in the same write
-    4  the broker retries the messages that failed since the update: at once, and again after the bad version's last turns
+    1  The update stores the previous version next to the new one. The previous version's failure counts are the baseline.
+    2  The broker and the new cells are polled for failures once a second. `aip/runtime/state/update_verdict.py` judges them.
+    3  A rollback updates the service to the stored previous version. The same write stores the reason.
+    4  The broker retries the messages that failed since the update. It does so again after the faulty version's last turns.
 
-The results of steps 1 and 3 are stored in the run's specification, so a new orchestrator continues from them. It loses only the
-counts of cells that have exited.
+Steps 1 and 3 store their results in the run's specification, so a restarted orchestrator can continue the watch. It loses only
+the failure counts of cells that have exited.
 """
 
 from __future__ import annotations
@@ -36,9 +36,11 @@ from .pools import Pools
 
 LOOK_EVERY_S = 1.0
 COUNT_S = 5.0  # The timeout for a cell's counts. A slower cell is asked again at the next check.
-# The delays before the two retries after a rollback. The bad version's turns may run until the second retry.
+# Failed messages are retried twice, this many seconds after a rollback. The second retry covers turns of the faulty version
+# that were still running at the first.
 RETRY_AFTER_S = (2.0, 120.0)
-# After a rollback, failed messages are retried if their error code has one of these prefixes. Refused ones are not retried.
+# After a rollback, a failed message is retried only if its error code has one of these prefixes. So messages that the guard
+# refused are not retried.
 RETRIED = ("agent", "user", "payload", "capability", "steps", "model.rejected", AgentLost.code)
 NEWS_S = 86_400.0  # How long a rollback stays listed, for notification receivers that were unreachable.
 ROLLED_BACK_BY = "aip:rollback"
@@ -64,10 +66,10 @@ class UpdateWatch:
         self._problems: dict[str, str] = {}  # Each run's last problem that was written to the audit log.
 
     async def trial_of(self, known: RunSpec, fresh: RunSpec) -> OnTrial | None:
-        """Start counting turn outcomes for an update from `known` to `fresh`. Return the old version with its failure counts.
+        """Start counting failed turns for an update from the specification `known` to `fresh`.
 
-        If the update changes no agent, return the record of the previous update instead. Return None if updates are not
-        watched.
+        Return an `OnTrial` with the old version and its failure counts, which a rollback decision needs. If the update changes
+        no agent, return the previous update's `OnTrial`. Return None if `limits.update_watch_s` is 0.
         """
         if fresh.types == known.types:
             return known.on_trial
@@ -139,7 +141,8 @@ class UpdateWatch:
 
     @handles(OrchestratorClient.rollbacks)
     async def _rollbacks(self) -> list[dict[str, Any]]:
-        # Wait until all specs are read. A rollback missing from one answer would be taken for a new one in the next.
+        # Wait until all run specifications are read, so that the list is complete. The notifier polls this list. If a rollback
+        # were missing once, the notifier would treat it as new in the next poll.
         await self._has_read.wait()
         return [
             {
@@ -204,7 +207,10 @@ class UpdateWatch:
 
 
 def _judged(spec: RunSpec) -> dict[str, str]:
-    """Return a service's agent types by agent name, without models and tool servers, whose errors count only via failed turns."""
+    """Map a service's agent names to their types, leaving out models and tool servers.
+
+    An error of a model or tool server counts against an update only if it makes an agent's turn fail.
+    """
     return {name: kind for name, kind in spec.types.items() if not name.startswith(("models.", "tools."))}
 
 

@@ -1,4 +1,7 @@
-"""The pool of AIP's built-in agents with well-known addresses (`WELL_KNOWN`). Each project deploys it on first use."""
+"""Defines the pool for AIP's built-in agents that have fixed addresses, such as `memory` (`WELL_KNOWN`).
+
+The pool is deployed in a project when that project first uses one of these agents.
+"""
 
 from __future__ import annotations
 

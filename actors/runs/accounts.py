@@ -1,8 +1,8 @@
 """Handles cells' requests to a run's ledger (`budget.py`), and journals the spending (semantics R4).
 
-A repeated attempt replays the recorded answers of finished calls, and does not pay for them again. If spending were journaled
-only at the end of an attempt, a crash would lose it. So it is journaled as soon as it is settled. Only the number of messages
-sent is journaled at the end.
+Spending is journaled as soon as it is settled, without waiting for the end of the attempt. Otherwise a crash would lose it for
+good, because the next attempt replays finished calls without paying again. One budget unit is an exception: the count of sent
+messages is journaled when the attempt ends.
 """
 
 from __future__ import annotations
@@ -51,10 +51,12 @@ class RunAccounts:
         return self._driver.machine.run
 
     def open(self, life: int) -> RunLedger:
-        """Open the ledger from the journal, with the budget reserved for calls that were in flight when the last process ended.
+        """Build the run's ledger from the journal, and return it.
 
-        `life` is the generation of the run's process. It distinguishes this ledger's reservations from those of earlier
-        ledgers.
+        Some calls may have been in flight when the run's previous process ended. Their budget is reserved again.
+
+        `life` is the generation number of the run's process. It tells this ledger's reservations from those of earlier
+        processes.
         """
         run = self._run
         self._ledger = RunLedger(self._id, life, run.ledger.statement(self._id).limits, run.spent)
@@ -81,9 +83,9 @@ class RunAccounts:
         return plan_account(self._tenant, self._plan.name, self._id, chosen)
 
     async def report(self, ledger: PlatformLedgerClient) -> None:
-        """Keep reporting the run's budget limits, and which are nearly used up, to the platform's ledger.
+        """Keep the platform's ledger informed of the run's budget limits, and of which limits are nearly used up.
 
-        A run that is not a service usually reports nothing until a limit is nearly used up.
+        A service sends its first report at once. Other runs usually wait until a limit is nearly used up.
         """
         reported, account = None, self._plan_account(by_period=False)
         is_watched = self._plan.serves or self._run.spent or any("." in name for name in account.limits)
@@ -115,10 +117,12 @@ class RunAccounts:
         self.changed.set()
 
     def spent_by(self, dispatch: msg.Dispatch) -> dict[str, int]:
-        """Return what the task of `dispatch` has spent since the last call. Parallel attempts of a task share one account.
+        """Return what the task of `dispatch` has spent since this method last reported on that task.
 
-        A task's messages can cost money after the task has ended. That cost is included in the next result for any task that
-        has no budget of its own.
+        Parallel attempts of a task share one account.
+
+        A task's messages can still cost money after the task has ended. Such late costs are added to the result for another
+        task: the next one that has no budget of its own.
         """
         spent = Counter(self._ledger.newly_spent(dispatch.budget_account))
         for account in () if dispatch.budget else self._ledger.drawn_on():
@@ -134,7 +138,8 @@ class RunAccounts:
         self._admit(account, holder)
         granted = self._ledger.draw(account, holder, spent, wanted, at_least)
         self._answered(at_least, granted.refusal)
-        # Add the plan's per-period limits, which the ledger omits if a task has its own budget.
+        # Also tell the cell about the plan's limits per period. A task with its own budget has a separate ledger, which lacks
+        # those limits.
         if self._has_periods:
             granted.left.update(self._plan_account(by_period=True).limits)
         return granted
@@ -147,8 +152,8 @@ class RunAccounts:
             and not spent.keys() <= MESSAGE_COST.keys()
         ):
             self._driver.flush()
-            # Journal only the part that is not yet journaled. A long-lived budget lease reports spending whenever it draws
-            # more, and attempts that have ended since then have journaled that spending.
+            # `spent` is the total of a budget lease, and part of it may be journaled already. A lease reports its spending each
+            # time it asks for more. Any attempt that ends afterwards journals that amount. So journal only the rest.
             self._journal(account, self._ledger.unreported(self._account(account), spent))
             await self._driver.written()
 
@@ -207,7 +212,8 @@ class RunAccounts:
     def _admit(self, account: str, holder: str) -> None:
         _check_holder(holder)
         task = self._run.tasks.get(task_of(account))
-        # Reopen the account if the task has ended, since the messages that it sent must still be paid for.
+        # A task's account closes when the task ends, but the task's messages may still cost money. So reopen the account if it
+        # is closed.
         if task is not None and not task.spec.budget:
             self._ledger.begin(self._account(account), task.generation, {})
 

@@ -59,7 +59,10 @@ INPUT_CHARS_MAX = 2_000  # The maximum number of characters of an attempt's inpu
 
 
 class AttemptedRun(Protocol):
-    """The part of `ActiveRun` that attempts use. An update replaces its plan and agents, so attempts must not cache them."""
+    """The part of `ActiveRun` that attempts use.
+
+    Attempts must not cache `plan` or `agents`, because a service update replaces both.
+    """
 
     run: str
     name: str
@@ -194,8 +197,8 @@ class RunAttempts:
                 spent = active.ledger.newly_spent(account)
             value = await active.values.stored(codec.encode(outputs_of(view, child)))
         except asyncio.CancelledError:
-            # Cancel the child run, with two exceptions. If this process is exiting, its successor reattaches to the child. If a
-            # kill order covers this run, that order stops the child too.
+            # Cancel the child run, with two exceptions. If this process is exiting, the run's next process continues to wait
+            # for the child. If a kill order covers this run, the order already stops the child.
             if not active.driver.closed and active.kill_order() is None:
                 act = RunClient(active.peers, child, timeout_s=1.0).act
                 with contextlib.suppress(AIPError):  # The child has already ended.
@@ -261,8 +264,8 @@ class RunAttempts:
                 raise  # The overtaken message is one that the agent sent, not this attempt's.
             again = dispatch  # The agent never began the message, so resend it within this attempt.
         except InputNeeded as needed:
-            # A run can pass questions on to people. It declines the other requests, to use the caller's model or to list the
-            # caller's folders, since it has neither.
+            # An agent can ask its caller a question, ask to use the caller's model, or ask for the caller's folders. A run
+            # passes questions on to people. It has no model and no folders, so it declines those two requests.
             declined = {question.id: None for question in questions_in(needed) if question.kind != "question"}
             if not declined or declined.keys() <= dispatch.answers.keys():
                 raise

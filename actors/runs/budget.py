@@ -1,19 +1,21 @@
-"""The live budget of a run: its ledger, and the cells that spend from it (semantics R4).
+"""Tracks a run's budget while cells spend from it (semantics R4).
 
-The run's state machine reserves a task's own budget as a whole, and learns what an attempt spent when it ends. In between,
-agents in other processes spend from budget leases, which `LedgerClient` takes from the `RunLedger` in the run's process. There
-are two kinds of account:
+The run's state machine sees only two moments. It reserves a task's whole budget at the start, and it learns an attempt's cost
+at the end. In between, agents in other processes spend from *leases*. A lease is a portion of the budget that a cell may spend
+without asking again. `LedgerClient` requests leases from the `RunLedger` in the run's process. Each task has an account:
 
-    a task with its own budget   its own ledger; the whole budget is earmarked in the plan's ledger, so no other task spends it
-    any other task               an account under the plan's limits
+    kind of task          its account
+    with its own budget   It has a separate ledger. The plan's ledger reserves the whole budget, so no other task spends it.
+    any other             It is in the plan's ledger, under the plan's limits.
 
-A call whose price is known only afterwards (`ctx.reserve`) takes no lease. It gets a *hold*: its own reservation in the ledger,
-which is journaled before the call begins. A hold whose cell is lost is charged in full. If only other holds keep a hold from
-fitting, it waits for them (`hold_queue.py`).
+Some calls learn their price only afterwards (`ctx.reserve`). Such a call uses no lease. It gets a *hold*, which reserves its
+maximum cost in the ledger. The hold is journaled before the call begins. If the call's cell is lost, the hold is charged in
+full. A new hold may have to wait until other holds are released (`hold_queue.py`).
 
-After a restart of the run's process, the ledger starts from the journaled spending and holds. Surviving leases report their
-total spending with their next request or when they close, and any unrecorded part is charged then. A lease's reservation name
-includes its ledger's `life` number, so that a lease never settles another ledger's reservation.
+When the run's process restarts, it builds a new ledger from the journaled spending and holds. Cells may still have leases from
+the old ledger. Each lease reports its total spending with its next request, or when it closes. The new ledger then charges any
+amount that it has not recorded. A lease's name includes the `life` number of its ledger, so the lease never settles another
+ledger's reservation.
 """
 
 from __future__ import annotations
@@ -125,7 +127,10 @@ class RunLedger:
         return Grant(name, granted.account, granted.holder, amounts, spent, refusal, dict(drawn.left))
 
     def settle(self, account: str, holder: str, reservation: str, spent: Amounts) -> bool:
-        """Close a lease, and return whether it was open. A lease from an earlier ledger is charged its total spending."""
+        """Close the budget lease `reservation` and charge `spent`. Return False if the lease was already closed.
+
+        The lease may date from before a restart of the run's process. Its total spending is charged in that case too.
+        """
         life, _, name = reservation.partition(":")
         ledger = self.payer_of(account)
         if int(life) != self._life:
@@ -168,7 +173,7 @@ class RunLedger:
         return any(ledger.available(account, unit) is not None for ledger, account in payers)
 
     def unhold(self, name: str, account: str, spent: Amounts) -> None:
-        """Charge the call's actual cost, and release the rest of its hold. Idempotent."""
+        """Close the budget reservation `name` of one call: charge the actual cost `spent`, and release the rest. Idempotent."""
         check_amounts(spent)
         if (hold := self.holds.pop(name, None)) is not None:
             hold.ledger.settle(hold.reservation, spent)
@@ -190,7 +195,7 @@ class RunLedger:
         return dict(Counter(spent) - Counter(reported))
 
     def mark_reported(self, account: str, spent: Amounts) -> None:
-        """Exclude `spent` from the next result of `newly_spent`, without making that result negative."""
+        """Mark `spent` as reported, so that `newly_spent` leaves it out. Never mark more than is still unreported."""
         if part := self.unreported(account, spent):
             self._reported[account] = dict(Counter(self._reported[account]) + Counter(part))
 
@@ -204,7 +209,7 @@ class RunLedger:
         return dict((Counter(total) - Counter(reported)) & Counter(spent))
 
     def drawn_on(self) -> list[str]:
-        """Return the accounts that have no budget of their own, and may have spent since the last `newly_spent` call."""
+        """Return the accounts that may have spending for `newly_spent` to report. Leave out accounts with their own budget."""
         return [account for account in self._drawn_on if account not in self._own]
 
     def spent(self) -> dict[str, int]:

@@ -16,7 +16,8 @@ T = TypeVar("T")
 async def across_full_disk(gate: ReadyGate, work: Callable[[], Awaitable[T]]) -> T:
     """Run `work`. If a full disk makes it fail, wait on `gate` until there is free space, and run `work` again.
 
-    If the disk is not full and the write is merely too large, raise the error, since a retry would cost money and fail again.
+    A write can also fail for lack of space although the disk is not full, because the data is too large. That error is raised.
+    Running `work` again could cost money, and would fail in the same way.
     """
     while True:
         try:

@@ -1,19 +1,19 @@
-"""Queues holds that fit in the budget only once other holds are released (semantics R4″).
+"""Queues budget reservations until enough of the budget is free (semantics R4″).
 
-A hold is a reservation of one call's maximum cost.
+A *hold* is a reservation of one call's maximum cost. A new hold may not fit in the remaining budget:
 
-    why a hold does not fit                                      outcome
-    It would not fit even if nothing were reserved.              It is refused.
-    Other holds use the budget, and one of them can still end.   It waits.
-    All other holds belong to callers that are themselves        It is refused, since waiting would deadlock.
-    blocked by a waiting hold.
+    situation                                                            what happens to the new hold
+    It would not fit even if nothing else were reserved.                 It is refused.
+    Other holds use the budget, and one of their calls can still end.    It waits.
+    Other holds use the budget, but all their calls are blocked          It is refused, since waiting would deadlock.
+    by holds in the queue.
 
-There is one queue per budget limit. If a queue is not empty, a new hold joins it even if it fits, so that small holds do not
-starve a large one. A nested call goes first if its caller has a hold, since the caller's hold cannot be released until the
-nested call ends. Other deadlocks, such as through a mailbox, end after `STALLED_S`.
+There is one queue per budget limit. If a queue is not empty, a new hold joins it even if the hold fits. This keeps small holds
+from starving a large one. A nested call goes first if its caller has a hold, because the caller cannot finish before the nested
+call. Other deadlocks, such as through a mailbox, end after `STALLED_S`.
 
-Nothing here is durable. A cell calls `news` to learn which of its holds were granted or refused, and then requests them again.
-Only then is a hold journaled.
+The queues are in memory only. A cell calls `news` to learn which of its waiting holds were granted or refused. It then repeats
+the request for each of them. A granted hold is journaled at that second request.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from aip.orchestration.budget import Amounts
 from ..clients.ledger import WAITS, Reserve, cell_of
 
 WAITING_MAX = 200_000  # The maximum number of waiting holds: twice the items of the largest `for_each`.
-# Waiting holds are refused if no hold begins or ends for this long, which is longer than any model call.
+# Waiting budget reservations are refused if no reservation is granted or released for this long. No model call takes so long.
 STALLED_S = 900.0
 NEWS_S = 1.0  # The polling interval that notices budget freed by a lease or a raised limit.
 
@@ -48,7 +48,10 @@ class Room(Protocol):
         """Yield the accounts whose limits apply to a hold."""
 
     def fillers(self, hold: Reserve, account: str, unit: str) -> Iterator[str]:
-        """Yield the names of the holds that compete with `hold` for the limit of `account` in `unit`, newest first."""
+        """Yield the names of the reservations that compete with `hold` for one budget limit, newest first.
+
+        That limit is the limit of `account` in `unit`.
+        """
 
 
 class HoldQueue:
@@ -69,7 +72,10 @@ class HoldQueue:
         return len(self._waiting)
 
     def ask(self, hold: Reserve) -> ErrorRecord | None:
-        """Return None if the hold is granted, or else its refusal or `WAITS`. A repeated request keeps its place in the queue."""
+        """Request the budget reservation `hold`. Return None if it is granted, `WAITS` if it is queued, or else the refusal.
+
+        A repeated request keeps its position in the queue.
+        """
         if hold.name in self._waiting:
             return WAITS
         if hold.name in (decided := self._decided.get(cell_of(hold.name), {})):
@@ -87,7 +93,7 @@ class HoldQueue:
         return self.ask(hold)
 
     def ended(self, name: str) -> None:
-        """Forget a settled or abandoned hold, and let the waiting holds use its budget."""
+        """Forget the settled or abandoned reservation `name`, and offer its budget to the waiting reservations."""
         self._decided.get(cell_of(name), {}).pop(name, None)
         if name in self._waiting:
             self._advance(self._leave(name))
@@ -98,7 +104,10 @@ class HoldQueue:
                 self._advance(limit)
 
     def drop_cells(self, is_there: Callable[[str], bool]) -> None:
-        """Drop lost cells' waiting holds, and release the granted holds that those cells never learned of."""
+        """Clean up the budget reservations of cells that are gone, according to `is_there`.
+
+        Their waiting reservations leave the queue. A granted reservation is released if its cell had not yet fetched the grant.
+        """
         if gone := {cell for cell in self._decided if not is_there(cell)}:
             for name in [name for name in self._waiting if cell_of(name) in gone]:
                 self._leave(name)
@@ -106,7 +115,10 @@ class HoldQueue:
                 self._ledger.unhold(name, "", {})
 
     async def news(self, cell: str) -> list[str]:
-        """Return the names of a cell's decided holds, waiting up to `NEWS_S` if there are none yet."""
+        """Return the names of the cell's queued reservations that have been granted or refused.
+
+        If there are none yet, wait up to `NEWS_S`.
+        """
         if not self._decided.get(cell):
             listener = self._listeners[cell] = asyncio.Event()
             with suppress(TimeoutError):

@@ -82,8 +82,8 @@ class _WithRuns(Process):
 
     async def _refresh_membership(self) -> None:
         """Fetch the list of running cells if this process missed an update. The orchestrator pushes each update only once."""
-        # List the budget reservations before fetching the cells. Then a reservation whose cell is not listed has really lost
-        # that cell.
+        # Collect the budget reservations first, and fetch the list of cells afterwards. In the other order, a cell that started
+        # in between would be missing from the list, and its reservations would look abandoned.
         holds = {run: run.holds() for run in self.runs.values()}
         is_newest = False
         with contextlib.suppress(AIPError):

@@ -1,8 +1,11 @@
-"""Determines on whose behalf a run's messages are sent, and who may approve or deny its gates.
+"""Determines on whose behalf a run sends its messages, and who may decide the run's approvals.
 
-A person at the command line can open the data directory, so their runs need no credential, and have the owner's rights in the
-default project. People who use a gateway are named in the run's specification. Their project role is looked up for each
-attempt, so that revoking it takes effect. An access key keeps its role, since its person need not be a member.
+A person at the command line can open the data directory anyway. So their runs need no credential, and have the owner's rights
+in the default project.
+
+If a person submits a run through the gateway, the run's specification names that person. Each attempt looks up the person's
+role in the project, so a revoked role takes effect. With an access key, the key's own role applies instead, since the key's
+holder need not be a project member.
 """
 
 from __future__ import annotations
@@ -35,9 +38,9 @@ class RunPeople:
     def __init__(
         self, home: Home, spec: RunSpec, credentials: Credentials, members: Members, epoch: Callable[[], int]
     ) -> None:
-        """`epoch` returns the newest kill order's epoch.
+        """`epoch` returns the sequence number of the newest kill order.
 
-        A kill order that revokes credentials voids all credentials issued before it.
+        Each new credential carries that number. A later kill order can then revoke all credentials that were issued before it.
         """
         self._book = ProjectStore(home)
         self._project = spec.project
@@ -73,10 +76,10 @@ class RunPeople:
         return self._credentials.issue(claims, conditions)
 
     def for_caller(self, credential: str, deadline: float) -> str:
-        """Return the credential for an outside call that the run forwards: `credential`, with the run's own restrictions added.
+        """Return the credential for a call that the run forwards. It is the caller's `credential` plus the run's restrictions.
 
-        The list of capabilities that the caller's access key may call is dropped. It refers to the agent's public name, and was
-        already checked when the call arrived.
+        The caller's access key may be limited to certain capabilities. The new credential drops that limit, which was checked
+        when the call arrived. The limit refers to the agent's public name, so it would not match the forwarded call.
         """
         limits = [condition(CALL, self._submitter.may)] if self._submitter and self._submitter.may else []
         if not credential and not limits:
@@ -121,8 +124,8 @@ def roles_of(
 
     `role` is the role of the person's access key, or "" if they use none.
 
-    `of_call` lists the approvers that a capability declares in `approval=`. In the default project, the owner also gets any
-    role in that list that no person has. This applies only at the command line or with an admin key, which the console uses.
+    `of_call` lists the approvers that a capability declares in `approval=`. It may name a role that nobody has. In the default
+    project, the owner then gets that role. The owner must be using the command line or an admin key, as the console does.
     """
     is_owner = not project and person == owner and role not in (str(Role.USER), str(Role.APPROVER))
     roles = {

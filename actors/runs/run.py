@@ -86,8 +86,8 @@ from .values import RunValues
 REPORT_S = 10.0  # How long a run's end waits to report evidence to a registry that may be restarting.
 LINGER_S = 1.0  # How long an ended run stays in its process, so that clients can read its final status.
 START_AGAIN_S = 0.5
-# A view includes all tasks. After each view, watchers wait this multiple of its build time, so that they do not slow a large
-# run.
+# Building a run's status view is slow for a large run, since the view lists all tasks. So after each view, watching clients
+# wait this multiple of the time that it took to build.
 VIEW_PAUSE_TIMES = 20
 VIEW_PAUSE_S_MIN = 0.1  # The shortest pause between views. The end of a run is shown at once.
 # A passivated run rechecks an effect in doubt after this multiple of the time already waited.
@@ -281,9 +281,9 @@ class ActiveRun:
 
     @property
     def needs_cells(self) -> bool:
-        """Whether the run needs several cells that have not started yet.
+        """Whether the run's agents need more than one cell, and the run is still waiting for those cells to start.
 
-        Turns should wait for those cells, since they would otherwise all run in the first cell.
+        Turns should wait until then. Otherwise they would all run in the cell that starts first.
         """
         density = self.site.limits.density
         return not self._has_cells.is_set() and any(
@@ -297,7 +297,8 @@ class ActiveRun:
                 await self._orchestrator.start_cells(self.run)
         self._has_cells.set()
         warm = [address for pool in self.spec.pools for address in pool.warm]
-        # With many replicas, let the due task attempts go first. Start requests queued behind those attempts would time out.
+        # With many replicas, first let the run send the task attempts that are due. Then start only the replicas that got no
+        # attempt. A start request would wait behind a replica's attempt, and time out.
         if len(warm) > self.site.limits.density:
             while self.driver.due_s <= time.time() and not self.driver.over:  # noqa: ASYNC110 - a long step is in progress
                 await asyncio.sleep(START_AGAIN_S)
@@ -314,7 +315,8 @@ class ActiveRun:
         while self.machine.run.state in (RunState.RUNNING, RunState.HELD):
             start = self.cell.request(
                 f"run/{self.run}",
-                # `PASSED_ON` omits the sequence number. A numbered request could overtake an earlier call and fail it.
+                # `PASSED_ON` sends this request without a sequence number. With a number, it could arrive before an earlier
+                # call of the run. The agent's cell would then refuse that call as out of order.
                 PASSED_ON,
                 address,
                 "aip.start",
@@ -375,7 +377,11 @@ class ActiveRun:
             self.task(self._rest())
 
     async def refresh(self, holds: list[str]) -> None:
-        """Charge the budget reservations `holds` whose cells are gone. Also check for a service update and resolved effects."""
+        """Do the run's periodic upkeep.
+
+        `holds` names budget reservations. Each is charged in full if its cell is gone. This also applies a pending service
+        update, and resumes work whose effects are no longer in doubt.
+        """
         with contextlib.suppress(AIPError, NotSent, CellLost):
             if holds:
                 self.accounts.charge_lost(holds, self.placement.membership.cells())
@@ -437,8 +443,10 @@ class ActiveRun:
     def check_kill_order(self) -> None:
         """Apply any kill order on this run to its state machine.
 
-        This is also called before each failure is reported: if an order stopped one of the run's agents, the run must end as
-        killed, not as failed. A service is only paused until the order is revoked (K13).
+        The run also calls this before it reports a failure. The cause may be a kill order that stopped one of the run's agents.
+        The run must then end as killed, not as failed.
+
+        A kill order does not end a service. It pauses the service until the order is revoked (K13).
         """
         if self.driver.over:
             return
@@ -610,13 +618,14 @@ class ActiveRun:
             origin=self.cell.name,
             run=run,
             budget=account_of(run, agent) if self.accounts.has_budget else "",
-            # The fallback to the incoming id keeps the idempotency key the same if the call is resent with answers.
+            # The caller may send the same call again, with answers to the agent's questions. The forwarded call gets a new id
+            # each time, so its idempotency key defaults to the incoming id.
             idempotency_key=envelope.idempotency_key or envelope.id,
             conversation=served_session(envelope, run),
             causation=envelope.id,
             credential=self.people.for_caller(envelope.credential, max(deadline, envelope.deadline_max)),
-            # `chain` lists the calling agents, and must stay empty for a person's call: question ids depend on whether it is
-            # empty.
+            # `chain` lists the calling agents, so it must stay empty for a person's call. Otherwise the agent's questions would
+            # get different ids, since they are computed differently for calls by agents.
             chain=(*envelope.chain, envelope.recipient) if envelope.chain else (),
             labels=passed_labels(envelope, self.plan.labels, agent),
             incarnation=0,
@@ -803,7 +812,8 @@ class ActiveRun:
             input = msg.Cancel(by, reason, has_messages)
         elif verb == "release":
             input = msg.Release(by)
-        # With "resolve", a person confirms that a restored run finished after the backup. End it without compensations.
+        # This run was restored from a backup. With "resolve", a person confirms that the original run finished after that
+        # backup was made. So end the run without undoing its tasks.
         elif verb == "resolve":
             if not self.machine.is_restored:
                 raise UsageError(

@@ -113,7 +113,10 @@ def refuse_taken(types: Iterable[str], taken: Iterable[str], service: str = "") 
 
 
 def passed_labels(envelope: Envelope, of_plan: Mapping[str, str], agent: str) -> tuple[tuple[str, str], ...]:
-    """Return the labels for a forwarded call. Labels that carry approvals are kept only if the call is for a durable message."""
+    """Return the labels for a call that the run forwards to `agent`. `of_plan` holds the labels of the service's plan.
+
+    Some incoming labels carry approvals. They are passed on only if the call is made for a durable message.
+    """
     incoming = dict(envelope.labels)
     incoming.pop(PLAN_RULES, None)  # The policy rules of the caller's plan do not apply to this service.
     labels = {**incoming, **of_plan, "task": agent}
@@ -237,7 +240,10 @@ class ServiceAgent(Agent):
 
 
 class NoCheckpoints:
-    """A `Checkpoints` that stores nothing, for forwarding agents, whose many keys are often called only once."""
+    """A `Checkpoints` that stores nothing, for the agents that forward calls to a service.
+
+    Callers create one such agent per address, and often call it only once.
+    """
 
     def __init__(self) -> None:
         self._incarnations = count(1)

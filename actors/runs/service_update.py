@@ -1,16 +1,16 @@
 """Updates a service: its run continues with a new plan and new code (semantics R14).
 
-    step                                                          effect
+    step                                                          result
     1  The cells of the new version start.                        The old version still serves, so a failure changes nothing.
-    2  The run's specification is replaced in one write.          Any later process of the run loads the new version.
-    3  The checkpoint shard journals which types replace which.   Each agent moves with its state after its current turn.
+    2  The run's specification is replaced in one write.          If the run's process restarts, it loads the new version.
+    3  The checkpoint shard journals each agent type's successor. Each agent finishes its turn, then moves over with its state.
     4  The run journals the new plan, and uses it for new calls.  The run's process and the calls in flight continue.
     5  The service's public agent names are declared again.       The cells of the old version end when they are empty.
 
-The orchestrator takes these steps. After a crash that follows step 2, the run's process completes steps 3 and 4, and the next
-start of the run completes step 5.
+The orchestrator drives these steps. If it crashes after step 2, the run's process completes steps 3 and 4. The next start of
+the run completes step 5.
 
-An agent's identity across updates is its name in the plan, even if its class or configuration changes.
+An update matches old and new agents by their names in the plan. An agent's class or configuration may change.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from aip.storage.settings import Home
 
 from ..records.run_spec import RunSpec, address_of, renamed
 
-# The number of older versions remembered per agent. The checkpoint shard knows all versions; this list covers updates that the
-# shard has missed.
+# The number of older versions per agent that a run's specification lists. The checkpoint shard normally knows all versions. The
+# list lets the shard catch up if it missed an update.
 VERSIONS_KEPT = 3
 
 
@@ -38,8 +38,8 @@ def updated(known: RunSpec, new: RunSpec) -> RunSpec:
     for name, last in stateful.items():
         older = dict.fromkeys((last, *earlier.get(name, known.predecessors.get(last, ()))))
         earlier[name] = [kind for kind in older if kind != new.types.get(name)][:VERSIONS_KEPT]
-    # Spawned agents have no name, so they are moved by type. They stay if their type is still in use, and otherwise move to the
-    # type that succeeds it.
+    # Agents that were spawned at run time have no name in the plan, so they are matched by type. If the new plan still uses
+    # their type, they keep it. Otherwise they move to the type that replaces it.
     successors = {old: new.types[name] for name, old in reversed(stateful.items()) if name in new.types}
     predecessors: dict[str, list[str]] = {}
     for old, kind in successors.items():
@@ -77,7 +77,10 @@ def successions(spec: RunSpec) -> Iterator[tuple[str, list[str]]]:
 
 
 def older_types(spec: RunSpec) -> dict[str, list[str]]:
-    """Map each of a service's agent types to its older versions, whose cells may forward messages to the new version."""
+    """Map each agent type of a service to the older versions of that type.
+
+    The cells of an older version may forward messages to the current version.
+    """
     by_type = {kind: list(older) for kind, older in spec.predecessors.items()}
     for name, kind in spec.types.items():
         if older := spec.earlier.get(name):

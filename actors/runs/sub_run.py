@@ -1,9 +1,10 @@
-"""Runs that a run starts for its tasks (`plan: ./other.yaml`).
+"""Starts child runs. A run starts a child run for each task that names another plan (`plan: ./other.yaml`).
 
-A child is a run like any other: the orchestrator accepts it, and it has its own journal. Its id is derived from the
-parent's id and the attempt's key and number, so a parent that resumes after a crash finds the child that it had started; a
-retry starts a new child. A child borrows its budget: it can spend what its parent's task has left, minus what the task's other
-children hold, and the task pays for it. It is cancelled with the attempt, and a kill order on the parent covers it.
+A child is an ordinary run: the orchestrator accepts it, and it has its own journal. The child's id is derived from the parent's
+id and the attempt's key and number. So after a crash the parent finds the same child again, but a retry starts a new child.
+
+The parent's task pays for the child. The child may spend the task's remaining budget, minus the amounts lent to the task's
+other children. Cancelling the task's attempt cancels the child. A kill order on the parent also stops the child.
 """
 
 from __future__ import annotations
@@ -80,10 +81,13 @@ def child_spec(parent: RunSpec, path: str, key: str, arguments: Any, budget: Map
 def within_budget(plan: Plan, spec: RunSpec) -> Plan:
     """Return the plan with the budget that the run may really spend.
 
-    A run that pays for its slots has their maximum cost subtracted. A child run is capped at the budget that its parent lent
-    it. The child cannot be resumed with more: it fails when the budget is spent, and the parent decides what follows.
+    If the run pays for its slots, the maximum cost of the slots is subtracted from its budget.
 
-    The returned plan also has the parent's `untrusted` setting, and a label that identifies the run's own policy rules.
+    A child run may spend at most what its parent lent it. When that is spent, the child fails, and cannot be resumed with a
+    larger budget. The parent decides what follows.
+
+    A child's plan also inherits the parent's `untrusted` setting. If the run has policy rules of its own, its plan gets a label
+    that identifies them.
     """
     if spec.rules or PLAN_RULES in plan.labels:
         label = rules_label(spec.run, spec.rules) if spec.rules else ""

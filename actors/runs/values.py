@@ -1,4 +1,4 @@
-"""The inputs and results of a run: small ones are in its journal, and large ones are artifacts that it holds."""
+"""Stores a run's inputs and results. Small values go into the run's journal, and large ones into the artifact store."""
 
 from __future__ import annotations
 

@@ -42,9 +42,9 @@ DEPLOY_S = 240.0  # Two replicas take 100 s on a machine that is overloaded.
 PROXY_READY_S = 60.0  # With its default of 5 s, Serve kills a proxy that is still starting on a busy machine.
 HEALTH_EVERY_S = 2.0
 POLL_S = 0.1  # How often to check whether the replicas are running. Serve's default is a second.
-# By default the control loop and the metrics export run ten times a second, and each loop queries Ray's control store three
-# times. These settings slow them down. A slower loop delays replacing a replica, so the health check runs more often to
-# compensate.
+# By default, Ray Serve runs its control loop and its metrics export ten times a second. Each pass of the control loop queries
+# Ray's control store three times. These settings slow both down. A failed replica is then replaced later, so `HEALTH_EVERY_S`
+# is short to compensate.
 SERVE_PERIODS = {
     "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "0.5",
     "RAY_SERVE_METRICS_EXPORT_INTERVAL_MS": "2000",
@@ -181,9 +181,9 @@ _watching: list[asyncio.Task[None]] = []
 
 
 def watch_controller() -> None:
-    """Publish a heartbeat from Serve's controller, since a frozen controller replaces no replicas.
+    """Publish a heartbeat from Serve's controller, so that AIP notices if the controller freezes.
 
-    Serve calls this in the controller's process.
+    A frozen controller would not replace failed replicas. Serve calls this function in the controller's process.
     """
 
     async def beat() -> None:
@@ -278,7 +278,8 @@ def main() -> None:
     parser.add_argument("address")
     parser.add_argument("wanted", nargs="?", default="{}")
     options = parser.parse_args()
-    # Exit when the caller times out, since the caller cannot kill a child of the fork server.
+    # A fork server may have started this process, and then the caller cannot kill it. So exit when the caller's timeout is
+    # over.
     signal.alarm(int(DEPLOY_S))
     os.chdir(Home.find().root)  # Ray puts the working directory on the replicas' import path.
     match options.verb:

@@ -1,7 +1,7 @@
 """The cell of a process that guards outside systems: `aip mcp guard`, `aip guard`, and the gateway's model proxy.
 
-The process is a client of the platform, like a program that calls agents (`clients/client_cell.py`), and hosts one agent for each
-outside system:
+Such a process is a client of the platform, like a program that calls agents (`clients/client_cell.py`). It hosts one agent for
+each outside system, such as an MCP server:
 
     request ──► this process: envelope ──► kill orders, principal, policy, budget ──► mailbox ──► the agent ──► server
 
@@ -11,10 +11,12 @@ distributes policy and kill orders, keeps the audit log, and lists the agent (`a
     state of the platform   what a call does
     running                 It is checked by the guard.
     restarting              It waits until the platform is back.
-    not running             It starts a platform and waits. Our environment, which holds the server's secrets, is not passed on.
+    not running             It starts a platform and waits.
 
-No call reaches the server while the platform does not answer, because such a call could be neither stopped nor audited. While
-this process is joined, the platform does not stop itself as idle.
+A platform started this way does not inherit this process's environment, which holds the outside system's secrets.
+
+No call reaches the outside system while the platform is unreachable, because the call could be neither stopped nor audited.
+While this process is connected, the platform does not shut down for being idle.
 """
 
 from __future__ import annotations
@@ -388,7 +390,10 @@ class GuardCell:
 
     @handles(CellClient.breakers)
     async def _breakers(self) -> list[BreakerView]:
-        """Return no breakers: this cell has none, since the model sees a server's failure at once."""
+        """Return an empty list, since this cell has no circuit breakers.
+
+        When an outside server fails, the model that called the server sees the error at once.
+        """
         return []
 
     async def leave(self, timeout_s: float = LEAVE_TIMEOUT_S) -> None:
@@ -412,7 +417,11 @@ class GuardCell:
 
 
 class _PlatformPeers(Peers):
-    """Connections that can move to the data directory's next platform, so that retried requests follow it."""
+    """Connections to the platform's processes.
+
+    If a new platform starts in the same data directory, `move` switches to its sockets. Retried requests then reach the new
+    platform.
+    """
 
     def move(self, sockets: Path) -> None:
         self.close()

@@ -1,11 +1,14 @@
-"""Describes a program that runs under `aip guard`, so that its `aip mcp guard` subprocesses can share these with it:
+"""Describes a program that runs under `aip guard`. The environment variable `AIP_GUARD` holds the description.
 
-    kill order    each call has the program's address, `guard.NAME/PID`, in its chain
-    labels        all calls belong to the same conversation
-    budget        all processes spend from the same account at the orchestrator
-    transcript    `aip guard` writes it, and the subprocesses send it their steps
+The program may start `aip mcp guard` subprocesses. They read the description, and so share four things with the program:
 
-MCP clients start their servers with a reduced environment, so `AIP_GUARD` is also looked up in each ancestor's environment.
+    - Kill orders: each call lists the program's address, `guard.NAME/PID`, among its callers.
+    - Data labels: all calls belong to the same conversation, and so share its labels.
+    - The budget: all processes spend from the same account at the orchestrator.
+    - The transcript: the subprocesses send their steps to `aip guard`, which writes them.
+
+MCP clients start their servers with a reduced environment. So a subprocess also looks for `AIP_GUARD` in the environments of
+its ancestor processes.
 """
 
 from __future__ import annotations

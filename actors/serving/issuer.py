@@ -1,15 +1,19 @@
-"""Issues cards and verifiable credentials for the platform's agents, and publishes the list of revoked credentials.
+"""Issues agent cards and verifiable credentials for the platform's agents, and publishes the list of revoked credentials.
 
-It works on files alone, like the kill switch's service, so it needs no process of its own:
+The issuer keeps all its state in two files, so it needs no process of its own:
 
-    platform/issuer.pem    the key, whose public half is the platform's `did:key`. If it is split among nodes, they must sign
-    state/credentials      the journal of issued and revoked credentials (`aip.identity.status.IssuedCredentials`)
+    file                   content
+    platform/issuer.pem    The signing key. Its public half is the platform's `did:key`.
+    state/credentials      The journal of issued and revoked credentials (`aip.identity.status.IssuedCredentials`).
+
+The signing key may instead be split among nodes. Those nodes then produce each signature together.
 
 Guarantees
-  - Issuing and revoking are written to the audit log first. A crash in between leaves an entry for a change that was not made.
-  - A credential counts as revoked once `revoke` has returned, or a kill order of `revoke` or above on its agent is in force. It
-    stays revoked after the order is lifted, like every credential issued before it (semantics K10).
-  - Agents' keys are derived on request, never in a cell.
+  - The audit entry is written before a credential is issued or revoked. A crash may leave an entry without its change.
+  - A credential counts as revoked once `revoke` has returned.
+  - A kill order of level `revoke` or stricter revokes all earlier credentials of the agents that it covers. They stay revoked
+    after the order is lifted (semantics K10).
+  - An agent's key is derived when it is needed, and never inside a cell.
 """
 
 from __future__ import annotations
@@ -55,8 +59,8 @@ from ..records.deployed_types import TypeRecord, deployed_types
 from ..records.name_resolution import resolve, unknown
 
 LIST_S = 3_600.0  # The longest time for which a verifier may trust a status list.
-# If the signing key is secret-shared among nodes, signed timestamps are rounded down to a multiple of this many seconds. The
-# list of revoked credentials then expires up to this much earlier.
+# The signing key may be split among nodes. Signed timestamps are then rounded down to a multiple of this many seconds. As a
+# result, the signed list of revoked credentials expires up to this many seconds earlier.
 VERSION_S = 300.0
 LIST_PATH = "/v1/credentials/status"
 # How long, and how often, to retry a journal that another command has locked.

@@ -1,7 +1,8 @@
-"""The transcript of a guarded program or a gateway key, in the format of durable work (`aip/runtime/transcripts/transcript.py`).
+"""Records a transcript of the calls that a guarded program makes, or that are made with a gateway's access key.
 
-The transcript is only for reading, and is never replayed. A tool step is recorded before it starts, and a model step when it
-ends. If a transcript is full, has lost an entry or was erased, a new one continues it.
+The format is the same as for durable work (`aip/runtime/transcripts/transcript.py`), but this transcript is never replayed. A
+tool call is recorded before it starts, and a model call when it ends. Recording continues in a new transcript if the current
+one is full, has lost an entry or was erased.
 """
 
 from __future__ import annotations

@@ -1,14 +1,17 @@
-"""Watches canaries of new agent code, and decides each one's outcome (`aip/runtime/state/canary.py` has the rule).
+"""Watches canaries, in which a share of the agents tries out a new code version.
 
-    the new version is clearly worse    all agents return to the previous version
-    there were too few turns            the new version keeps its share of agents, until a person decides
-    neither holds when the watch ends   all agents move to the new version
+`aip/runtime/state/canary.py` compares the two versions, and this module acts on the verdict:
 
-This runs in the checkpoint shard's process. The shard's journal stores the watch, and the counts at ten points during the
-watch. So the watch continues after a crash, and it ends with a single record, like a manual upgrade.
+    verdict                                       action
+    The new version is clearly worse.             All agents return to the previous version.
+    The watch ends with too few turns to judge.   The new version keeps its share of agents until a person decides.
+    The watch ends otherwise.                     All agents move to the new version.
 
-The cells of both versions are polled once a second, and start counting at the first poll. A cell reports once more when it
-exits. If it exits without a report, it has crashed, which counts as a failed turn.
+This module runs in the checkpoint shard's process. The shard journals the start of a watch, and saves the turn counts ten times
+during the watch. So a watch continues after a crash. One journal record applies the verdict, as in a manual upgrade.
+
+The cells of both versions are polled once a second. A cell starts counting its turns at the first poll, and reports once more
+when it exits. An exit without a report is a crash, and counts as a failed turn.
 """
 
 from __future__ import annotations
@@ -106,8 +109,8 @@ class TrialWatch:
             record, version = WatchRecord(successor, None), upgrade.before
         else:
             record, version = self._table.decide_whole(successor), successor
-        # Make `version` the target of addresses that name no version. Until the decision is journaled below, messages to such
-        # addresses may still be forwarded between the old and the new version.
+        # Some addresses name no version. Make them refer to `version`. Until the verdict is journaled below, the old and the
+        # new version may still forward such messages to each other.
         await RegistryClient(self._process.peers).make_newest(version)
         if await self._record(successor, upgrade, record):
             trial.verdict = verdict

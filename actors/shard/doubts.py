@@ -1,10 +1,14 @@
-"""The shard's list of effects in doubt (`aip.runtime.state.doubt`), and its review of the effects of dead processes.
+"""Lists the effects in doubt, whose outcome is unknown (`aip.runtime.state.doubt`), and finds new ones after a process dies.
 
-A process that dies reports nothing, and its last audit entries are lost with it. So the shard then compares the effects that
-the audit log shows as begun with its own records. An effect with a recorded outcome gets its missing audit entry (E5), and any
-other is in doubt. This adds no cost to effects while their processes are alive.
+A process that dies cannot report its effects, and its last audit entries are lost. So the checkpoint shard runs a *review*. It
+finds the effects that the audit log shows as begun, and looks them up in its own records. If the shard has an effect's outcome,
+it writes the missing audit entry (E5). Otherwise the effect is in doubt. Reviews add no cost to the effects of live processes.
 
-    resolving a doubt: write and sync `effect.resolved` in the audit log → journal and sync the outcome → audit the outcome
+A person resolves a doubt by stating the effect's outcome. The shard then takes these steps in order:
+
+    1  It writes `effect.resolved` to the audit log, and syncs the log.
+    2  It journals the outcome, and syncs the journal.
+    3  It writes the outcome to the audit log.
 """
 
 from __future__ import annotations
@@ -63,7 +67,8 @@ class ShardDoubts:
         self._resolving = asyncio.Lock()  # If two people resolve at once, only the winner is logged.
         self._acting: set[str] = set()  # The processes that have begun effects.
         self._touched: set[str] | None = (
-            # The keys of effects that began or ended during the current review, which the audit log may not show yet.
+            # While the audit log is being searched for unfinished effects, this collects the keys of effects that begin or end.
+            # The log may not show those changes yet.
             None
         )
         self._wanted = asyncio.Event()
@@ -71,7 +76,10 @@ class ShardDoubts:
             self._wanted.set()
 
     def recorded(self, key: str) -> None:
-        """Note that the calling process has begun or ended the effect `key`, for the next review of effects in doubt."""
+        """Note that the calling process has begun or ended the effect `key`.
+
+        The shard needs this when it searches for the unfinished effects of dead processes.
+        """
         if (peer := PEER.get()) is not None:
             self._acting.add(peer.name)
         if self._touched is not None:

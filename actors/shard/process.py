@@ -2,16 +2,17 @@
 
 Its process also stores the recorded steps of durable work (`step_store.py`).
 
-Every change is journaled before it is acknowledged (semantics A2, A5, E1-E3). Agent starts come in batches, because ten
-thousand agents may start in one second. The acknowledgement of an effect waits for the fsync, and that of a state only for the
-write. With replicas, both wait for a majority. Requests to begin and end effects come in batches too, and each gets its own
-answer.
+Every change is journaled before it is acknowledged (semantics A2, A5, E1-E3). A saved state is acknowledged after the write,
+and an effect after the fsync. With replicas, both wait for a majority.
 
-A cell may start an agent only in itself, and only the cell that hosts an agent may save and release it (B6). Effects are begun
-by that cell, or by the effect gateway after it has authenticated the cell's request.
+Requests to start agents come in batches, because ten thousand agents may start in one second. Requests to begin and end effects
+come in batches too, and each request gets its own answer.
 
-After an upgrade the shard tells cells to release the agents of older versions until none is left. The remaining agents are
-derived from the journal, so a crash loses no progress.
+A cell may not start an agent in another cell. Only the cell that hosts an agent may save and release the agent (B6). That cell
+also begins the agent's effects. The effect gateway may begin them too, after it has authenticated the cell's request.
+
+After an upgrade, the shard tells cells to release all agents of older versions. The journal shows which of these agents remain,
+so a crash loses no progress.
 """
 
 from __future__ import annotations
@@ -112,8 +113,8 @@ class CheckpointShard(Process):
             # Journal each activation at once, since a batch may name an agent twice. A write takes microseconds.
             self._keep(record)
             answers.append(answer)
-        # Replicate before answering, so that an incarnation number is never issued twice. Without replicas no sync is needed,
-        # since a power cut also ends the cells that got the numbers.
+        # Replicate before answering, so that an incarnation number is never issued twice. Without replicas, no fsync is needed.
+        # A power cut may lose the numbers, but it also ends the cells that received them.
         if self.replicas is not None:
             await self._journal.durable()
         return answers
@@ -182,7 +183,10 @@ class CheckpointShard(Process):
         self._keep(*pending.values())
 
     def _keep_before(self, agent: str, key: str, pending: dict[tuple[str, str], Record]) -> None:
-        """Journal the `pending` records if one is for the effect `key`, so that the next decision on it sees them."""
+        """Journal all `pending` records if one of them is for the effect `key` of `agent`.
+
+        The next request for that effect must see the result of the earlier request.
+        """
         if (agent, key) in pending:
             self._keep(*pending.values())
             pending.clear()
@@ -219,7 +223,8 @@ class CheckpointShard(Process):
         _only(person, VISITOR.name)
         erased = self._table.erase(
             lambda agent: mark in agent and is_of(agent, person) and project_of(agent) == tenant,
-            # This substring speeds up the search. It ends before the first dot, since service addresses escape dots.
+            # Every matching address contains this substring, which speeds up the search. The person's name is cut at its first
+            # dot, because the addresses of a service's agents escape dots.
             mark or owner_name(person).partition(".")[0],
         )
         self._outdated.set()
@@ -347,7 +352,10 @@ class CheckpointShard(Process):
                     )
 
     async def _retire_each(self, outdated: dict[str, dict[str, int]]) -> None:
-        """Tell each cell to release its outdated agents. Agents that are not in any running cell are released directly."""
+        """Tell each cell to release its agents of older versions. `outdated` maps cells to their agents and incarnations.
+
+        If a cell is no longer running, the shard releases the cell's agents itself.
+        """
         lost: Exception | None = None
         members = {cell.cell_id for cell in (await self._members()).cells()}
         for cell, agents in outdated.items():

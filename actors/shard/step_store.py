@@ -2,16 +2,16 @@
 
     cell ── ShardSteps ──► StepStore ──► journal `state/steps` ── after the attempt ──► a file in `state/transcripts`
 
-An entry is journaled before it is acknowledged, so it survives `kill -9`. It is synced with the next group commit, and before
-any effect begins, so an effect never outlives the model answer that requested it.
+An entry is journaled before it is acknowledged, so it survives `kill -9`. The journal is synced with the next group commit, and
+also before any effect begins. So a power cut cannot keep an effect but lose the model answer that requested it.
 
-Work in progress is kept in memory. Work that has ended or is waiting is written to its transcript file in the background, and
-so is work that has long been silent, since its attempt may have died. A busy store batches such work for some seconds, so that
-many files share their syncs. Meanwhile readers find it in the journal.
+The steps of work in progress are kept in memory. When the work ends or waits, a background task writes its steps to a
+transcript file. The same happens if the work records nothing for a long time, since its attempt may have died. A busy store
+delays these writes for some seconds, so that many files share their syncs. Until then, readers get the steps from the journal.
 
-Transcripts are removed when they expire (`transcripts/lifetime.py`), when their run ends, and when their person is erased. Each
-removal finds its transcripts in the index, and deletes their files, then their journal records, and last their index rows.
-After a crash in between, repeating the removal completes it.
+A transcript is removed when it expires (`transcripts/lifetime.py`), when its run ends, or when its user's data is erased. A
+removal first finds the transcripts in the index. It then deletes their files, their journal records and their index rows, in
+that order. If a crash interrupts a removal, repeating the removal completes it.
 """
 
 from __future__ import annotations
@@ -84,7 +84,8 @@ SWEEP_EVERY_S = 2.0
 # The cost of checking one run's files, as a multiple of the cost of scanning one transcript in memory.
 WORKS_OF_RUN = 100
 PLANS_MAX = 1_000  # The maximum number of plans whose `transcripts` setting is cached.
-# No transcript expires for this long after a start, so that work interrupted by a long downtime is resent first.
+# No transcript expires for this long after the store starts. After a long downtime, interrupted work must be sent again before
+# its transcript expires.
 SWEEP_AFTER_START_S = 60.0
 # The maximum total size of entries per answer. One more entry of the largest size still fits a packet.
 PAGE_BYTES_MAX = MESSAGE_BYTES_MAX // 3
@@ -133,7 +134,7 @@ class StepStore:
         self._started_s = clock()
         # Maps each run that was unfinished at the last check to the modification time of its status file.
         self._lasting: dict[str, int] = {}
-        # The service runs whose predecessors `_refuse_ended` has already checked for having ended.
+        # The service runs that `_refuse_ended` has already seen. It checks only once per run whether earlier runs have ended.
         self._services: deque[str] = deque(maxlen=PLANS_MAX)
         self._plan_labels: dict[tuple[str, tuple[int, int]], Mapping[str, str]] = {}
         self._is_closed = False
@@ -206,9 +207,10 @@ class StepStore:
         return answers
 
     def _plain_entries(self, requests: list[Request], start: int) -> list[Record]:
-        """Return records for the consecutive requests from `start` that append small, new entries to work in memory.
+        """Return journal records for a series of simple requests, beginning at `requests[start]`.
 
-        The caller journals them in one write.
+        A simple request appends a small, new entry to a transcript in memory. The series ends at the first other request. The
+        caller journals all the records in one write.
         """
         records: list[Record] = []
         counts: dict[str, int] = {}
@@ -258,12 +260,14 @@ class StepStore:
         return Answer(log.attempt, log.count, page)
 
     async def _refuse_ended(self, work: Work) -> None:
-        """Raise `ServiceEnded` for work that was unfinished when its service's run ended, unless the work's records still
-        exist.
+        """Raise `ServiceEnded` if `work` began in an earlier run of its service, and that run ended before the work finished.
+
+        The work may continue if its transcript still exists.
         """
         if not (tombstone := lifetime.tombstone_id(work)) or self._journal is None:
             return
-        # On a service run's first work, first process the end of its previous run, which the periodic sweep may have missed.
+        # This may be the first work of a service's new run. The periodic sweep may not have noticed yet that the previous run
+        # ended. So clean up after ended runs now.
         if work.run not in self._services:
             await self._end_runs()
             self._services.append(work.run)
@@ -273,9 +277,10 @@ class StepStore:
             )
 
     async def _of_message(self, work: Work) -> Work:
-        """Complete the description of a durable message's `work` with its plan's `transcripts` label and `is_private`.
+        """Return the `work` of a durable message with two things filled in: the plan's `transcripts` label, and `is_private`.
 
-        The broker's envelope carries neither the plan's labels nor the calling agents, from which these are usually derived.
+        Other work gets these from its envelope, which carries the plan's labels and the calling agents. An envelope from the
+        broker carries neither.
         """
         labels = work.labels
         if lifetime.LABEL not in labels and RUN.match(work.run):
@@ -381,7 +386,8 @@ class StepStore:
                     complete.append(joined(self.files.read(log.work.id), log))
                 except Corrupt as error:  # One damaged file must not block the other writes.
                     damaged[log.work.id] = error
-                    # The damaged file held the first entries, so mark the transcript as erased to stop its work.
+                    # If `log.first` is not 0, the earlier entries were only in the damaged file. The work cannot be replayed
+                    # without them. Mark the transcript as erased, which stops the work.
                     if log.first:
                         self.files.remove_parts(log.work.id, self.files.parts_on_disk(log.work.id))
                     complete.append(lifetime.erased(log, log.touched_s) if log.first else log)
@@ -448,7 +454,8 @@ class StepStore:
         await asyncio.to_thread(self.files.index.drop, due_s)
 
     async def _end_runs(self) -> None:
-        # With this many runs, one scan of the transcripts in memory is cheaper than checking each run's files.
+        # `_runs` lists the runs that may have transcripts in memory, and the files of each are checked below. If the list is
+        # long, it is cheaper to shorten it first by scanning those transcripts.
         if len(self._runs) > len(self.table.logs) // WORKS_OF_RUN:
             self._runs = {log.work.run for log in self.table.logs.values() if lifetime.is_in_run(log.work)}
         in_memory = set(self._runs)
@@ -562,8 +569,8 @@ class StepStore:
 
         def after(log: Log) -> Log | None:
             work = log.work
-            # Keep the transcripts of unfinished work that the run sent to agents outside it, since those agents may resume the
-            # work.
+            # A run may have sent work to agents that do not belong to the run. Those agents may still resume unfinished work,
+            # so keep its transcripts.
             is_over = lifetime.is_in_run(work) or lifetime.is_of_task(work) or log.state == "succeeded"
             is_over |= work.capability == REHEARSAL
             is_wanted = lifetime.outlasts_its_run(work) and not whatever_plans_say

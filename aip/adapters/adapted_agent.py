@@ -7,11 +7,13 @@ Like an `LLMAgent` it has the capabilities `ask` and `ask_stream`. A plan may co
         use: agents_of_mine:researcher            # researcher = aip.adapters.pydantic_ai.agent_of(…)
         config: {model: writer, tools: [library.book.find], steps_max: 6, budget: {usd_micro: 20000}}
 
-Usually the framework calls the plan's model, and each request is reserved and charged. A framework may instead bring its own
-model client (`OwnModel`), whose requests AIP does not see. Then AIP reserves the maximum cost that the author declared before
-the run, and afterwards charges the usage that the framework reports, or the full reservation if it reports none. Cost never
-stops a run in progress: any excess is charged as an overrun. Where money is limited, such an agent is refused if it has no
-prices, like a model without prices (docs/guides/models.md, L5).
+Usually the framework calls the plan's model, and AIP reserves and charges the cost of each request.
+
+A framework may instead use its own model client (`OwnModel`), whose requests AIP does not see. The author then declares a
+maximum cost, and AIP reserves that amount before the framework runs. Afterwards AIP charges the usage that the framework
+reports. Without a report, AIP charges the whole reservation. The framework is never stopped for exceeding the reservation, and
+the excess is charged too. If a budget limits money, the agent must declare its prices or it is refused (docs/guides/models.md,
+L5).
 """
 
 from __future__ import annotations
@@ -201,7 +203,8 @@ class AdaptedAgent(Agent):
             if has_log and history is not None and turn.context is not ctx:
                 keep = await self._resume(ctx, turn)
                 if declared(type(turn.context), KEPT) or not turn.keys.is_explicit:
-                    # Forbid later turns to overtake this one, which would then overwrite the state that they saved.
+                    # Later turns of the chat must wait for this turn. If they finished first, this turn would overwrite their
+                    # saved state.
                     yield {"keeps_order": True}
             elif history and declared(type(turn.context), KEPT) and turn.keys.is_explicit:
                 raise UsageError(
@@ -260,7 +263,8 @@ class AdaptedAgent(Agent):
     async def save(self, ctx: Context, state: dict[str, Any]) -> None:
         checkpoint = {**state, KEPT_KEY: self._kept} if self._kept else state
         turn = turn_of(ctx)
-        # `ctx.checkpoint` is forbidden in durable code under `apiVersion: aip/v2`, so call `turn.checkpoint` in that case.
+        # `is_explicit` means that the plan has `apiVersion: aip/v2`. That version forbids `ctx.checkpoint` in durable code, so
+        # use the internal `turn.checkpoint`.
         await (
             turn.checkpoint(marked(self, checkpoint)) if turn.keys.is_explicit else ctx.checkpoint(checkpoint)
         )

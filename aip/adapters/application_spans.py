@@ -1,14 +1,14 @@
-"""Adds the OpenTelemetry spans that an application creates in durable work to that work's trace, without duplicates.
+"""Adds an application's OpenTelemetry spans to the trace of the durable work that creates them.
 
 A replay runs the code again, and so creates its spans again. AIP drops the duplicates, as Temporal does.
 
-    how a span ends                                what happens to it
-    in code that an earlier attempt ran            dropped, since that attempt already exported it
-    a wait interrupts it                           dropped, since the next attempt creates it again with the same id
-    in any other way                               exported
+    how a span ends                                 what AIP does
+    It ends in code that an earlier attempt ran.    Drops it, since that attempt already exported it.
+    The work is suspended inside the span.          Drops it, since the next attempt creates it again with the same id.
+    It ends in any other way.                       Exports it.
 
-A dropped span is never ended, so no exporter gets it. AIP adds the span of the work, through the application's own provider.
-Spans outside of turns stay as they are.
+AIP drops a span by never ending it, so no exporter gets it. AIP also adds a root span for the work, through the application's
+own tracer provider. Spans outside of turns are not changed.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ class _Spans:
         self._inherited = trace.get_current_span().get_span_context()
         self._counts: Counter[str] = Counter()
         self._cut_off: list[Callable[[], None]] = []
-        # The ids of spans in a checkpointed graph that have a child span which was already exported.
+        # The ids of spans that already have an exported child. This covers only graphs that resume from a checkpoint.
         self._parents: set[int] = set()
         self._waits = self._is_closed = False
         self._root = self._start_root(trace.get_tracer(SCOPE))
@@ -155,7 +155,10 @@ class _Spans:
             _WORK_IDS.reset(token)
 
     def context_for(self, tracer: trace.Tracer, context: Context | None) -> Context | None:
-        """Return a trace context with the durable work's root span as parent, unless the application has set a parent."""
+        """Return the trace context for a new span.
+
+        If the application has set a parent span, keep that parent. Otherwise the parent is the root span of the durable work.
+        """
         # The global tracer provider records nothing, so start the root span with the application's own tracer.
         if not self._root.get_span_context().is_valid:
             self._root = self._start_root(tracer)
@@ -193,7 +196,7 @@ class _Spans:
             return
         if (
             is_checkpointed and span.context.span_id in self._parents
-        ):  # Always export a span whose children were exported, even if the work was suspended inside it.
+        ):  # A child of this span was exported. So export this span too, even if a wait interrupted it.
             self._parents.remove(span.context.span_id)
             if _is_wait(error):
                 span.set_status(trace.StatusCode.OK)
@@ -207,7 +210,10 @@ class _Spans:
         send()
 
     def close(self, error: BaseException | None) -> None:
-        """End the root span, unless the work is waiting. The error message is omitted, since it may quote the conversation."""
+        """End the attempt's root span, unless the work is suspended and will continue later.
+
+        The span gets the code of `error` but not its message, which may quote the conversation.
+        """
         cut_off, self._cut_off, self._waits = self._cut_off, [], _is_wait(error)
         self._is_closed = True
         if self._waits or self._attempt.is_answered:

@@ -1,18 +1,20 @@
-"""Implements rule 3 of `aip/v2`: each field of a framework's context object is either recorded or declared as a service.
+"""Records and replays changes to a framework's context object (rule 3 of `aip/v2`).
 
-A service field, such as a database client, is never recorded.
+Every field of the context is recorded, unless the author declares it as a *service*, such as a database client.
 
-A replay builds a new context, and skips the tools, nodes and callbacks that are already recorded. So the record of such a call
-lists each location in the context that the call changed (`turns/context_data.py`), and the replay applies those changes to the
-new context. The record's `fields` entry has one map of changes per context. A change has these entries:
+A replay builds a new context, and skips the tools, nodes and callbacks that are already recorded. The new context would then
+lack their changes. So the record of each call lists the *locations* that the call changed (`turns/context_data.py`). A location
+is a field, or an item or attribute inside a field. The replay applies these changes to the new context. The record's `fields`
+entry has one map of changes per context, and each change is a dict:
 
-    key         the path of the location; for a removed key, the path of its container
-    value       the new value; data that the changed locations already held is not copied into it (`turns/given_data.py`)
-    in_place    the objects that were changed in place and not replaced
-    gone        the digest of a removed key
-    lost        the reason why the change could not be recorded; this stops the work
+    entry       meaning
+    key         The path of the location. If a key was removed, this is the path of its container.
+    value       The new value. Data from before the call appears only as digests (`turns/given_data.py`).
+    in_place    The objects that were changed in place and not replaced.
+    gone        The digest of a removed key.
+    lost        The reason why the change could not be recorded. Such a change stops the work.
 
-A recorded field belongs to one turn. Changing an object that outlives the turn, or that another turn uses, is an error.
+A recorded field belongs to one turn. A call must not change an object that outlives the turn, or that another turn uses.
 
 Calls that share a mutable context run one at a time, so that each record holds the changes of a single call.
 """
@@ -78,13 +80,14 @@ class DeclaredContexts:
         self._started[id(context)] = context, can_change or isinstance(context, dict)
 
     def check_own(self, context: Any, name: Any, objects: Iterable[Any], use: str = "") -> None:
-        """Raise `InvalidPayload` if any of `objects`, which belong to the context's field `name`, outlives the turn.
+        """Raise `InvalidPayload` if any of `objects` outlives the turn. `name` is the field of `context` that holds them.
 
-        The search is slow, so passed checks are cached.
+        Finding all long-lived objects is slow, so a check that has passed is not repeated.
         """
         agent = turn_of(self._ctx).instance
         passed, objects = _PASSED.setdefault(type(agent), set()), list(objects)
-        # Cache the check per nesting depth, since a change deeper in the field may involve objects that were not checked.
+        # The cache key includes how deeply the change is nested in the field. A deeper change reaches objects that an earlier,
+        # shallower check did not cover.
         depth = min(len(objects), data.DEPTH_MAX)
         checked = type(context).__qualname__, name, use, depth
         if objects and checked not in passed:
@@ -95,7 +98,9 @@ class DeclaredContexts:
     def of_call(self, name: str, what: str, roots: Sequence[Any], parent: Any) -> FieldChanges:
         contexts = list({id(root): root for root in roots if id(root) in self._started}.values())
         changing = [context for context in contexts if self._started[id(context)][1]]
-        # Calls that share a mutable context and a parent call share a lock. The parent's lock already excludes all other calls.
+        # Calls that share a mutable context must run one at a time, so they take a lock. A nested call would deadlock on its
+        # parent call's lock. So the calls under each parent get a separate lock, while the parent's lock keeps out all other
+        # calls.
         within = (
             f"{[*self._started].index(id(changing[0]))} {parent.name if parent else ''}" if changing else ""
         )
@@ -105,7 +110,8 @@ class DeclaredContexts:
     def resume(self, context: Any, state: dict[str, Any], turn: str) -> Callable[[], None]:
         names = sorted(declared(type(context), KEPT))
         try:
-            # Refuse `Kept` fields that other chats share, since this chat would store their data too.
+            # This chat stores its `aip.Kept` fields. Refuse a field whose objects are shared with other chats, or this chat
+            # would store their data too.
             for name in names:
                 picture = data.picture(context, name, getattr(context, name, None))
                 self.check_own(context, name, [context, *data.changeable_objects(picture)], KEPT)
@@ -135,7 +141,10 @@ class DeclaredContexts:
 
 @dataclass(eq=False)
 class FieldChanges:
-    """Records and replays the changes that one call makes to the contexts of its run and of the enclosing runs."""
+    """Records and replays the changes that one tool, node or callback makes to a framework's context objects.
+
+    The call may run in a nested agent or graph. The contexts of the enclosing agents and graphs are then covered too.
+    """
 
     attempt: DeclaredContexts
     name: str
@@ -184,7 +193,10 @@ class FieldChanges:
     def _places(
         self, context: Any, before: dict[Any, data.Picture], lost: dict[str, Any]
     ) -> Iterator[tuple[data.Place, Any]]:
-        """Yield each changed location with its encoded value. Add the fields that cannot be recorded to `lost`."""
+        """Yield each field or nested item of `context` that differs from the snapshot `before`, with its encoded new value.
+
+        If a field's change cannot be recorded, add the field and the reason to `lost`.
+        """
         now = data.fields(context)
         for name in {**before, **now}:
             try:
@@ -224,9 +236,10 @@ class FieldChanges:
             )
 
     def _target(self, context: Any, change: dict[str, Any], removed: RemovedKeys) -> _Target | None:
-        """Find the location of a recorded change in `context`.
+        """Find the field or nested item of `context` to which the recorded `change` applies.
 
-        Return None if the field has since been declared a service, which is not replayed, or if a removed key is already gone.
+        Return None if there is nothing to replay. Either the change removes a key that is already gone, or the author has since
+        declared the field as a service. Service fields, such as database clients, are never replayed.
         """
         if "lost" in change:
             raise StepsDiverged(change["lost"], hint=DECLARE_SERVICE)
@@ -273,7 +286,11 @@ class FieldChanges:
         )
 
     def _claim(self, context: Any, name: Any, changed: Iterable[Any]) -> None:
-        """Refuse changes to objects that another turn also uses, since a replay would overwrite that turn's data."""
+        """Claim `context` and the `changed` objects in its field `name` for this turn.
+
+        Raise `InvalidPayload` if another turn also uses one of them. A replay of this turn would overwrite the other turn's
+        data.
+        """
         others = [call for call in _RUNNING if call.attempt is not self.attempt]
         self.attempt.check_own(context, name, objects := [context, *changed])
         for value in objects:
@@ -330,7 +347,10 @@ def _shared(context: Any, name: Any) -> InvalidPayload:
 
 
 class _Owners:
-    """Maps each changed context object to the attempt that changed it, for as long as the application references the object."""
+    """Remembers which attempt changed each object in a framework's context.
+
+    An object is forgotten once the application no longer refers to it.
+    """
 
     def __init__(self) -> None:
         self._owners: dict[int, tuple[Any, object]] = {}

@@ -9,9 +9,11 @@
     write_file, edit_file                           `write`, `edit`
     execute, delete, ls, read_file, glob, grep      `run`; the last four with deepagents' own scripts
 
-A tool that runs again makes the same calls with the same keys, so it is not an effect (`Function.only_delegates`). For that
-reason the backend does not subclass `BaseSandbox`, whose commands contain random names. deepagents treats `/` as its own
-folder, so a path outside the workspace's folders is resolved under /workspace.
+These tools only call the workspace. When a tool runs again, it makes the same calls with the same idempotency keys. So the tool
+itself does not count as an effect (`Function.only_delegates`). The backend cannot subclass `BaseSandbox`, because that class
+puts random names into its commands.
+
+deepagents uses `/` as its working folder. So a path outside the workspace's folders is taken as relative to /workspace.
 """
 
 from __future__ import annotations
@@ -139,7 +141,8 @@ class _Scripts(BaseSandbox):
 
     execute = _blocking(aexecute)
 
-    # The base class requires these two methods. Only its `write` and `edit` call them, and the backend uses neither.
+    # `BaseSandbox` requires these two methods for its `write` and `edit`. `WorkspaceBackend` never calls `write` or `edit` on
+    # this class.
     def upload_files(self, files: list[tuple[str, bytes]]) -> list[FileUploadResponse]:
         raise NotImplementedError
 
@@ -161,11 +164,11 @@ def _is_root(path: str | None) -> bool:
 
 
 async def _repeatable(operation: str, path: str, *more: Any) -> Any:
-    """Run one of `_OPERATIONS` in a way that is safe to replay, and return its result.
+    """Run `operation` from `_OPERATIONS` on `path`, and return its result. `more` holds the operation's other arguments.
 
-    For its conversation history files, deepagents passes different arguments in each attempt, which a replay would reject. So
-    the arguments are recorded. A replay runs the recorded operations in order, until it reaches one with the same `operation`
-    and `path`. That operation's result is returned, and `more` is ignored.
+    deepagents saves its conversation history in files, with different arguments in each attempt. A replay would reject the
+    changed arguments. So operations on these files are recorded with their arguments. A replay runs the recorded operations in
+    order, and ignores `more`. It stops at the first record with this `operation` and `path`, and returns that result.
     """
     if HISTORY not in path:
         return await _OPERATIONS[operation](path, *more)

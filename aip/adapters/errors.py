@@ -1,14 +1,15 @@
-"""Errors of adapted agents, and how a framework's exceptions become them.
+"""Defines the errors of adapted agents, and converts a framework's exceptions to those errors.
 
-    raised inside the framework                    raised to the caller
-    an AIPError, however deep it was wrapped       that error
-    the framework's own limit on steps             StepsExhausted     adapter.steps_exhausted   no retry
-    the model did not do what the framework asks   Misbehaved         adapter.misbehaved        retry
-    a guardrail of the framework                   GuardrailTripped   adapter.guardrail         no retry
-    any other exception of the framework           AdapterFailed      adapter.failed            no retry
-    the author's own exception                     AgentFailed, as from any agent
+    what happened in the framework                 error for the caller   code                      retried
+    It raised an `AIPError`, wrapped or not.       that `AIPError`
+    It reached its own limit on steps.             StepsExhausted         adapter.steps_exhausted   no
+    The model's answer was not what it required.   Misbehaved             adapter.misbehaved        yes
+    One of its guardrails tripped.                 GuardrailTripped       adapter.guardrail         no
+    It raised any other exception of its own.      AdapterFailed          adapter.failed            no
+    The author's code raised an exception.         AgentFailed, as for any agent
 
-The traceback of a framework's exception often has no line of the author's code. The error then points to the `agent_of` call.
+The traceback of a framework's exception often contains no line of the author's code. AIP's error then gives the location of the
+author's `agent_of` call.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ class ExtraFields:
             self.add({**message, "tool_calls": calls} if calls else message)
 
     def add(self, message: Mapping[str, Any]) -> None:
-        """Remember a message that was kept elsewhere, such as in a checkpoint."""
+        """Remember the non-standard fields of a model's `message`, which may come from a checkpoint or a chat's history."""
         self._messages[_key(message)] = message
         of_message = {
             name: value for name, value in message.items() if name not in ("role", "content", "tool_calls")

@@ -1,7 +1,7 @@
-"""Governs direct calls of a LangChain tool's function (`tool.func`), such as those that CodeAct makes for a model's code.
+"""Governs code that calls a LangChain tool's function directly (`tool.func`). CodeAct does so when it runs model-written code.
 
-Application code gets a wrapper, which counts as a call of the tool during a turn. The frameworks get the plain function, since
-they call it inside the tool's own governed run.
+When application code reads `tool.func`, it gets a wrapper. During a turn, calling the wrapper counts as a call of the tool.
+When a framework reads `tool.func`, it gets the plain function, because the guard has already checked the framework's call.
 """
 
 from __future__ import annotations
@@ -70,7 +70,10 @@ def _governed(tool: Any, function: Any) -> Any:
 
 
 def _guarding(tool: Any) -> TurnLimits | None:
-    """Return the turn whose guard must check a direct call of `tool`, or None if the call is part of an already checked one."""
+    """Return the current turn if its guard must check a direct call of the function of `tool`, or else None.
+
+    No check is needed inside a running call of the same tool, because the guard has checked that call.
+    """
     turn = governed_turn()
     if turn is None or turn.is_older or (turn.running and turn.running.what == f"tool {tool.name}"):
         return None

@@ -90,7 +90,7 @@ class _ModelRequest:
         self._turn = None if is_harmless else governed_turn()
 
     async def model(self) -> Any:
-        """Return the model that should answer the request, and rewrite `options` for that model."""
+        """Return the model that should answer this request. If it is a plan model, convert `self.options` to suit it."""
         if (turn := self._turn) is None:
             return self._model
         from .langchain_requests import address_of, hosted_tool, name_of, needs_search, stand_in
@@ -182,8 +182,8 @@ def install_tools(module: ModuleType) -> None:
         return await call.guarded(lambda: arun(self, call.input, *given, **options))
 
     async def ordered_arun(self: Any, *given: Any, **options: Any) -> Any:
-        # Queue a workspace tool now, so that workspace calls run in the order in which they were made. Later would be too late,
-        # since the tool's callbacks run in threads and finish in any order.
+        # Workspace calls must run in the order in which they were made, so queue this call now. Next, LangChain runs the tool's
+        # callbacks in threads. They finish in any order, so the order would be lost after them.
         if not is_of_workspace(self) or (turn := governed_turn()) is None:
             return await governed_arun(self, *given, **options)
         async with turn.in_order(True):
@@ -241,7 +241,7 @@ class ToolCall:
 
     @contextlib.contextmanager
     def passed(self) -> Iterator[None]:
-        """Mark this call as already checked, so that the guard does not check it again when the `with` block runs the tool."""
+        """Mark this call as checked by the guard. If the `with` block runs the tool, the guard does not check the call again."""
         visible = copy.deepcopy(
             self._tool._filter_injected_args(self.input)
         )  # Copy the arguments, since the code in the `with` block may mutate them.
@@ -295,7 +295,10 @@ class ToolCall:
         return result if type(result) is str else TYPED
 
     def _for_this_call(self, result: Any) -> Any:
-        """Return `result` with this call's id. A result replayed from another recording still has the id of the recorded call."""
+        """Return `result` with its `tool_call_id` set to the id of this call.
+
+        A replayed result may have been recorded for a call with a different id.
+        """
         if self._id is not None and getattr(result, "tool_call_id", self._id) != self._id:
             return result.model_copy(update={"tool_call_id": self._id})
         return result
@@ -307,8 +310,8 @@ class ToolCall:
             result.content = merge_content(result.content, self._note)
         return result
 
-    # The methods below replay records from earlier AIP releases, in which a tool's inner steps are numbered as steps of the
-    # graph task and not of the tool call.
+    # The methods below replay records from earlier AIP releases. Those releases numbered the steps inside a tool as steps of
+    # the graph task, not of the tool call.
 
     async def admit(self) -> None:
         loop = asyncio.get_running_loop()

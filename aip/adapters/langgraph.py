@@ -7,9 +7,9 @@
 
     researcher = langgraph.agent_of(build, tools=["library.book.find"])
 
-`ask` runs the graph with each node as a durable step (`langgraph_hooks.py`). A run that a later call may continue uses a thread
-instead, which is stored in the agent's checkpoint (`langgraph_checkpointer.py`) or in the author's checkpointer. In both cases
-a retry skips the finished nodes.
+`ask` runs the graph, and records each node as a durable step (`langgraph_hooks.py`). If a later call may need to continue the
+graph, AIP saves a LangGraph thread instead. The thread is stored in the agent's checkpoint (`langgraph_checkpointer.py`) or in
+the author's checkpointer. In both cases a retry skips the finished nodes.
 
 A graph that waits for a person (`interrupt`) ends its turn: `invoke` returns the question, which the caller can show, and
 `resume` continues the graph. In between, nothing runs and nothing is charged. In a chat, a durable message or a task, `ask`
@@ -114,12 +114,13 @@ class LangGraphAgent(AdaptedAgent):
         built = await self._built(turn)
         state, stream = ChatState(built, turn, self.made_at), AnswerStream(built, prompt, turn.is_chat)
         if turn.is_chat and conversation_owner(ctx.agent) and state.has_lasting_values:
-            # Turns must run in order, since the graph values of a late turn cannot be merged with those of newer turns.
+            # Later turns of the chat must wait for this turn. If they finished first, this turn's graph state could not be
+            # merged with theirs.
             yield {"keeps_order": True}
         graph = built
         is_volatile = not _has_checkpointer(built) or _is_volatile(built)
-        # `has_no_thread` must be the same in every attempt. So it must not use `asks`, which becomes true when a direct call
-        # that waits for approval is converted to a durable message.
+        # `has_no_thread` must be the same in every attempt, so it must not depend on `asks`. When a direct call waits for
+        # approval, it is converted to a durable message. `asks` then changes from false to true.
         has_no_thread = (
             turn.is_chat or _is_volatile(built) or _needs_all_checkpoints(built) or turn.context is not ctx
         )
@@ -215,7 +216,8 @@ class LangGraphAgent(AdaptedAgent):
                 raise UsageError(
                     f"thread {name!r} is not waiting for an answer", hint="it may have been answered already"
                 )
-            # Check `tasks`, not `next`: `next` is also empty after a step's nodes finish but before the step is checkpointed.
+            # `before.tasks` shows whether the graph is unfinished. `before.next` would not do: it is also empty between the end
+            # of a step's nodes and that step's checkpoint.
             if not begun or (before.tasks and not before.interrupts):
                 modes = ["updates", "messages", "custom"] if streamed else ["updates"]
                 running = graph.astream(
@@ -258,7 +260,10 @@ class LangGraphAgent(AdaptedAgent):
                 )
 
     def _begun(self, thread: str, attempt: str, before: Any) -> bool:
-        """Return whether an earlier attempt at this work has already started the graph, whether or not it finished."""
+        """Return whether an earlier attempt of this call has already started the graph in `thread`.
+
+        `attempt` is the call's idempotency key, and `before` is the thread's current state. The graph may have finished since.
+        """
         if thread == attempt:
             return before.metadata is not None  # Only this call uses the thread, so a checkpoint is proof.
         return self._threads.attempt(thread) == attempt

@@ -1,13 +1,14 @@
-"""Governs the author's own graph nodes that receive a model's tool calls as input and may execute them directly.
+"""Governs graph nodes that execute a model's tool calls themselves, without a `ToolNode`.
 
-Normally the policy rules check a tool call as soon as the model answers (`TurnLimits.admit`). If a `ToolNode` of the graph has
-the tool, the check waits until that node runs, so that the model can read a denial.
+Normally the policy rules check a tool call as soon as the model answers (`TurnLimits.admit`). But the tool may belong to a
+`ToolNode` of the graph. The check then waits until that node runs, so that the model can read a denial.
 
-Another node could execute the call before then. So the rules also check the call before a node that cannot pass it on to the
-`ToolNode`, and in or before any node or middleware whose code reads tool calls and could execute one. Code could do that if it
-uses the tool's plain function or a library with external effects, or builds tool results from stored data.
+Another node could execute the call before the `ToolNode` runs. So the rules check the call earlier in two cases. In the first
+case, a node receives the call and has no path to the `ToolNode`. In the second case, the code of a node or middleware reads
+tool calls and seems able to execute them. Such code uses the tool's plain function, uses a library with external effects, or
+builds tool results from stored data.
 
-If any other node answers a call that the guard has not checked, the call is reported as ungoverned.
+Any other node may still write a result for an unchecked call. AIP then reports the call as ungoverned.
 """
 
 from __future__ import annotations
@@ -49,7 +50,11 @@ def open_calls(graph: GraphRun, task: Any) -> list[dict[str, Any]]:
 
 
 async def before(graph: GraphRun, task: Any, calls: list[dict[str, Any]], execution: int = 1) -> None:
-    """Before a node runs, apply the policy rules to those `calls` that it might execute itself, and record that it got them."""
+    """Prepare for a node that is about to receive the tool calls `calls`.
+
+    Apply the policy rules to each call that the node might execute itself. Then record that the node received the calls, so a
+    replay knows that they may have run.
+    """
     turn = graph.run.turn
     is_middleware = task.name.endswith(_AFTER_MODEL)
     may_pass_on = is_middleware or _may_pass_on(graph, task.name)
@@ -88,7 +93,10 @@ def within_reach(reach: Reach, tools: dict[str, Any], *words: str) -> list[str]:
 
 @contextmanager
 def watched(graph: GraphRun, task: Any, calls: list[dict[str, Any]]) -> Iterator[None]:
-    """Report a tool as ungoverned if the node writes a result for it although the guard checked no call of that tool."""
+    """Watch a node while the `with` block runs it, and report the tools that it ran without the guard.
+
+    A tool is reported as ungoverned if the node wrote a result for it, but the guard checked no call of it.
+    """
     turn, scratchpad = graph.run.turn, task.config["configurable"]["__pregel_scratchpad"]
     graph.given[task.name] = task.input, *_settings(task.config["configurable"])
     guarded, runs = turn.guarded.copy(), turn.runs
@@ -96,8 +104,8 @@ def watched(graph: GraphRun, task: Any, calls: list[dict[str, Any]]) -> Iterator
         _answered(_values(task.input)) if graph.tools else set()
     )  # Collect the answered call ids now, since the node may mutate its input.
     yield
-    # Do not report a node that resumed from an interrupt, since its result is a person's answer. Nor report a node that ran a
-    # nested agent, whose tools may have the same names as this graph's.
+    # Two kinds of node are not reported. A node that resumed from an interrupt writes a person's answer as the result. A node
+    # that ran a nested agent may write the results of that agent's tools, which can have the same names as this graph's.
     if turn.is_older or scratchpad.resume or turn.runs != runs or not _is_authors(graph, task):
         return
     written = [msg for _, value in task.writes for msg in _listed(value)]
@@ -160,7 +168,10 @@ def _calls_in(value: Any) -> list[Any]:
 
 
 def _may_pass_on(graph: GraphRun, name: str) -> bool:
-    """Return whether a node may reach a `ToolNode` without going back through a predecessor, such as its model's node."""
+    """Return whether the node `name` might pass tool calls on to a `ToolNode`.
+
+    An edge does not count if it only loops back, such as to the node that called the model.
+    """
     following = _following(node := graph.nodes[name])
     return _chooses_freely(node, bool(following)) or any(
         _has_tools(graph.nodes[target]) or name not in _following(graph.nodes[target])

@@ -113,13 +113,14 @@ def _replaced(value: Any, old: list[Any], new: list[Any]) -> Any:
 class ThreadSaver(BaseCheckpointSaver[str]):
     """A LangGraph checkpointer backed by `Threads`.
 
-    `save` writes the agent's checkpoint; `attempt` identifies the current work.
+    `save` is the function that writes the AIP agent's checkpoint. `attempt` is the idempotency key of the current call.
 
-    `check` raises the error that ended the turn, if any. A node may have caught that error and turned its text into a result.
-    Such a result must not be saved, because the next attempt has to repeat the node.
+    `check` is called before saving. It raises the error that ended the turn, if there is one. A node may have caught that error
+    and returned its text as a result. That result must not be saved, because the next attempt has to repeat the node.
 
-    In a chat, the graph's thread id is the conversation, and `thread` is the name under which this turn's thread is stored.
-    Every attempt receives the `earlier` messages again, so checkpoints store only a marker for them.
+    In a chat, the graph sees the conversation's id as its thread id. But each turn's thread is stored separately, under the
+    name `thread`. `earlier` holds the messages of the previous turns. Every attempt receives them again, so checkpoints store
+    only a marker in their place.
     """
 
     def __init__(

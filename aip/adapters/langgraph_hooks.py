@@ -1,17 +1,19 @@
-"""Makes every LangGraph graph that runs inside durable work durable too, without a checkpointer.
+"""Makes a LangGraph graph durable when it runs inside durable work. The graph needs no checkpointer.
 
-Each task of a graph is a recorded step, whose result is the task's writes. A retry runs the graph again from its input: a
-finished node returns its recorded writes without running, and a node that was cut off runs again with its own calls replayed.
-This holds at any depth, for graphs inside nodes and tools, and for every kind of channel.
+AIP records each task of a graph as a step, with the task's writes as the result. A retry runs the graph again from its input. A
+finished node then returns its recorded writes without running. An unfinished node runs again, and its recorded calls are
+replayed. This also holds for graphs nested inside nodes and tools, and for every kind of channel.
 
     a node ends with                     what is recorded
     writes, or a command to its parent   the writes and the command
     its own interrupt                    the interrupt; once it is answered, the node runs a second time, as in LangGraph
     the interrupt of a nested graph      nothing: a replay runs the node again, up to that graph
 
-An interrupt that requests the review of a tool call goes to the approver (`langgraph_interrupts.py`). Any other interrupt
-reaches the code that started the graph, or the caller of the adapted agent. The author's own checkpointer is written to as
-usual, and a replay starts from the checkpoint that the first attempt found (`langgraph_rewind.py`).
+An interrupt may request the review of a tool call. AIP sends that request to an approver (`langgraph_interrupts.py`). Any other
+interrupt goes to the code that started the graph, or to the caller of the adapted agent.
+
+If the author gave the graph a checkpointer, LangGraph writes to it as usual. A replay starts from the same checkpoint as the
+first attempt (`langgraph_rewind.py`).
 
 Source: Temporal's plugin for LangGraph runs each node as an activity.
 """
@@ -149,7 +151,10 @@ def install_nodes(module: ModuleType) -> None:
 
 @contextmanager
 def _still_cut_off() -> Iterator[None]:
-    """Raise `CutOff` again if LangGraph has wrapped it in an ordinary exception, as it does in synchronous nodes."""
+    """Unwrap and raise a `CutOff`, which tells a thread that the turn has cancelled its call.
+
+    In a synchronous node, LangGraph wraps `CutOff` in an ordinary exception.
+    """
     try:
         yield
     except Exception as error:
@@ -160,7 +165,10 @@ def _still_cut_off() -> Iterator[None]:
 
 @contextmanager
 def _sending(turn: TurnLimits, task: Any) -> Iterator[None]:
-    """Record the writes that a tool makes directly to the graph task's channels, as the file tools of deepagents do."""
+    """Add a tool's direct writes to graph channels to the record of the tool call.
+
+    Some tools, such as the file tools of deepagents, write to channels as well as returning a result.
+    """
     where, around = task.config["configurable"], turn.running
     original = where["__pregel_send"]
 

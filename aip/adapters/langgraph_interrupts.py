@@ -1,10 +1,10 @@
-"""Maps a graph's waits to AIP's: an `interrupt` becomes a question, and a breakpoint becomes an approval.
+"""Lets a graph wait for a person through AIP: an `interrupt` becomes a question, and a breakpoint becomes an approval.
 
-When LangChain's `HumanInTheLoopMiddleware` interrupts to have tool calls reviewed, each call becomes an approval instead of a
-question: a chat user must not approve their own refund.
+LangChain's `HumanInTheLoopMiddleware` uses an interrupt to have tool calls reviewed. Each of those calls becomes an approval. A
+question would go to the chat's user, who must not approve their own refund.
 
-A retry skips finished nodes, and with them their waits. Each wait therefore has its own scope and name. If waits were numbered
-from the start of the attempt, a second "Go on?" would get the answer to the first.
+Each question or approval has a name that is the same in every attempt. Numbering them in order would not work, because a retry
+skips finished nodes and their questions. The second question would then count as the first, and get the first one's answer.
 """
 
 from __future__ import annotations
@@ -28,9 +28,11 @@ from .turn_limits import NotRun, TurnLimits
 
 
 def resumable(graph: Any) -> Any:
-    """Return the graph with a checkpointer that drops the resume values of a failed or cancelled node. AIP records them itself.
+    """Return a copy of the graph whose checkpointer does not save the resume values of a failed or cancelled node.
 
-    Otherwise LangGraph would show the node's interrupt as open, and pass the resent answer to the node's next interrupt too.
+    Resume values are the answers to a node's interrupts. LangGraph still shows a failed node's interrupt as open, so AIP sends
+    its own recorded answer again. With a saved copy too, the node would have two answers, and would use the second for its next
+    interrupt.
     """
 
     async def aput_writes(config: Any, writes: Any, task_id: str, task_path: str = "") -> None:

@@ -38,7 +38,7 @@ from .turn_limits import current_turn_limits
 
 # The key in a message's `additional_kwargs` for the fields that the endpoint expects back. Checkpoints preserve it.
 AS_IT_CAME = "aip_message"
-# The types of content blocks that only repeat an answer's tool calls or describe its searches.
+# Content blocks of these types are not part of a model's text. They repeat its tool calls or describe its web searches.
 NOT_SAID = (
     CALL,
     "server_tool_call",
@@ -131,9 +131,9 @@ class PlanModel(BaseChatModel):
                 yield chunk
 
     async def _admit(self, answer: Mapping[str, Any]) -> None:
-        """Apply the policy rules to an answer's tool calls, since any node might execute them.
+        """Apply the policy rules to the tool calls in a model's `answer`, since any graph node might execute those calls.
 
-        Skip the tools that only a `ToolNode` can run, since the guard checks those when they run.
+        A call is skipped if a `ToolNode` is the only way to run its tool. The guard checks that call when the `ToolNode` runs.
         """
         if answer["tool_calls"] and not self.gives_output:
             left = set[str]()

@@ -82,8 +82,9 @@ class Execution:
         raised: Any = self._raised.args[0] if isinstance(self._raised, GraphInterrupt) else ()
         if len(raised) != 1 or raised[0].id in self._graph.bubbling:
             return False
-        # Do not record the interrupt of a node that started subtasks, unless AIP answers that interrupt. The subtasks' results
-        # are in the checkpointer, and a replay gets them only by running the node again.
+        # A node may have started subtasks, whose results are in the checkpointer. A replay gets those results only by running
+        # the node again. So the interrupt of such a node is not recorded, unless AIP itself answers the interrupt inside the
+        # node.
         return is_answered_here(raised[0], self._graph.run.turn) or not self._scratchpad.call_counter()
 
     def _listen(self) -> list[Any]:
@@ -213,10 +214,10 @@ def _restored(*kept: Any) -> Any:
 
 
 def _with_ids(channel: Any, name: str, value: Any) -> Any:
-    """Return a write to a message channel with ids assigned to its messages.
+    """Return the channel write `value` with an id on each of its messages. Writes to other kinds of channel are unchanged.
 
-    The ids are then recorded. The channel's reducer would generate different ids in a replay, which later records would not
-    match.
+    The ids are recorded with the write. Otherwise the channel's reducer would generate new ids in each replay. Later recorded
+    writes would then refer to ids that no longer exist.
     """
     reducer = getattr(channel, "operator", None) or getattr(channel, "reducer", None)
     reducer_name = getattr(getattr(reducer, "func", reducer), "__name__", type(channel).__name__)

@@ -27,8 +27,8 @@ def _on_rewound(original: Any, name: str) -> Any:
             return graph
         if saver in (None, True, False) or hasattr(saver, FRESH):
             return graph
-        # A synchronous call that blocks the event loop cannot be recorded. If its replay differs, the input check of the next
-        # graph run detects that.
+        # A synchronous call may be blocking the turn's event loop, and then its read cannot be recorded. A replay may then read
+        # a different state. AIP detects that if it changes the input of the next graph run.
         if not name.startswith("a") and turn.loop.is_blocked():
             return graph
         graph = copy.copy(graph)
@@ -45,10 +45,10 @@ def _on_rewound(original: Any, name: str) -> Any:
 
 
 def rewound(turn: TurnLimits, saver: Any, writes: bool = True) -> Any:
-    """Wrap the checkpointer `saver` so that, in a replay, its first read returns what the first attempt read.
+    """Wrap the checkpointer `saver`, so that a replay starts from the same checkpoint as the first attempt.
 
-    `writes` means that the caller will write to the thread. Later reads of that thread in this attempt then get the latest
-    checkpoint.
+    The wrapper changes only its first read. Set `writes` if the caller will write to the LangGraph thread. For the rest of the
+    attempt, reads of that thread then return its latest checkpoint.
     """
     is_first = [True]
 

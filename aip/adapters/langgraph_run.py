@@ -30,7 +30,7 @@ class GraphRun:
     bubbling: set[str] = field(default_factory=set)  # The ids of interrupts that escaped their nodes.
     given: dict[str, tuple[Any, ...]] = field(
         default_factory=dict
-    )  # By node name: the node's latest input, followed by the author's values from its `config`.
+    )  # Maps a node's name to a tuple: its latest input, then the values that the author put in its `config`.
 
     @property
     def tools(self) -> dict[str, Any]:

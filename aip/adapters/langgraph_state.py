@@ -1,14 +1,16 @@
-"""Makes the turns of a chat behave like a single thread of a graph.
+"""Carries a graph's state from one chat turn to the next, as if the whole chat were one LangGraph thread.
 
-Each turn runs in a new thread, so that a stopped turn leaves no pending task. The thread's messages come from the
-conversation's log, and its first checkpoint holds the other values left by the previous turn. Those values are not passed as
-input, because reducers would apply them a second time.
+Each turn really runs in a new thread, so that a stopped turn leaves no pending task. The thread's messages come from the
+conversation's log. The graph's other values come from the previous turn, and are written to the thread's first checkpoint. They
+are not passed as input, because reducers would apply them a second time. A turn saves this state:
 
-    values     by namespace: the graph's values without its messages, and all values of each subgraph with `checkpointer=True`
-    messages   the remaining messages, once the graph has removed some (such as for a summary); `after` identifies that turn
+    key        content
+    values     The graph's values except its messages, and all values of each subgraph with `checkpointer=True`, by namespace.
+    messages   The remaining messages, if the graph has removed some, such as when it summarises them.
+    after      The digest of the turn that saved `messages`.
 
-A caller of `ask_stream` can forge this state, and LangGraph's format can name arbitrary constructors. So only LangGraph's safe
-types and the author's own data classes are deserialized.
+A caller of `ask_stream` can forge this state, and LangGraph's serialization format can call arbitrary constructors. So AIP
+deserializes only LangGraph's safe types and the author's own data classes.
 """
 
 from __future__ import annotations
@@ -48,8 +50,8 @@ class ChatState:
         self._values = self._loaded("values", dict)
         history, kept = turn.history(), []
         marks = [_mark(past.prompt, past.answer) for past in turn.earlier] if "after" in turn.state else []
-        # If an earlier turn trimmed the messages, `after` is that turn's digest. Use the trimmed messages only if that turn is
-        # part of this history, since the chat may have branched before that turn.
+        # In an earlier turn, the graph may have trimmed its message list. `after` is then the digest of that turn. Use the
+        # trimmed list only if the history includes that turn. The chat may have branched off before it.
         if turn.state.get("after") in marks:
             later = turn.earlier[len(marks) - marks[::-1].index(turn.state["after"]) :]
             history = history[len(history) - sum(len(past.details.work) + 2 for past in later) :]
@@ -93,7 +95,10 @@ class ChatState:
         return {"messages": [*self._given, {"role": "user", "content": prompt}]}
 
     def during(self, values: Any) -> dict[str, Any]:
-        """Return the chat state to save after a graph step that produced `values`, in case the turn later fails or is stopped."""
+        """Return the chat state to save in the middle of a turn. `values` are the graph's values after its latest step.
+
+        Saving after each step keeps those values if the turn later fails or is stopped.
+        """
         lasting = {
             name: value for name, value in _state_in(self._graph, values).items() if name not in OF_ONE_TURN
         }

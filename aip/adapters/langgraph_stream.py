@@ -1,12 +1,13 @@
 """Selects the graph events that the caller sees: tool calls, tool results, and the text of the answer.
 
-A graph also uses its model to classify, plan and draft, and only the end of the run shows which text was the answer. Streamed
-text cannot be taken back, so a model's text is streamed only if all conditions below hold. Any other answer is sent in one
-piece at the end.
+A graph also uses its model to classify, plan and draft. Only the end of the graph's run shows which text was the answer, but
+streamed text cannot be taken back. So a model's text is streamed only if all three conditions below hold. Any other answer is
+sent in one piece at the end.
 
-  - The node is the graph's last, or it offers the model tools and may be the last. A subgraph must be its parent's last node.
-  - The request includes the user's prompt as a message, and forces neither an output schema nor a tool call.
-  - The text is prose rather than a short label or JSON, unless the request offers tools.
+  - The node that calls the model is the graph's last. If the node offers tools, it is enough that it may be the last. In a
+    subgraph, the subgraph must also be the last node of its parent.
+  - The model request includes the user's prompt as a message. It forces neither an output schema nor a tool call.
+  - The text is prose, not a short label or JSON. This condition is waived if the request offers tools.
 """
 
 from __future__ import annotations
@@ -117,7 +118,8 @@ class AnswerStream(BaseCallbackHandler):
                     yield from ({"delta": text, "node": node} for text in self._held.pop(id))
 
     def _request(self, message: str) -> tuple[bool, bool]:
-        # `_requests` is keyed by LangChain's run id. A message id ends with that run id, unless the author's client set the id.
+        # `_requests` is keyed by the UUID that LangChain gives each model request. The message id `message` normally ends with
+        # that UUID. The default applies if the author's own client chose the message id.
         return self._requests.get(message[-UUID_CHARS:], (True, False))
 
     def _has_tools(self, message: str, graph: Any, node: str) -> bool:
@@ -140,7 +142,10 @@ class AnswerStream(BaseCallbackHandler):
         return getattr(graph and graph.nodes.get(name), "bound", None)
 
     def _work(self, values: Any) -> Iterator[Part]:
-        """Yield the calls and results after the prompt that were not yet reported. A node may return all messages again."""
+        """Yield stream parts for the new tool calls and tool results in `values`.
+
+        A node may return the whole message list. So skip the messages up to the user's prompt, and those already streamed.
+        """
         messages = messages_in(values)
         users = [place for place, msg in enumerate(messages) if msg["role"] == "user"]
         prompts = [place for place in users if messages[place]["content"] == self._prompt] or users or [-1]

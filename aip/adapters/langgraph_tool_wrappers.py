@@ -1,7 +1,8 @@
-"""Governs a `wrap_tool_call` middleware that could execute a tool call itself, without calling its handler.
+"""Governs `wrap_tool_call` middleware that could execute a tool call itself, without calling the handler that runs the tool.
 
-The guard then runs before the middleware instead of before the tool, and the middleware's run counts as the call. If the
-middleware passes different arguments to its handler, the guard checks those too.
+Normally the guard checks a call just before the tool runs. With such a middleware, the guard checks the call before the
+middleware runs. AIP then treats the whole run of the middleware as the tool call. If the middleware passes different arguments
+to the handler, the guard checks those too.
 """
 
 from __future__ import annotations
@@ -53,8 +54,8 @@ def install(module: ModuleType) -> None:
 def _guarding(node: Any, call: Any, runtime: Any) -> TurnLimits | None:
     """Return the current turn if its guard must check `call` before the node's middleware runs, or else None.
 
-    None means that the check at the tool itself is enough. A call of a tool that `node` lacks was checked when the model
-    answered.
+    None usually means that it is enough to check the call just before the tool runs. None is also returned if `node` does not
+    have the tool. The policy rules checked such a call when the model requested it.
     """
     wrappers, tool = [node._wrap_tool_call, node._awrap_tool_call], node.tools_by_name.get(call["name"])
     turn = governed_turn() if any(wrappers) and tool is not None else None

@@ -1,4 +1,7 @@
-"""Runs each tool call of an `agent_of` graph as a separate task, and names the graph task in which code is running."""
+"""Runs each tool call of an `agent_of` graph as a separate LangGraph task.
+
+This module also gives each task a name that stays the same after a crash.
+"""
 
 from __future__ import annotations
 

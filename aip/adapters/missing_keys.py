@@ -82,9 +82,10 @@ def _for_subclasses(base: Any, change: Callable[[Any], None]) -> None:
 
 
 def _check_provider(kind: Any) -> None:
-    """Make the pydantic-ai model class `kind` refuse to send the placeholder key.
+    """Patch the pydantic-ai model class `kind`, so that it refuses a request that would carry AIP's placeholder API key.
 
-    Skip clients of `openai` and `anthropic`, whose requests AIP intercepts later and may still send to a plan model.
+    The check is skipped if the model uses a client from the `openai` or `anthropic` package. AIP intercepts those clients at a
+    later point, and may still send their requests to one of the plan's models.
     """
 
     def checked(send: Any) -> Any:

@@ -1,11 +1,11 @@
 """Chooses the plan model that replaces a model named in the author's code (`aip/models/profiles/serving.py`).
 
-In durable work, reading the plan's models is a recorded step, so a replay makes the same choice as the first attempt, even
-after the service is updated. Each tool or node records the models for itself, because a replay skips finished tools and nodes
-together with their steps.
+Durable work reads the list of the plan's models in a recorded step. So a replay chooses the same model as the first attempt,
+even after a service update. Each tool or node records the list separately. A shared record would not work, because a replay
+skips finished tools and nodes together with their steps.
 
-A program that works with its own client must not fail because AIP chose another model for it. So if a plan model cannot handle
-a request, the program's own client is used instead. This does not apply if the plan model lists the requested name in `serves`,
+A program may work with its own client, and AIP's choice of another model must not break it. So if the plan model cannot handle
+a request, AIP falls back to the program's client. There is no fallback if the plan model lists the requested name in `serves`,
 or if the plan refuses ungoverned calls.
 """
 
@@ -41,11 +41,16 @@ async def plan_model_for(
     needs_search: bool = False,
     needs_pattern: bool = False,
 ) -> str:
-    """Return the name of the plan model that replaces `name`, or "" if there is none. Await this on the turn's loop.
+    """Return the name of the plan model that replaces the model `name`, or "" if none does.
 
-    `base_url` is the address of the code's own client, if known. `name` is "" if the code names no model. Only a framework's
-    request (`of_framework`) falls back to the agent's model or the plan's default model. The default is skipped if the request
-    `needs_search` and that model cannot search. With `needs_pattern`, only `serves` patterns match.
+    Await this on the turn's event loop.
+
+    `name` is "" if the author's code names no model. `base_url` is the address of the code's own client, if known.
+
+    With `needs_pattern`, a plan model matches only through the patterns in its `serves` setting.
+
+    `of_framework` means that an agent framework makes the request. If no plan model matches, such a request gets the agent's
+    model, or else the plan's default model. With `needs_search`, the default model is used only if it can search the web.
     """
     if turn.is_older:  # Work recorded by an older AIP release must replay with the code's own models.
         return ""
@@ -73,7 +78,7 @@ async def embedding_model_for(turn: TurnLimits, name: str, base_url: str | None 
 
 
 async def gives_way(turn: TurnLimits, name: str, error: Exception) -> str:
-    """Decide whether a request that the plan's model failed with `error` falls back to the model `name` in the author's code.
+    """Decide whether to fall back to the model `name` from the author's code, after the plan's model failed with `error`.
 
     Return the reason for falling back, or "" if `error` should be raised.
     """

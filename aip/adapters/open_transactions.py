@@ -31,24 +31,26 @@ class Transaction:
         return sum(map(_changes, (context, *islice(fields.values(), FIELDS_MAX))))
 
     def left_open(self, before: int) -> int:
-        """Return the database connections' count of changed rows if this run has uncommitted writes, or else 0.
+        """Return the value of `changes()` if this run has uncommitted database writes, or else 0.
 
-        `before` is that count from before the tool call that just ended. The result is recorded with that call.
+        Call this after a tool call, with `before` set to the value of `changes()` before that call. The caller records the
+        result with the tool call.
         """
         now = self.changes()
         self._has_writes = now > 0 and (self._has_writes or now != before)
         return now if self._has_writes else 0
 
     def skipped(self, what: str, recorded: int) -> None:
-        """Note that a replay skipped the call `what`, for which `left_open` had returned `recorded`.
+        """Note that a replay skipped the tool call `what`. `recorded` is the recorded result of `left_open` for that call.
 
-        The call's uncommitted writes count as lost, unless the connection still has them from the earlier attempt.
+        A result above 0 means that the call left uncommitted writes. They count as lost, unless the database connection
+        survived from the earlier attempt and still has them.
         """
         self._has_writes = recorded > 0
         self._left_by = (self._left_by or what) if recorded and self.changes() < recorded else ""
 
     def check(self) -> None:
-        """Raise `StepsDiverged` if the run would continue without the uncommitted writes of an earlier attempt."""
+        """Raise `StepsDiverged` if the replay skipped a tool call whose uncommitted database writes may be lost."""
         if self._left_by:
             raise StepsDiverged(
                 f"{self._left_by} has left a transaction open in an earlier attempt, and its writes may be lost",

@@ -212,8 +212,8 @@ def _settings(original: Any) -> Any:
     def get_model_settings(agent: Any, run_config: Any, *given: Any, **options: Any) -> Any:
         if (here := _current()) is None:
             return original(agent, run_config, *given, **options)
-        # Newer SDK versions pass the model in `given`, so check its type. `here.models` cannot be used with those versions,
-        # since they pass the author's agent, and it is keyed by AIP's copy.
+        # `is_plans` says whether the agent uses the plan's model. Newer SDK versions pass the model in `given`. They also pass
+        # the author's original agent, which is not a key of `here.models`: its keys are AIP's copies of the agents.
         is_plans = isinstance(given[0], _plan_model_class()) if given else bool(here.models[id(agent)])
         # Hide the configured model's name, or the SDK would send that model's default settings to the plan's model.
         if is_plans:
@@ -232,7 +232,10 @@ def _plan_model_class() -> Any:
     agents = sdk()
 
     class PlanModel(agents.OpenAIChatCompletionsModel):  # type: ignore[misc,name-defined]
-        """The plan's model as an SDK model. After a failed request, `instead` returns a fallback model or raises."""
+        """Presents the plan's model as an SDK model.
+
+        If a request fails, the callback `instead` gets the error. It returns a model to fall back to, or raises the error.
+        """
 
         def __init__(self, run: Run, name: str, instead: Callable[[Exception], Awaitable[Any]]) -> None:
             self.answering, self.instead = _Answering(run, name), instead
@@ -383,8 +386,9 @@ def _guarded_tool(tool: Any, run: Run, waits: bool) -> Any:
     """Return a guarded copy of a tool. If `waits`, its approvals go through AIP; otherwise the SDK interrupts the run."""
     turn, guarded = run.turn, copy.copy(tool)
     setattr(guarded, GUARDED, True)
-    # Put the guard inside the SDK's error handler if there is one. That handler would otherwise catch the tool's errors for a
-    # needed approval or an effect in doubt before the guard, and report them to the model.
+    # The SDK may wrap a tool in an error handler, which reports the tool's errors to the model. Put the guard inside that
+    # handler, so that the guard sees the errors first. Some errors must not reach the model: they signal a needed approval or
+    # an effect in doubt.
     is_handled = hasattr(guarded.on_invoke_tool, "_invoke_tool_impl")
     holder, name = (
         (guarded.on_invoke_tool, "_invoke_tool_impl") if is_handled else (guarded, "on_invoke_tool")

@@ -1,4 +1,7 @@
-"""Records the answers of a model outside the plan, so that a replay requests the same tool calls as the first attempt."""
+"""Records the answers of a model that the author's code calls with its own client.
+
+A replay gets the recorded answers, and so makes the same tool calls as the first attempt.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,10 @@ async def own_answer(turn: TurnLimits, asked: Any, ask: Callable[[], Awaitable[A
 async def own_stream(
     turn: TurnLimits, asked: Any, ask: Callable[[], AsyncGenerator[Any, None]]
 ) -> AsyncGenerator[Any, None]:
-    """Stream and record the events of `ask()`. The last event triggers the framework's next step, so yield it after recording."""
+    """Yield the events of the model stream `ask()`, and record them. `asked` holds the request's messages.
+
+    The last event makes the framework take its next step. So that event is held back until the whole answer is recorded.
+    """
     arrived: asyncio.Queue[list[Any]] = asyncio.Queue()
 
     async def read() -> list[Any]:
