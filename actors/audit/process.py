@@ -152,7 +152,11 @@ class AuditLog(Process):
             await self._sync()
 
     def _keep(self, first: int, flushes: dict[bytes, bytes]) -> None:
-        """Store the per-message records that the audit entries from index `first` on summarise. A failure is only reported."""
+        """Store batches of per-message audit records. A failure is audited, and not raised.
+
+        `flushes` maps each batch's Merkle root to its records. The log has a summary entry for each batch, at index `first` or
+        later.
+        """
         try:
             self._message_records.keep(first, flushes)
         except OSError as error:

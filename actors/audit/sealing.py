@@ -46,9 +46,9 @@ class Sealer:
 
     @cached_property
     def _open_keys(self) -> dict[str, str]:
-        """Map the idempotency key of each unfinished effect to the form in which that key was logged.
+        """Return `{plain idempotency key: the key as it was logged}` for the unfinished effects.
 
-        An effect's end must be logged with the same form of the key as its start, and older logs hold keys in plain text.
+        Older logs hold these keys in plain text. The entries for an effect's start and end must use the same form of the key.
         """
         with suppress(AIPError, OSError):
             disclose, begun = (

@@ -1,20 +1,21 @@
 """Paid calls: an anonymous client calls a public offer and pays by x402 (`aip.protocols.x402`).
 
-    verify → hold → call the agent → settle → answer → the gateway has sent it
+    verify the payment → reserve the amount → call the agent → settle → answer → the gateway confirms sending the answer
 
-The money enters the books through `outside:x402`. The payer's address is the key of the agent, so payers share no state.
+The bank books the money as coming from the account `outside:x402`. The payer's address is the key of the agent, so payers share
+no state. A settlement is the request that makes the x402 facilitator transfer the money.
 
 Guarantees
-  - One payment, one call: of two requests with the same payment one is refused, even if both arrive at once.
+  - One payment buys one call. If two requests carry the same payment, one is refused, even if both arrive at once.
   - An answer is returned only after it is paid for. A call that fails costs nothing, and its payment can be used again.
-  - An unanswered settlement is in doubt. It is on disk before it is requested, and is retried until it is answered.
-    A payer who repeats the request meanwhile gets the answer as soon as it is settled.
-  - If the gateway exits before it has sent an answer, the payer gets it by sending the same request again. It must be the same
-    call, because a payment that was settled can be read on the chain.
+  - A settlement is on disk before it is requested. Until the facilitator replies, it is in doubt and is retried.
+    A payer may repeat the request meanwhile, and gets the answer as soon as the payment is settled.
+  - If the gateway exits before sending an answer, the payer can get the answer by repeating the request. The offer and the
+    arguments must be the same, because anyone can copy a settled payment from the blockchain.
 
-Once a settlement has been in doubt, a refusal proves nothing: the facilitator may have settled the first request, and then
-reject the signature because it is already used. In that case the platform's owner checks the blockchain and decides (`aip bank
-doubts`).
+Once a settlement has been in doubt, a refusal proves nothing. The facilitator may have settled the first request, and then
+reject the retry because the signature is already used. In that case the platform's owner checks the blockchain and decides
+(`aip bank doubts`).
 """
 
 from __future__ import annotations
@@ -94,10 +95,12 @@ class PaidCalls:
         facilitator: str,
         timeout_s: float = 60.0,
     ) -> Sold:
-        """Call the public `offer` (PROJECT/NAME). Return the answer, its cost, the transaction and the sale id for `sent`.
+        """Call the public `offer` (PROJECT/NAME). Return the answer, its cost, the transaction and the sale's id.
 
-        `buyer` is the payer of `payment` and `key` is its id. The payment matches the terms that the gateway quoted. Raises
-        `NotFound`, `PaymentNeeded`, `FacilitatorFailed`, `SettlementInDoubt`, and the agent's error.
+        The gateway passes the sale's id to the request `sent` once it has sent the answer. `buyer` is the payer, and `key` is
+        the payment's id. `payment` matches the terms that the gateway quoted.
+
+        Raises `NotFound`, `PaymentNeeded`, `FacilitatorFailed`, `SettlementInDoubt`, and the agent's error.
         """
         base = f"x402-{key}"
         if base in self._in_use:

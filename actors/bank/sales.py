@@ -166,9 +166,9 @@ class Sales:
         depth: int = 0,
         name: str = "",
     ) -> Any:
-        """Call the offered agent for a buyer such as `project:beta`, and return its answer. `give_up` cancels the waiting task.
+        """Call the offered agent for a buyer such as `project:beta`, and return its answer.
 
-        `name` is the id of the sale, if the caller already has it.
+        `name` is the id of the sale, if the caller already has it. A `give_up` request for this sale cancels the call.
         """
         tenant, buyer_name = seller.tenant, buyer.partition(":")[2]
         pays = tenant or seller.quota.usd_a_day is not None

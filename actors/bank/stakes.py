@@ -106,7 +106,7 @@ class Stakes:
             )
 
     def back(self, offer: str, sold: Offer, buyer: str, payment: str, until: float) -> Entry | None:
-        """Return the ledger entry that holds a call's possible penalty from the seller's stake.
+        """Return a ledger entry that reserves part of the seller's stake, to cover a possible penalty for one call.
 
         Return None if the buyer was already compensated for this sale. Raises `OfferClosed`.
         """

@@ -1,8 +1,10 @@
-"""Platform time on other nodes: each node agent synchronises with the control node's agent
-(`aip/runtime/delivery/platform_time.py`).
+"""Gives worker nodes the platform time, which is the control node's wall clock.
 
-The result is kept in a memory page that all processes of the node share. The page is written before the node gets the
-platform's key, which every process needs in order to open, so no process ever reads an unsynchronised time.
+Each node agent synchronises with the control node (`aip/runtime/delivery/platform_time.py`). The result is written to a memory
+page that all processes of the node share.
+
+No process ever reads an unsynchronised time. A process cannot start without the platform's key, and the node gets that key only
+after the page is written.
 """
 
 from __future__ import annotations
@@ -26,8 +28,8 @@ from ..ipc.peers import by_name
 
 # The number of time requests at startup. Only the fastest reply is used, and the first is slow because it opens the connection.
 QUESTIONS_FIRST = 4
-# Clocks drift apart by less than a millisecond in this interval. If the control node's clock is changed, the next lease renewal
-# is refused, and the node agent synchronises at once.
+# The interval between synchronisations. Clocks drift apart by less than a millisecond in this time. If someone changes the
+# control node's clock, the node agent's next lease renewal is refused. The node agent then synchronises at once.
 ASK_EVERY_S = 5.0
 ASK_TIMEOUT_S = 5.0
 QUESTION_BYTES = 16

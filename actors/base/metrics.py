@@ -1,15 +1,16 @@
 """Metrics of the platform: each process reports to its node agent, which adds the numbers up and exports them through Ray.
 
-`aip.telemetry.metrics` defines the metrics. Once a second `MetricsReporter` reads the counters that a process keeps anyway; it
-also counts the process's audit entries. The message path only records how long each call and turn took
+`aip.telemetry.metrics` defines the metrics. Once a second `MetricsReporter` reads the counters that a process keeps anyway. It
+also counts the process's audit entries. The only extra work per message is to record the duration of each call and turn
 (`aip.runtime.delivery.calls`).
 
     a process  ── new numbers, once a second ──►  node agent  ──►  ray.util.metrics, for Prometheus to scrape from Ray's agent
                                                        ▲
                                                        └── `aip metrics`, `aip top`: the same numbers without Prometheus
 
-All metrics are exported as Ray gauges. Ray's counters reject 0, which would hide their first increment; its histograms accept
-one duration at a time, and replay them one by one in Ray's agent.
+All metrics are exported as Ray gauges, because Ray's other metric types do not fit. A Ray counter cannot be initialised to 0,
+so Prometheus would miss its first increment. A Ray histogram accepts only one duration at a time, and Ray's agent then replays
+each duration separately.
 """
 
 from __future__ import annotations

@@ -69,7 +69,7 @@ from .metrics import MetricsReporter
 ADMITTED_WITHIN_S = 120.0
 # At Python's default threshold of 700, a process with thousands of calls in flight spends a fifth of its time in GC.
 GC_THRESHOLDS = 20_000, 2, 10
-# A node agent that has a kill order to enforce counts as frozen after being unresponsive for this long.
+# While a kill order is in force, an unresponsive node agent counts as frozen after this time at the latest.
 ENFORCER_FROZEN_S = 10.0
 # Unauthenticated requests are audited at most this often, so that they cannot fill the log.
 REFUSALS_NOTED_EVERY_S = 1.0

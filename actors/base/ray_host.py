@@ -92,8 +92,8 @@ class RayHost(ProcessHost):
         """Raise nothing, since Ray can host every pool."""
 
     def opening_cell(self, site: NodePaths, pool: PoolSpec, code_root: str) -> None:
-        # `Home.find` reads this variable in agents. An external Ray cluster and other nodes do not set it, and the default,
-        # ~/.aip, may belong to another platform.
+        # Agents find the data directory through this variable (`Home.find`). It is not set on other nodes or in an external Ray
+        # cluster. Agents would then use the default, ~/.aip, which may belong to another platform.
         os.environ["AIP_HOME"] = site.root
         if code_root:
             if code_root not in sys.path:

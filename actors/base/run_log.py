@@ -3,13 +3,13 @@ r"""The logs of runs (`aip logs RUN`): what agents log and print while they work
 Every line that an agent logs (`ctx.log`, `logging`) or prints goes to `runs/<run>/log.jsonl` with its agent and task. This
 includes output of its threads, worker pools, background tasks and child processes (`aip/runtime/turns/context_propagation.py`).
 
-The turn's context variable alone decides which run a line belongs to: a cell serves several runs at a time, and no run may read
-another's lines. Output outside of a run stays in Ray's worker log.
+A cell serves several runs at a time, and no run may read another run's lines. So only the current turn, found in a context
+variable, decides which run gets a line. Output outside of a run stays in Ray's worker log.
 
-    a partial line   waits for its end, separately for each turn, and is written as it is when the turn is over
-    a progress bar   (`\r`) is logged as a terminal would show it: only the last state of the line
-    a long line      is cut at `LINE_CHARS_MAX`
-    a run's log      keeps the latest lines: at half of `LOG_BYTES_MAX` a new file begins, and the previous file is kept
+  - A partial line is buffered for its turn until the newline arrives. When the turn ends, it is written unfinished.
+  - A progress bar (`\r`) is logged as a terminal would show it, with only the last state of the line.
+  - A long line is cut at `LINE_CHARS_MAX`.
+  - A run's log keeps the latest lines. At half of `LOG_BYTES_MAX` a new file begins, and one previous file is kept.
 
 Each line is one `write()` in append mode, so that the cells of a run can share the file. Lines are encrypted if the data
 directory is.
@@ -191,7 +191,7 @@ class RunLogs:
             "text": text[:LINE_CHARS_MAX],
         }
         if owner := next(filter(None, map(conversation_owner, callers)), ""):
-            # The work is done for this person's private conversation, whose content the log line may reveal.
+            # The line may reveal the content of a private conversation, so only the conversation's owner may read it.
             entry["owner"] = owner
         elif person:
             entry["person"] = person
@@ -269,8 +269,8 @@ class RunLogs:
 
 def _writer(path: Path) -> LineWriter:
     path.parent.mkdir(parents=True, exist_ok=True)
-    # Worker nodes remove idle logs (`actors/nodes/sync.py`), so pin the file there. They are recognised by the missing
-    # specification file, which only the control node has.
+    # A worker node deletes idle logs (`actors/nodes/sync.py`), so pin the file there to prevent its deletion. Only the control
+    # node has the run's specification file, so a missing file means that this is a worker node.
     return LineWriter(path, is_pinned=not path.with_name(SPEC_FILE).exists())
 
 

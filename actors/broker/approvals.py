@@ -1,8 +1,11 @@
-"""Broker requests about waiting work: taking over calls, listing approvals and questions, and recording decisions.
+"""Handles the broker's requests about work that waits for a person.
 
-    decide     the approver's role → audit log, synced → journal, synced → the next attempt
+It turns waiting calls into durable messages, lists approvals and questions, and records decisions.
+A decision takes these steps:
 
-`aip.runtime.guard.transitions` has the rules.
+    check the approver's role → write and fsync the audit log → write and fsync the journal → attempt the message again
+
+`aip.runtime.guard.transitions` has the rules for decisions.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Chat in the broker: requests about a person's conversations, and the delivery of their turns.
 
-    send       conversation and message in one write → fsync → the turn
-    deliver    `ask_stream(prompt, history)` → each part into the turn's log, and the journal (`live_turns.py`)
-    events     a reader long-polls for the events after its cursor; it streams live text from the agent's cell
+  - Sending: the broker journals the conversation and the message in one write. After the fsync, it returns the new turn.
+  - Delivery: the broker calls the agent's `ask_stream(prompt, history)`. Each part of the answer goes to the turn's log and to
+    the journal (`live_turns.py`).
+  - Reading: a client long-polls the broker for the events after its cursor. It streams live text from the agent's cell.
 
 `aip/messaging/chat_order.py` defines the order of turns, and `aip/messaging/chats.py` the limits.
 """
@@ -174,9 +175,10 @@ class BrokerChat:
     def _pass_labels(
         self, project: ProjectMessages, chat: Chat, trunk: Chat | None, given: Sequence[Exchange]
     ) -> None:
-        """Give `chat` the data labels of the conversations that its history was copied from.
+        """Copy data labels to `chat` from the conversations that its history came from.
 
-        These are `trunk`, from which it forks, and the conversations whose answers appear in `given`, the client's history.
+        One source is `trunk`, the conversation that `chat` forks from. `given` is the history that the client sent. Any
+        conversation with an answer in `given` is a source too.
         """
         labels, to = self._store.guard.policy.labels, unversioned(chat.address)
         if trunk is not None:
@@ -225,7 +227,10 @@ class BrokerChat:
             project.turns.charge(turn, id[:NAME_CHARS_MAX], usage)
 
     def _turn_behind(self, work: Envelope) -> tuple[ProjectMessages, Turn] | None:
-        """Return the chat turn that an agent is working for, provided that the credential names that turn's person."""
+        """Return the project and the chat turn that the message `work` belongs to.
+
+        Return None if there is no such turn, or if the message's credential names someone other than the chat's owner.
+        """
         claims = self._store.guard.policy.credentials.of(work).claims
         if not claims.person or claims.project != work.tenant:
             return None
@@ -241,7 +246,8 @@ class BrokerChat:
         target = _turn_of(chat, turn)
         if all(chat.turns[at] is not target for at in chat.branch()):
             project.turns.stop(turn)
-        # Ignore the disconnect if a later turn overtook this one (`pauses`): the reader may have been waiting for that turn.
+        # A turn has `pauses` if a later turn ran while it waited for an approval. Ignore a disconnect then, because the reader
+        # may have been waiting for the later turn.
         elif not target.pauses:
             project.turns.leave(chat, target, stops)
 
@@ -291,8 +297,9 @@ class BrokerChat:
         first = chat_order.blocker(chat, turn) or turn
         is_at_work = turn.state in OPEN and first.state not in WAITS
         behind = log.after(cursor)
-        # Restart the reader if its cursor is not in the turn's log. A cursor beyond the end of a running turn's log is kept:
-        # after a broker crash, the new attempt repeats the output and will reach that position.
+        # If the cursor is not in the turn's log, make the reader start again from the beginning. The exception is a cursor
+        # beyond the end of a running turn's log. After a broker crash, the new attempt repeats the output and will reach that
+        # cursor.
         if behind is None and not (is_at_work and cursor.position > log.end.position):
             cursor = Cursor()
             events.append({"type": "reset", "cursor": str(cursor)})
@@ -363,7 +370,8 @@ class BrokerChat:
         for answer in answers:
             if answer.id not in waiting:
                 _check_repeated(project, turn, answer)
-            # The caller may not answer this interrupt, so `_decide` raises, before any other answer takes effect.
+            # The caller has no right to answer this interrupt. Let `_decide` raise the error now, before any other answer takes
+            # effect.
             elif not waiting[answer.id]["mine"]:
                 await self._decide(who, project, turn, answer)
             else:
@@ -458,7 +466,8 @@ class BrokerChat:
     async def _delete(self, who: ChatCaller, conversation: str) -> None:
         project, chat = self._find(who, conversation)
         mark, first = chat.key.rpartition("+")[2], self._store.partitions.first
-        # Erase the timers in partition 0 before the conversation, so that a retry after a crash can still find them.
+        # Partition 0 (`first`) stores the conversation's timers. Erase them before the conversation is deleted, so that a retry
+        # after a crash can still find them.
         while first:
             await first.erase_of_chat(who.tenant, mark)
             project, chat = self._find(who, conversation)
@@ -470,7 +479,7 @@ class BrokerChat:
         await project.delivery.erase(ids)
         await project.files.erase_released()
         await project.journal.compact()
-        # Erase the timers again: a cancelled turn may have sent one that reached partition 0 only after the first erasure.
+        # Erase the timers again. A cancelled turn may have set a timer that reached partition 0 only after the loop above.
         if first:
             await first.erase_of_chat(who.tenant, mark)
 
@@ -530,9 +539,10 @@ def _place(
     branch: bool,
     now: float,
 ) -> tuple[Place | None, Chat | None]:
-    """Return `(place, None)` if the turn continues a conversation, or `(None, trunk)` if it starts a new one.
+    """Decide whether a new turn continues a stored conversation or starts a new conversation.
 
-    `trunk` is the conversation that the new one forks from, if any.
+    To continue, return `(place, None)`, where `place` holds the conversation and the position in it. To start anew, return
+    `(None, trunk)`, where `trunk` is the conversation to fork from, or None.
     """
     if id:
         chat = known.find(sender, chats.check_id(id))
@@ -544,8 +554,8 @@ def _place(
     place = chat_branches.find(known, sender, user, agent, given, prompt, now) if given else None
     if place is None:
         return None, None
-    # A front end sets `branch`, and stays in the conversation if its history diverges. Other clients then get a new
-    # conversation.
+    # The client's history may diverge from the stored history. A chat front end sets `branch`, and then gets a new branch of
+    # the same conversation. Any other client gets a new conversation.
     goes_on = branch or (
         place.known == len(given) and not place.reach and (place.is_last or place.repeats(prompt))
     )
@@ -556,7 +566,8 @@ def _place(
 def _give_way(project: ProjectMessages, chat: Chat, *, is_front_end: bool, is_named: bool) -> None:
     """Stop the earlier turns that the user abandoned by sending the newest turn.
 
-    A turn whose reader was told to wait, such as for an approval, is stopped only if the newest turn is on another branch.
+    A turn may have told its reader to wait, such as for an approval. That wait does not count as abandonment, unless the newest
+    turn is on another branch.
     """
     earlier = chat.open_turns()[:-1]
     on_branch = {chat.turns[at].id for at in chat.branch()} if earlier else ()

@@ -26,7 +26,10 @@ from .store import MessageStore
 
 
 class BrokerExpiry:
-    """Handles requests to delete expired data. They identify a conversation by a hash (`mark`) from its agent's address."""
+    """Handles requests to delete expired data.
+
+    The requests identify a conversation by its `mark`, which is the hash at the end of its agent's address.
+    """
 
     def __init__(self, store: MessageStore) -> None:
         self._projects, self._partitions = store.projects, store.partitions

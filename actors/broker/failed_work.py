@@ -1,8 +1,9 @@
-"""Requests that list, retry and dismiss messages that need a person's attention (`aip.messaging.failures`).
+"""Handles the requests to list, retry and dismiss failed or stalled messages (`aip.messaging.failures`).
 
-A retry is a new message. Its work runs under the original's idempotency key, and so resumes from its recorded steps. The key
-that deduplicates the new message is derived from the original's id, so a repeated request creates no second retry, and neither
-does an event that is redelivered at the same time.
+A retry is a new message. Its work runs under the original's idempotency key, and so resumes from the recorded steps.
+
+The new message is deduplicated by a second key, which is derived from the original's id. So a repeated request creates no
+second retry. Nor does an event that is redelivered at the same time.
 """
 
 from __future__ import annotations
@@ -127,7 +128,8 @@ class FailedWork:
                 (result,) = await self._retried(project, [id], message.budget)
                 if isinstance(result, str):
                     return result
-                # Raise a temporary error, so that the event's sender tries again. Otherwise the message stays a dead letter.
+                # The retry was refused. If the refusal is temporary, raise it, so that the event's sender tries again. After a
+                # permanent refusal, the message stays a dead letter.
                 if result.retryable:
                     raise result
         elif id in messages:
@@ -172,9 +174,10 @@ class FailedWork:
         return msgspec.structs.replace(again, work="", key=f"{id}/{FRESH}") if fresh else again
 
     async def _continued(self, project: ProjectMessages, id: str, again: Message) -> Message:
-        """Accept the retry of a clean-up, or of work whose replay diverged.
+        """Accept `again` as the retry of the message `id`, keeping the original's answers, approvals and chat history.
 
-        The retry keeps the original's answers, approvals and chat history.
+        Two kinds of message are retried this way: a clean-up after cancelled work, and work that diverged from its recorded
+        steps.
         """
         messages, types, written = project.messages, self._store.types, []
         await types.read([again.recipient])

@@ -41,8 +41,8 @@ class FileRequests:
         try:
             await files.put(sender, file, True)
         except Unreadable:
-            # An upload is not addressed to an agent yet. If the file is later sent to an agent without a workspace, that
-            # message is refused.
+            # Only an agent with a workspace can use an unreadable file, and the upload's recipient is not known yet. So accept
+            # the file if any service has a workspace. Sending it to an agent without a workspace is refused later.
             if not await self._store.types.takes_any_file(who.tenant, is_fresh=True):
                 raise
             await files.put(sender, file, False)

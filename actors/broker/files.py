@@ -1,13 +1,13 @@
 """People's files: an artifact store for each person of a project, in `artifacts/people/PROJECT/HASH`.
 
-    a file of               is kept
-    a conversation          until the conversation is deleted or expires; its turns can access no other files
-    work outside chats      for `KEPT_DAYS`, and while the person has a message that is not done
-    a non-chat workspace    for `KEPT_DAYS` after the last change, and until its task's run has ended (`workspaces.py`)
-    an unused upload        for an hour, until the next sweep
+  - A conversation's files are kept until the conversation is deleted or expires. Its turns can access no other files.
+  - Files of work outside chats are kept for `KEPT_DAYS`, and longer while the person has a message that is not done.
+  - A workspace outside chats is kept for `KEPT_DAYS` after its last change. A task's workspace is also kept until its run has
+    ended (`workspaces.py`).
+  - An unused upload is kept for an hour, and then removed by the next periodic sweep.
 
-A conversation's files are released before its deletion is journaled, so after a crash the sweep removes any that remain. Parsed
-views of files are cached in memory only.
+When a conversation is deleted, its files are released first, and then the deletion is journaled. If a crash interrupts this,
+the periodic sweep removes the released files. The parsed content of files is cached only in memory.
 """
 
 from __future__ import annotations
@@ -109,12 +109,15 @@ class PeopleFiles:
         return await self._on_disk(write)
 
     def missing(self, sender: str, text: str) -> list[File]:
-        """Return the file links in a text that the person has no stored file for."""
+        """Return the file links in `text` whose files are missing from the store of the person `sender`."""
         store = self.store_of(sender) if (links := links_in(text)) else None
         return [link for link in links if not (store and store.renew(link.sha256))]
 
     def hold(self, sender: str, chat: str, texts: Iterable[str], trunk: str = "") -> None:
-        """Retain the files that these texts link to, and the files of `trunk`, the conversation that this one forks from."""
+        """Protect the files linked in `texts` from removal, on behalf of the conversation `chat`, if any.
+
+        If `chat` is a fork, `trunk` names the original conversation. All files of `trunk` are then protected for `chat` too.
+        """
         wanted = {link.sha256 for text in texts for link in links_in(text)}
         if (wanted or trunk) and (store := self.store_of(sender)):
             holder = _mark(chat) if chat else f"{DAY}{int(self._clock() // 86_400)}"
@@ -123,7 +126,10 @@ class PeopleFiles:
                 store.hold(holder, (ArtifactRef(sha256, 0) for sha256 in new))
 
     def fork_workspace(self, trunk: Chat, given: Sequence[Exchange], chat: str, turn: str) -> None:
-        """Copy the workspace that `trunk` had after the `given` history to a new conversation's turn. Call this after `hold`."""
+        """Copy the workspace of the conversation `trunk` to the turn `turn` of its new fork, `chat`.
+
+        The copy shows the workspace as it was at the end of the history `given`. Call `hold` first, which retains the files.
+        """
         if (store := self.store_of(trunk.sender)) and (notes := store.notes_of(_mark(trunk.key))):
             branch = [trunk.turns[at].id for at in trunk.branch(place_in(trunk, given).after)]
             if record := StepLog.of(notes).open(branch, "")[0]:

@@ -267,11 +267,10 @@ class BrokerGuard:
         return self._guard.fence.waits(_envelope(message, judged, "", now), now)
 
     def _check_sender(self, sender: str, run: str, budget: str, tenant: str) -> None:
-        """Check that a cell sends only for agents of its pool, and that a client sends only outside runs.
+        """Raise `SenderNotAllowed` unless the requesting process may send as `sender` and charge the account `budget`.
 
-        The paying account must be one that the sender could use for a call (B3).
-
-        Raises `SenderNotAllowed`.
+        A cell may send only for the agents of its pool. A client may not send on behalf of a run. As for a call, `budget` must
+        be an account of the sender's run or project (B3).
         """
         peer = PEER.get()
         if peer is None:

@@ -1,11 +1,11 @@
 """Effects that the broker queues until their receivers accept them (`aip/governance/effects/store_and_forward.py`).
 
-    effect gateway    keep        → a message to `effects/CONNECTOR`, in the journal; fsync before the answer
-    broker            send_kept   → the effect gateway, which alone has connectors and secrets
+1. The effect gateway sends a `keep` request. The broker journals a message to `effects/CONNECTOR`, and replies after an fsync.
+2. The broker sends the effect back in a `send_kept` request, since only the effect gateway has connectors and secrets.
 
-A queued ("kept") effect is stored as a message from its agent. So one agent's effects through one connector are sent in order,
-people can list, cancel and resend them with `aip messages`, and a restarted broker resumes them. While a receiver is
-unreachable, `AT_ONCE` effects keep retrying and all others wait behind them.
+A queued ("kept") effect is stored as a message from its agent. So an agent's effects on the same connector are sent in order.
+People can list, cancel and resend them with `aip messages`, and a restarted broker resumes them. While a receiver is
+unreachable, at most `AT_ONCE` effects keep retrying, and all others wait behind them.
 """
 
 from __future__ import annotations

@@ -1,12 +1,14 @@
-"""Makes accepted messages that are blocked by a kill order wait until the order is lifted (semantics K12).
+"""Decides what happens to an accepted message when a kill order blocks it (semantics K12).
 
-    case                                                                              the message
-    the message's run has ended, or an agent issued the order                         ends as `refused`
-    a person awaits the message in a conversation, and it has not waited before       ends as `refused`
-    any other case                                                                    waits
+The message normally waits until the kill order is lifted. It ends as `refused` instead in these cases:
 
-A message waits like sleeping work: outside its ordering queue, where it neither expires nor blocks others. Its error names the
-order's target. It is retried when that order changes, and every `AGAIN_S` in case its run has ended.
+  - The message's run has ended.
+  - An agent issued the kill order.
+  - A person is waiting for the answer in a conversation, and the message has not had to wait before.
+
+A waiting message leaves its ordering queue, as sleeping work does. So it neither expires nor blocks other messages. Its error
+names the target of the kill order. The message is retried when that kill order changes. It is also retried every `AGAIN_S`, in
+case its run has ended.
 """
 
 from __future__ import annotations
@@ -54,8 +56,8 @@ class OrderWaits:
         order = standing.get(str(error.details.get("target")))
         is_awaited = message.id in messages.chats or person_waits(message)
         may_wait = not is_awaited or progress.since is not None or bool(progress.answers)
-        # The kill order was lifted, but the node that refused the message may not know that yet, so retry. A credential that
-        # the order revoked stays invalid even then.
+        # The kill order is no longer in force, so retry. Such a refusal has two possible causes. The refusing node may not know
+        # yet that the order was lifted. Or the order revoked the attempt's credential, which stays invalid afterwards.
         if order is None:
             return PlatformUnavailable(error.message, may_last=True) if may_wait else error
         # An order that an agent issued with `ctx.stop` ends the message instead of making it wait.

@@ -75,10 +75,10 @@ class LiveTurns:
         return codec.encode({**arguments, "history": history})
 
     def labels(self, id: str) -> list[tuple[str, str]]:
-        """Return the message labels for an attempt at the chat turn `id`.
+        """Return the (name, value) labels to put on the call that makes an attempt at the chat turn `id`.
 
-        The label `LIVE` holds the number of characters that earlier attempts produced. `REPLACED` lists the earlier turns on
-        other branches of the conversation, if any. `SHORTENED` is set if the oldest turns were cut from the history.
+        `LIVE` holds the number of characters that earlier attempts produced. `REPLACED` lists the earlier turns on other
+        branches of the conversation, if any. `SHORTENED` is set if the oldest turns were cut from the history.
         """
         chat, place = self._chats.place(id)
         on_branch = set(chat.branch(place))
@@ -160,7 +160,8 @@ class LiveTurns:
 
     def _give_up(self, id: str) -> None:
         self.stop(id)
-        # The turn may have finished before it could be stopped, so remember that no client has read its answer.
+        # The turn may have finished before `stop` took effect. Keep it in `left` for a while, to record that no client has read
+        # its answer.
         self._wait(id, stops=False)
 
     def attend(self, id: str) -> None:

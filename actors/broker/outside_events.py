@@ -1,8 +1,10 @@
 """Delivers external events to the work that waits for them (`aip/messaging/outside_events.py`), and wakes that work.
 
-Waiting messages are found in the wait index. A run that has a process polls for its own events, and a passivated run is
-revived. Wake-ups are not journaled, so a restarted broker checks all unclaimed events. The first partition stores all events.
-The other partitions tell it which events their work waits for, and it wakes that work too.
+A waiting message is found through the index of waiting messages. A run with a live process polls for its own events, and a
+passivated run is revived. Wake-ups are not journaled, so a restarted broker checks all unclaimed events.
+
+The broker's first partition stores all events. The other partitions report which events their messages wait for. The first
+partition then has those messages woken too.
 """
 
 from __future__ import annotations
@@ -39,7 +41,10 @@ class OutsideEvents:
     def __init__(
         self, broker: Process, store: MessageStore, hand_out: Callable[[ProjectMessages, str, Written], bool]
     ) -> None:
-        """`hand_out` journals that a queued event is leased to its consumer, and returns False if the guard refuses that."""
+        """Events are stored as queued messages. `hand_out(project, id, lease)` leases such a message to its consumer.
+
+        `hand_out` returns False if a kill order or the guard blocks the message.
+        """
         self._broker, self._store, self._hand_out = broker, store, hand_out
         self._runs = OpenRuns(broker)
 

@@ -4,8 +4,8 @@
     0, the first     state/broker/PROJECT           all messages except chat turns, plus the data of its share of the people
     1, 2, …          state/partitions/PROJECT/N     the conversations, turns and files of its share of the people
 
-A person's partition is derived from their name. A partition that receives a request meant for another partition raises
-`OtherPartition`, and the client then resends the request to the right one. So a client needs no settings, and cannot write to
+A person's partition is derived from their name. If a request reaches the wrong partition, that partition raises
+`OtherPartition`. The client then resends the request to the right partition. So a client needs no settings, and cannot write to
 the wrong journal.
 
     a request about            is answered by
@@ -151,7 +151,11 @@ class Partitions:
         )
 
     def route(self, methods: dict[str, Handler], holds: Callable[[str], bool]) -> None:
-        """Wrap this partition's handlers with routing and merging. `holds` tests whether this partition has a message."""
+        """Wrap the handlers in `methods`, so that requests reach the right partition.
+
+        For a request about all messages, partition 0 merges the answers of all partitions. `holds(id)` tests whether this
+        partition stores the message `id`.
+        """
         for name, request in vars(PartitionClient).items():
             if isinstance(request, Request):
                 methods[name] = partial(self._only_partitions, methods[name])

@@ -1,7 +1,10 @@
 """The broker: accepts messages and delivers them despite any crash. `aip.messaging` defines their states.
 
-    accept     content → capability and arguments → guard, as the sender → journal → fsync → the message's id
-    deliver    guard, as the sender → call by a client cell, on behalf of the sender's person → journal
+To accept a message, the broker validates its content, capability and arguments, and runs the guard in the sender's name. It
+then journals the message, and returns the message's id after the fsync.
+
+To deliver a message, the broker runs the guard again. Its client cell then calls the recipient, on behalf of the person for
+whom the message was sent. The outcome is journaled.
 
 `store.py` accepts messages, and this module delivers them. `guard.py` has the checks, `requests.py` the requests of people and
 protocols, `approvals.py` decisions, `failed_work.py` retries, and `chat.py` conversations.
@@ -166,7 +169,7 @@ class Broker(Process):
                     project.delivery.resolved(set(await ShardClient(self.peers).resolved.once(doubts)))
 
     async def _stay(self) -> None:
-        """Keep the platform running while messages are scheduled, as a schedule does."""
+        """Keep the idle platform from shutting down, by connecting the broker's client cell."""
         with contextlib.suppress(AIPError):  # The orchestrator may be restarting.
             async with self.store.joined():
                 pass
@@ -231,7 +234,7 @@ class Broker(Process):
                 await self._kept_effects.send(message)
             return b""
         if type_of(message.recipient) == TOPIC or is_url(message.recipient):
-            # A connected client cell gives the guard the agent placement, and keeps the platform running.
+            # Connect the client cell. It tells the guard where agents run, and keeps the platform running.
             async with self.store.joined():
                 return await self._pass_on(message)
         async with self._places.acquire(message.recipient), self.store.joined() as cell:
@@ -325,9 +328,10 @@ class Broker(Process):
         return codec.encode(joined(gathered), self.site.limits)
 
     async def _publish(self, message: Message, credential: str) -> bytes:
-        """Send a message to the subscribers of its topic. Return each subscriber with its message id or its error.
+        """Send a copy of a message to each subscriber of its topic.
 
-        If this is retried, a subscriber that already has a copy gets no second one, since each copy has an idempotency key.
+        Return an encoded list with each subscriber's address, and its copy's id or the error. Each copy has an idempotency key,
+        so a retry sends no duplicates.
         """
         subscribers = self.store.project(message.tenant).messages.topics.of(message.recipient)
         await self.store.types.read(subscriber.to for subscriber in subscribers)
@@ -364,7 +368,8 @@ class Broker(Process):
 def _as_sent_by(client: str, message: Message, payload: bytes, approved: Sequence[Grant]) -> Grants:
     """Return the approvals to attach to the call by which `client` delivers `message`.
 
-    An approval names a digest that covers the sender. The call's sender is `client`, so approvals are copied to its digest.
+    An approval is tied to a digest of the message, and that digest includes the sender. The delivering call has another sender,
+    `client`, and so another digest. Each approval of the message is therefore copied for the call's digest.
     """
     original, call = (
         digest(message.run, sender, message.recipient, message.capability, sent)

@@ -1,11 +1,12 @@
-"""Moves each person's conversations to their partition when the number of partitions has changed.
+"""Moves conversations between the broker's partitions after the number of partitions has changed.
 
-The first partition does this before it answers any request, and the others wait for it:
+The first partition does this before it answers any request, and the others wait for it. A file records the number of partitions
+that the data is currently divided for. The steps are:
 
-    forget the stored number → for each project: messages, then conversations in batches → store the new number
+    delete that file → for each project, move messages and then batches of conversations → write the file with the new number
 
-Each batch is durable at its target before it is removed from its source. After a crash the next start continues, with the
-number of partitions configured then. People's files do not move.
+Each batch is durable at its target before it is removed from its source. After a crash, the next start continues the move,
+using the number of partitions that is configured by then. People's files do not move.
 """
 
 from __future__ import annotations

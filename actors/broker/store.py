@@ -43,8 +43,8 @@ from .partitions import Partitions
 from .project import Deliver, ProjectMessages, has_ended
 from .webhooks import WebhookSender
 
-# Messages that end within this interval share one audit entry. If the disk is lost before that entry is written, a person may
-# have to decide what happens to those messages.
+# Messages that end within this interval share one audit entry. If the disk is lost before that entry is written, a restore
+# cannot tell that they have ended. A person may then have to decide what happens to them.
 TRAIL_AFTER_S = 0.1
 
 
@@ -185,7 +185,10 @@ class MessageStore:
     def find(
         self, id: str, tenant: str | None, sender: str = "", hint: str = "see `aip messages list`"
     ) -> ProjectMessages:
-        """Return the project that has a message. Raise `NotFound` if it is missing or belongs to another project or sender."""
+        """Return the project that stores the message `id`.
+
+        Raise `NotFound` if the message is missing, or does not match the given `tenant` or `sender`.
+        """
         project = next(
             (candidate for candidate in self.projects_of(tenant) if id in candidate.messages), None
         )

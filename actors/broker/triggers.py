@@ -42,8 +42,8 @@ class BrokerTriggers:
             record, trigger = find(await store.types.records(is_fresh=True), tenant, service, name)
         person = trigger_id("webhook" if trigger.webhook else "cron", service, name)
         causes = occurrence_of(trigger.webhook, event), event["id"]
-        # Both ids detect duplicates. `id` is derived from the change that the event reports, and `former_id`, which older
-        # journals contain, from the event's own id.
+        # Both ids detect duplicate events. `id` also recognises a Stripe event that is resent under a new event id. `former_id`
+        # is derived from the event id alone, and occurs in older journals.
         id, former_id = (hashlib.sha256(f"{name} {cause}".encode()).hexdigest()[:24] for cause in causes)
         if trigger.delivers:
             # Imported late: it loads the CEL expression engine, which most brokers never need.

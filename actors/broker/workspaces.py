@@ -1,15 +1,15 @@
 """Stores workspaces, the versioned folders of agents.
 
-File contents are objects in a person's artifact store. A workspace's changes ("steps") are logged in its holder file, which
-also lists the objects to retain. HASH is the hash at the end of the agent's address.
+File contents are objects in a person's artifact store. Each workspace has a log file there, called its "holder". The holder
+lists the workspace's changes ("steps") and the objects to retain. Below, HASH is the hash at the end of the agent's address.
 
-    workspace of        holder                retained until
-    a chat              its conversation      the conversation is deleted or expires
-    a task              `work-HASH.RUN`       `KEPT_DAYS` after its last change, if the run has ended
-    other work          `work-HASH`           `KEPT_DAYS` after its last change
+    workspace of    holder                       retention
+    a chat          the conversation's holder    until the conversation is deleted or expires
+    a task          `work-HASH.RUN`              `KEPT_DAYS` after the last change, and at least until the run has ended
+    other work      `work-HASH`                  `KEPT_DAYS` after the last change
 
-A step and the references to its objects are written in one append, after the objects are durable. The append runs on the event
-loop, so that the conversation cannot be deleted between the check that it exists and the write.
+A step and the references to its objects are written in one append, after the objects are durable. The broker first checks that
+the conversation still exists. The check and the append run together on the event loop, so no deletion can come between them.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ class _HolderFile(NamedTuple):
 class BrokerWorkspaces:
     """Handles workspace requests.
 
-    Given a message, the function `owner` returns its person's file store, that person's sender name, and its chat's key.
+    `owner(message)` finds the person for whom a message is sent. It returns (the person's file store, the person's sender name,
+    the chat's key).
     """
 
     def __init__(self, store: MessageStore, owner: Owner) -> None:
@@ -77,7 +78,8 @@ class BrokerWorkspaces:
         if chat is None:
             run = f".{work.run}" if "attempt" in labels else ""
             return _Place(files, sender, f"{WORK}{work.recipient[-HASH_CHARS:]}{run}", [NO_TURN])
-        # The id of the chat turn whose workspace to use. If no turn has this id, as for a timer, the last turn is used.
+        # Use the workspace of the chat turn with this id. A timer's message matches no turn, and gets the last turn's
+        # workspace.
         wanted = labels.get(BEFORE) or labels.get("message")
         place = next((at for at, turn in enumerate(chat.turns) if turn.id == wanted), None)
         branch = [chat.turns[at].id for at in chat.branch(place)]

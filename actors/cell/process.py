@@ -68,8 +68,8 @@ REPORTED_WITHIN_S = 2.0  # The timeout for the final canary report. The supervis
 # The time allowed for final answers and hand-overs: the first frame to another node can take more than a second.
 FLUSH_S = 4.0
 LISTED_MAX = 10_000
-# A cell on a worker node that runs `MANY_TURNS` turns batches its requests for `GATHER_S`, since the overhead of a Ray call
-# costs the control node more than a few requests do.
+# With at least `MANY_TURNS` running turns, a cell on a worker node collects its requests for `GATHER_S` and sends them
+# together. For the control node, the overhead of one Ray call costs more than handling a few requests.
 MANY_TURNS, GATHER_S = 100, 0.05
 # A cell whose threads are all blocked reports at least this load, to encourage starting another cell with more threads.
 BUSY_WITHOUT_THREADS = 0.75
@@ -329,7 +329,10 @@ class CellProcess(Process):
         return self._confinement.copy_of(folder) if self.pool.rehearses else folder
 
     async def _here(self, code_root: str) -> str:
-        """Return this node's copy of a code folder stored on the control node, fetching it and its documents if needed."""
+        """Return this node's path for the code folder `code_root`, which is stored on the control node.
+
+        On first use, a worker node fetches the code and the document files that come with it.
+        """
         if not code_root:
             return ""
         if (digest := Path(code_root).name) not in self._folders:

@@ -1,14 +1,18 @@
 """The watchdog of a cell: a thread that notices when the event loop stalls, and names the agent that blocks it.
 
-An agent that computes or sleeps inside `async def` stops every agent of its cell. After `loop_warn_s` without a heartbeat the
-thread reads the loop's stack, finds the turn and the line of the agent's code, and reports them: on the health page, on stderr,
-and in the audit log once the loop runs again. If it finds different agents each time, the loop is busy with many short turns,
-and is not blocked. After `loop_fatal_s` it ends the process: the other agents continue from their checkpoints, and the caller
-of the blocking agent gets an error. Code that holds the interpreter lock stops this thread too; then the node agent, another
-process, ends the cell.
+An agent that computes or sleeps inside `async def` stops every agent of its cell. After `loop_warn_s` without a heartbeat, the
+watchdog reads the loop's stack to find the turn and the agent's source line. It reports both on the health page and on stderr.
+The audit log gets the report once the loop runs again.
 
-A callback that calls `sys.exit()` or `loop.stop()` ends the loop. The thread notices it and runs the loop again in a new
-thread, where all pending work continues. (Tasks are contained by `aip/runtime/executor.py`.)
+If the watchdog finds a different agent each time, the loop is merely busy with many short turns. If one agent blocks the loop
+for `loop_fatal_s`, the watchdog ends the process. The other agents then continue from their checkpoints, and the blocking
+agent's caller gets an error.
+
+Code that holds the interpreter lock stops the watchdog too. In that case the node agent, a separate process, ends the cell.
+
+A callback that calls `sys.exit()` or `loop.stop()` ends the loop. The watchdog then runs the loop again in a new thread, where
+all pending work continues. An asyncio task cannot end the loop with `sys.exit()`, since `aip/runtime/executor.py` prevents
+that.
 """
 
 from __future__ import annotations
@@ -49,7 +53,8 @@ class Hold:
         `beat_s` is the time of the loop's last heartbeat.
         """
         if agent != self._holder:
-            # The first agent found in a stall may have blocked the loop since the last heartbeat. Any other is timed from now.
+            # The first agent found during a stall is timed from the last heartbeat. If another agent is found later in the same
+            # stall, its time starts now.
             self._since_s = now_s if self._holder else beat_s
             self._holder = agent
         return now_s - self._since_s

@@ -151,4 +151,7 @@ class BankClient(OnDemandClient):
 
     @idempotent
     async def pay_slots(self, running: list[str]) -> None:
-        """Durably charge each run that is not in `running` for the agent slots that it used, and release its unused money."""
+        """Durably charge runs for the agent slots that they used, and release the rest of their reserved money.
+
+        The runs in `running` are skipped.
+        """

@@ -206,7 +206,10 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def take_over(self, call: NewMessage, error: ErrorRecord, answers: bytes) -> MessageView:
-        """Continue a call that has to wait, as `error` explains, as a durable message. A repeat returns the same message."""
+        """Turn a waiting call into a durable message, and return that message. Repeating the request creates no second message.
+
+        `error` says what the call waits for, such as an approval.
+        """
 
     @idempotent
     async def kept(self) -> dict[str, KeptCount]:
@@ -303,16 +306,17 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def has_work_of(self, run: str) -> bool:
-        """Return whether the service `run` has unfinished messages that need a clean-up if cancelled, or are clean-ups.
+        """Return whether the service `run` has an unfinished clean-up, or an unfinished message that would need a clean-up.
 
-        A clean-up is the message that lets an agent tidy up after its durable work was cancelled.
+        A clean-up is an extra message. It lets an agent tidy up after its durable work was cancelled.
         """
 
     @idempotent
     async def end_work_of(self, run: str, since_s: float) -> dict[str, str]:
-        """Cancel those unfinished messages to the service `run` that need a clean-up message when they are cancelled.
+        """Cancel the unfinished durable work of the service `run`, which starts a clean-up message for each piece of work.
 
-        Return `{message id: state}` for the clean-up messages that are unfinished, or have failed since `since_s`.
+        Messages that need no clean-up are left alone. Return `{message id: state}` for the clean-up messages that are
+        unfinished, or have failed since `since_s`.
         """
 
     @idempotent
@@ -321,7 +325,10 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def messages_naming(self, person: str, tenant: str, runs: list[str]) -> list[Naming]:
-        """Return the messages that mention a person, except chat turns and messages sent for that person or by these runs."""
+        """Return the messages that mention `person`.
+
+        Omit chat turns, messages sent on behalf of `person`, and messages sent by the runs in `runs`.
+        """
 
     @idempotent
     async def conversations_naming(self, person: str, tenant: str, sender: str) -> list[Naming]:
@@ -333,7 +340,10 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def erase_conversations(self, person: str, tenant: str) -> int:
-        """Cancel and remove from disk the messages and timers of a person's conversations. Return their number."""
+        """Erase a person's conversations, and cancel and erase their messages and timers.
+
+        Return the number of messages and timers erased.
+        """
 
     @idempotent
     async def take(
@@ -484,14 +494,16 @@ class BrokerClient(OnDemandClient):
     ) -> TurnView:
         """Accept a chat turn. `message` carries the prompt as its payload, and has no recipient.
 
-        `context` is prepended to the prompt for this turn only. A `user` can continue only conversations that the same user
-        began.
+        `context` is prepended to the prompt for this turn only. `user` names the client's end user, who cannot continue another
+        user's conversations.
 
-        With `branch`, which front ends set, the turn follows the end of `history`, and turns that the user has abandoned are
-        stopped.
+        Chat front ends set `branch`. The new turn then continues from the end of `history`, even if later turns are stored.
+        Turns that the user has abandoned are stopped.
 
-        If an earlier turn has the message's idempotency key, that turn is returned. With `fresh`, a new turn takes the key over
-        instead. `run` identifies the client's request. If given, it implies `fresh` when the earlier turn failed, or when
+        If an earlier turn has the message's idempotency key, that turn is returned. With `fresh`, a new turn is created
+        instead, and takes the key over.
+
+        `run` is an id for the client's request. Passing it implies `fresh` in two cases: the earlier turn has failed, or
         another request has read that turn to its end.
         """
 
@@ -531,8 +543,10 @@ class BrokerClient(OnDemandClient):
     ) -> ChatNews:
         """Long-poll for a turn's events after the cursor `after`, for at most `WAIT_S`.
 
-        `told` comes from the previous reply, and keeps an interrupt or retry from being reported twice. `ticket` identifies the
-        text that the reader is streaming directly from a cell. The poll also returns when the agent begins another such text.
+        `told` is copied from the previous reply. It keeps an interrupt or retry from being reported twice.
+
+        A reader may stream the agent's text directly from a cell, and passes that stream's id as `ticket`. The poll also
+        returns when the agent begins another stream.
         """
 
     @idempotent
@@ -585,7 +599,7 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def open_file(self, who: ChatCaller, link: str, chat: str, as_text: bool) -> tuple[bytes, str, str]:
-        """Return a file's bytes or, with `as_text`, its text and any parsing problem.
+        """Return `(the file's bytes, "", "")`, or with `as_text`, `(b"", the file's text, the parsing problem if any)`.
 
         If `chat` is given, only that chat's files can be opened.
         """

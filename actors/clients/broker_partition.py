@@ -14,7 +14,7 @@ class PartitionClient(Client):
 
     @idempotent
     async def holds(self, id: str) -> bool:
-        """Return whether the partition has the message `id`, or the message that cleans up after its cancellation."""
+        """Return whether this partition stores the message `id`, or a clean-up message created when `id` was cancelled."""
 
     @idempotent
     async def chat_of(self, tenant: str, sender: str, conversation: str, session: str) -> str:
@@ -32,7 +32,10 @@ class PartitionClient(Client):
 
     @idempotent
     async def busy_chats(self, before_s: float) -> set[str]:
-        """Return the identifying hashes of the conversations whose messages and timers had not all ended by `before_s`."""
+        """Return the conversations that still had an unfinished message or timer at `before_s` or later.
+
+        Each conversation is identified by the hash in its agent's address.
+        """
 
     @idempotent
     async def busy_senders(self, tenant: str) -> set[str]:
@@ -40,7 +43,8 @@ class PartitionClient(Client):
 
     @idempotent
     async def erase_of_chat(self, tenant: str, mark: str) -> None:
-        """Cancel and erase from disk the messages to a conversation's agent, and the timers that this agent has set.
+        """Cancel and erase from disk the messages and timers of one conversation.
 
-        `mark` is the hash that identifies the conversation.
+        These are the messages to the conversation's agent, and the timers that this agent has set. `mark` is the hash in the
+        agent's address.
         """

@@ -64,13 +64,16 @@ class CellClient(Client):
 
     @idempotent
     async def outcomes(self, kinds: list[str], restart: bool = ...) -> dict[str, Outcomes]:
-        """Return the outcomes of these types' work since the cell's start or the last `restart`."""
+        """Return the counts of turns and failures for each agent type in `kinds`.
+
+        The counts cover the time since the cell started, or since the last request with `restart`.
+        """
 
     @idempotent
     async def retire(self, agents: list[str]) -> list[str]:
-        """Stop those of these agents that are idle, so that their newer versions can start.
+        """Stop each of the given agents if it is idle, so that its newer version can start.
 
-        Return the agents that are not in this cell.
+        Return the addresses in `agents` that this cell does not host.
         """
 
     @idempotent

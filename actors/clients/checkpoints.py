@@ -22,7 +22,10 @@ class ShardCheckpoints:
     """Implements `Checkpoints` through the shard's process. Activations, effect intents and outcomes are each batched."""
 
     def __init__(self, peers: Peers, *, soon: bool = False) -> None:
-        """With `soon`, the shard confirms effect records before they are on disk, and outcomes are batched for longer."""
+        """With `soon`, the checkpoint shard confirms an effect's records without waiting for the disk.
+
+        This client then also collects the outcomes of effects for longer before it sends a batch.
+        """
         shard = ShardClient(peers)
         self._soon = soon
         self._save, self._release, self._doubt = shard.save, shard.release, shard.doubt
@@ -81,10 +84,11 @@ class ShardCheckpoints:
 
 
 class NodeCellCheckpoints(ShardCheckpoints):
-    """Checkpoints for a cell whose agents have an instance on each of several nodes. They store nothing at the shard."""
+    """Checkpoints for a cell whose agents also run on other nodes. Nothing is stored in the checkpoint shard."""
 
     async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
-        # The highest incarnation number wins, so use the lowest: this instance must never displace the one on the control node.
+        # Among an agent's instances, the one with the highest incarnation number wins. Return the lowest number, so that this
+        # instance never displaces the instance on the control node.
         return Activated(1)
 
     async def release(self, agent: str, incarnation: int) -> None:

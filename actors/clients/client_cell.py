@@ -73,7 +73,11 @@ ASK_TIMEOUT_S = 10.0  # The request timeout. It is long enough for a killed acto
 
 
 class Rights(TypedDict, total=False):
-    """The person on whose behalf a message is sent, the capabilities that they may call, their project, and who pays."""
+    """The rights with which a message is sent.
+
+    It is sent on behalf of `person`, in the project `tenant`. `may` lists the allowed capabilities, and the account `budget`
+    pays.
+    """
 
     person: Claims | None
     may: Sequence[str]
@@ -206,8 +210,10 @@ class ClientCell:
         """Call an agent on behalf of `person` (by default the platform's owner), limited to the capabilities in `may`.
 
         `on_progress` receives the agent's progress, and `log` its log lines. Cancelling the awaiting task cancels the call at
-        the agent. `fields` go into the envelope, such as `tenant` and `idempotency_key`. `InputNeeded` carries the key with
-        which to repeat the call with `answers`. `ApprovalNeeded` and `Sleeping` carry it too, and the `message_id` under which
+        the agent. `fields` are further fields of the envelope, such as `tenant` and `idempotency_key`.
+
+        If the agent asks a question, this raises `InputNeeded` with an idempotency key in its details. Repeat the call with
+        that key and with `answers`. `ApprovalNeeded` and `Sleeping` carry the key too, and also the `message_id` under which
         the work continues.
         """
         if self.gate.is_closed:
@@ -232,8 +238,8 @@ class ClientCell:
     async def _hand_over(self, call: Envelope, waits: AIPError) -> Any:
         from . import waiting_calls
 
-        # The calls of the broker and the bank do not become durable messages. The broker is already delivering such a message,
-        # and the bank charges for a sale only if it gets the answer.
+        # A waiting call normally becomes a durable message, but not if the broker or the bank made it. The broker's call
+        # already delivers a durable message. The bank needs the answer itself, in order to charge for the sale.
         if self.name.startswith(INNER_CLIENTS):
             raise waits
         sender = sender_of(person_of(call.credential) or self._credentials.owner)
@@ -253,7 +259,7 @@ class ClientCell:
     ) -> AsyncGenerator[Any, None]:
         """Like `call`, but yield the parts of the answer as they arrive. Closing the generator cancels the call.
 
-        `answers` may be encoded already.
+        `answers` holds the answers to the agent's questions, as a mapping or already encoded.
         """
         timeout_s = await self.gate.admit(timeout_s)
         await self._catch_up(target)
@@ -362,9 +368,10 @@ class ClientCell:
                 await self.end_lost_calls(away)
 
     async def end_lost_calls(self, away: PlatformUnavailable) -> None:
-        """Fail the calls that are waiting for a dead cell.
+        """Ping the cells that have calls pending, and fail the calls to any dead cell.
 
-        While the orchestrator is down, no membership update reports the cell's death.
+        The orchestrator normally reports dead cells, so this is needed while it is down. Calls that still wait for a cell to
+        start fail with `away`.
         """
         router = self._cell.router
 
@@ -417,7 +424,7 @@ class ClientCell:
         try:
             await self._feed.flush()
         except AIPError:
-            # The platform is down, so these audit entries are lost. Count the loss for the audit log.
+            # The platform is down, so the unsent audit entries are lost. Record the loss in the feed's `dropped` counter.
             self._feed.dropped += 1
         finally:  # This also runs if the client has timed out.
             await self._endpoint.close()

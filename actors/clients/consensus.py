@@ -32,4 +32,7 @@ class ReplicatorClient(Client):
 class MemberClient(Client):
     @idempotent
     async def exchange(self, request: Encoded, /) -> Encoded:
-        """Handle an `aip.consensus.requests` request prefixed by its MAC. The reply's first byte marks an error or a result."""
+        """Handle an encoded request from `aip.consensus.requests`.
+
+        `request` begins with a message authentication code. The reply's first byte says whether an error or a result follows.
+        """

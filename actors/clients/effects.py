@@ -165,9 +165,9 @@ class StampedEffects:
             raise DeadlineExceeded(f"not done: it timed out while queued for {connector}") from None
 
     def _issued_for(self, stamp: Stamp) -> Stamp:
-        """Return `stamp` with `issued` set to the kill order epoch in which this cell's signing key was issued.
+        """Return `stamp` with `issued` set to the number of the newest kill order at the time the signing key was issued.
 
-        If a kill order revoked the key and no longer applies, issue a new key first.
+        A kill order may have revoked this cell's signing key. If that order no longer applies, issue a new key first.
         """
         envelope = stamp.as_envelope()
         void = self._check.credential(envelope, self._issued) is not None

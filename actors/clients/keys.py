@@ -36,10 +36,10 @@ class KeyRow(TypedDict):
 
 
 class KeeperClient(Client):
-    """The client of the key keeper.
+    """The client of the key keeper, which manages the keys that are secret-shared among nodes.
 
-    A key change distributes shares to `holders` holders, or to as many as before if that is 0. It excludes the holders or nodes
-    in `without`. The change continues even if its caller exits.
+    The requests that change a key take two common arguments. `holders` is the number of share holders, where 0 keeps the
+    current number. `without` lists the holders or nodes that get no share. A change continues even if its caller exits.
     """
 
     process = "audit"

@@ -1,8 +1,7 @@
-"""Obtains a cell's budget leases and reservations ("holds") from the ledgers of runs (`runs/budget.py`) and from the platform's
-ledger (`root/ledger.py`).
+"""Obtains budget leases and budget reservations ("holds") for a cell.
 
-If a run's plan has limits per period, the run answers a hold with `SHARED`. The call then also needs a hold at the platform's
-ledger.
+Each run has a ledger (`runs/budget.py`), and so does the platform (`root/ledger.py`). If a plan has limits per period, a call
+needs a reservation at both ledgers. The run's ledger signals this by replying `SHARED`.
 """
 
 from __future__ import annotations
@@ -43,10 +42,10 @@ from .run import RunClient
 WAITS = ErrorRecord(
     "waits", "other calls have reserved this budget"
 )  # The ledger's reply to a budget reservation that must wait. It is never raised.
-# The reply code by which a run's ledger grants a reservation, provided that the platform's ledger grants it too. The reply's
-# details contain the plan's `Account`.
+# A reply code of a run's ledger. It means that the reservation is granted, but the platform's ledger must grant it too. The
+# reply's details contain the plan's `Account`.
 SHARED = "shared"
-# The pause between two polls that ask the ledger which waiting budget reservations can be requested again.
+# The pause between two polls of the ledger. A poll asks which budget reservations no longer have to wait.
 LISTEN_AGAIN_S = 0.02
 ASK_AGAIN_S = 10.0  # A waiting hold is requested again this often, since a restarted ledger has forgotten it.
 
@@ -60,8 +59,8 @@ class Reserve(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="r"):
     turn: str = ""
     agent: str = ""
     callers: tuple[str, ...] = ()
-    # Only the platform's ledger reads the next fields. `person` is the caller's pseudonym. `shared` is the plan's account, or
-    # None if a project pays.
+    # Only the platform's ledger reads the next fields. `person` is the caller's pseudonym. `shared` is the account that all
+    # runs of the plan share, or None if a project pays.
     person: str = ""
     shared: Account | None = None
     former: str = ""  # The pseudonym that an earlier version of AIP used for the person.
@@ -119,7 +118,10 @@ class PayerClient(Client):
 
     @idempotent
     async def holds(self, changes: list[Reserve | Release], /) -> list[ErrorRecord | None]:
-        """Reserve and release budget in order, in one write. For each change, return an error, `WAITS`, or None on success."""
+        """Reserve and release budget in order, in one write, and return a result for each change.
+
+        A result is None on success, `WAITS` if a reservation must wait for free budget, or else an error.
+        """
 
     @idempotent
     async def decided_holds(self, account: str, holder: str) -> list[str]:
@@ -210,8 +212,8 @@ class LedgerClient:
         self._numbers = count(1)
         root = PlatformLedgerClient(peers)
         self._platform = _Holds(root.shared_holds, root.decided_shared_holds, holder, lambda: self.gather_s)
-        # The open reservations: (account, person, amounts) -> turn -> [(name, ledgers that granted it)]. Reservations with the
-        # same key are interchangeable.
+        # The open budget reservations, grouped by (account, person, amounts) and then by turn. Each is a pair of its name and
+        # the ledgers that granted it. Reservations with equal account, person and amounts are interchangeable.
         self._holds: dict[
             tuple[str, str, frozenset[tuple[str, int]]], dict[str, list[tuple[str, list[_Holds]]]]
         ] = {}
@@ -234,7 +236,8 @@ class LedgerClient:
                 or CURRENT.get() is None
             ):
                 raise
-        # Running calls have reserved the rest of the budget. A lease cannot wait for them to free it, but a reservation can.
+        # The amounts cannot come from a lease, for example because running calls have reserved the remaining budget. Use a
+        # reservation instead, since a reservation can wait for budget to become free.
         await self.hold(account, amounts, person)
         self.unhold(account, amounts, amounts, person)
 
@@ -372,7 +375,10 @@ class LedgerClient:
                 raise from_record(failed)
 
     def _ask(self, account: str, need: Amounts | None) -> asyncio.Future[None]:
-        """Request that an account's lease cover `need`. An empty need renews the lease, and None closes it."""
+        """Ask the ledger to extend an account's budget lease until the lease covers the amounts in `need`.
+
+        If `need` is empty, the lease is only renewed. If `need` is None, the lease is closed.
+        """
         if (requests := self._requests.get(account)) is None:
             requests = self._requests[account] = Batcher(
                 partial(self._serve, account), _no_size, lambda: self.gather_s

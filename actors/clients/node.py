@@ -91,7 +91,10 @@ class ControlClient(Client):
 
     @idempotent
     async def documents(self, digest: str) -> dict[str, bytes]:
-        """Return a code bundle's encrypted document files in plain text, which nodes keep only in memory. Raises `NotFound`."""
+        """Decrypt and return the document files of a code bundle. Raises `NotFound`.
+
+        Worker nodes keep the decrypted files only in memory.
+        """
 
     @idempotent
     async def secret(self, name: str, public: bytes) -> Encoded:

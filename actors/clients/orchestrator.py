@@ -163,7 +163,10 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def keep_at_control(self, cell: str, kind: str) -> None:
-        """Route all calls of a tool server to the control node, because a node cell found that the server keeps sessions."""
+        """Route all calls of the tool server type `kind` to the control node.
+
+        A cell on a worker node sends this request when it finds that the server keeps sessions between calls.
+        """
 
     @idempotent
     async def may_read(self, cell: str, secret: str) -> bool:
@@ -179,9 +182,10 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def lodge(self, cell: str, inside: dict[str, int], runs: list[str]) -> list[ErrorRecord | None]:
-        """Record a cell's number of agents in each run (`inside`), and ask to start one more agent for each entry of `runs`.
+        """Ask for quota to start agents in `cell`: one agent for each run id in `runs`.
 
-        Return None for each admitted agent, and the refusal for each other.
+        `inside` reports how many agents the cell already hosts for each run. The result has an entry for each requested agent:
+        None if the agent may start, or else the refusal.
         """
 
     @idempotent
@@ -198,7 +202,7 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def count_spending(self, sums: list[tuple[int, str, int]]) -> None:
-        """Increase the ledger's spending totals to those found in the audit log, which is newer after a restore.
+        """After a restore, raise the ledger's spending totals to the totals in the audit log, which is more recent.
 
         Each entry of `sums` is (end of the budget period, name of the total, amount).
         """
@@ -251,9 +255,12 @@ class OrchestratorClient(Client):
     ) -> str:
         """Update the service of the plan in `spec`, or start the service if it is not running. Return its run id.
 
-        Unless `of_others` is set, the service must belong to the submitter. `preflight` tests the new agents first. With
-        `is_watched`, an update that introduces misspelled names is refused, and the update is rolled back if the new agents'
-        turns fail. Raises `UsageError` and `Denied`.
+        Unless `of_others` is set, the service must belong to the submitter. `preflight` tests the new agents first.
+
+        `is_watched` turns on two safeguards. An update is refused if it adds references to undefined names. It is also rolled
+        back if the new agents' turns fail.
+
+        Raises `UsageError` and `Denied`.
         """
 
     @idempotent
@@ -266,8 +273,9 @@ class OrchestratorClient(Client):
     ) -> None:
         """Restart a run's process, which resumes from its journal.
 
-        `verb` is the person's command that needs the run, or "" if a timer wakes it. For any command except `cancel`, the run
-        must get slots from the run queue first. Raises `RunQueued` if it has to wait for them.
+        `verb` names the command for which the run is revived, such as `cancel`. It is "" if a timer wakes the run. For any
+        command except `cancel`, the run must first get agent slots from the run queue. Raises `RunQueued` if it has to wait for
+        them.
         """
 
     @idempotent
@@ -362,7 +370,8 @@ class OnDemandClient(Client, ABC):
     """The client of a process that is started at its first use, and again after an outage."""
 
     _is_started = False
-    # The time by which the process must have started. Until the first reply, requests may wait this long despite their timeout.
+    # The deadline for the process's start. Until the process first replies, a request may wait until this deadline, even if its
+    # own timeout is shorter.
     _up_by_s: float | None = None
 
     def as_started(self) -> Self:

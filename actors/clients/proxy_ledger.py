@@ -21,7 +21,8 @@ from ..ipc.request import Client, idempotent
 from .orchestrator import OrchestratorClient
 
 ASK_AGAIN_S = 0.2  # The polling interval for budget that another process may have released.
-# A flag in a refusal's details. It means that the amount will fit unless running calls spend all that they reserved.
+# A flag in the details of a budget refusal. It means that waiting may help: running calls have reserved enough to cover the
+# shortfall, and may release it.
 WAITS = "can_wait"
 
 

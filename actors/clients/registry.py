@@ -47,10 +47,10 @@ class RegistryClient(Client):
 
     @idempotent
     async def make_newest(self, name: str) -> None:
-        """Make the versioned type `name` the version that addresses without a code digest resolve to.
+        """Make `name` the newest version of its agent type. Addresses without a version resolve to the newest version.
 
-        Do nothing if the registry does not know the type, as after an interrupted upgrade. Such addresses then resolve to
-        another version, which forwards their messages.
+        The registry may not know `name`, for example after an interrupted upgrade. Nothing changes then: such addresses resolve
+        to another version, which forwards their messages.
         """
 
     @idempotent
@@ -89,9 +89,13 @@ class RegistryClient(Client):
         whole: bool,
         reputation: int = ...,
     ) -> tuple[bool, Bounds | None]:
-        """Renew a cell's lease. Return (whether the registry knows the cell's agents, the agents' reputation scores).
+        """Renew a cell's lease, and report which agents it has `started` and `stopped`. Return `(is_known, bounds)`.
 
-        After False, the cell must report all its agents. The scores are None if their revision still equals `reputation`.
+        If `is_known` is False, the registry lacks the cell's list of agents. The cell must then report all its agents, with
+        `whole` set.
+
+        `bounds` holds the agents' reputation scores. `reputation` is the revision of the scores that the cell already has. If
+        that revision is current, `bounds` is None.
         """
 
     @idempotent

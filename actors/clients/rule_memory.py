@@ -31,7 +31,8 @@ class RuleMemoryClient(Client):
     async def forget_conversations(
         self, runs: Sequence[str] = (), chats: Sequence[str] = (), idle_since_s: float = 0.0
     ) -> None:
-        """Forget the rule state of these runs and chats, and of idle conversations that belong to neither a run nor a chat.
+        """Forget what policy rules remember about the given `runs` and `chats`.
 
-        `chats` holds the hashes that identify the chats.
+        `chats` holds the hashes that identify the chats. Some conversations belong to neither a run nor a chat. These are
+        forgotten if they have been idle since `idle_since_s`.
         """

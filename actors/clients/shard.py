@@ -26,8 +26,9 @@ Granted = tuple[EffectGrant | None, ErrorRecord | None]
 
 
 class Forgotten(TypedDict):
-    """The result of `forget`: the number of forgotten `agents`, and the conversations that were kept because their agent is
-    active in a cell.
+    """The result of `forget`.
+
+    `agents` is the number of forgotten agents. `held` lists the conversations that were kept because their agent is active.
     """
 
     agents: int
@@ -138,9 +139,9 @@ class ShardClient(Client):
 
     @idempotent
     async def erase_work(self, transcripts: list[str], events: list[str], by: str) -> tuple[int, int]:
-        """Remove finished `transcripts` from disk, and the states of the agents that triggers created for single events.
+        """Remove finished `transcripts` and the states of some agents from disk. Return (transcripts removed, agents removed).
 
-        `events` holds the keys from those agents' addresses. Return (transcripts removed, agents removed).
+        A trigger can create an agent for a single event. `events` lists such agents, each by the key at the end of its address.
         """
 
     @idempotent
@@ -154,7 +155,8 @@ class ShardClient(Client):
     ) -> int:
         """Remove a person's transcripts from the disk, in one project or in all. Return their number.
 
-        `messages` limits this to the transcripts of those messages. `unindexed` lists transcript ids that the index lacks.
+        If `messages` is given, only the transcripts of those messages are removed. A person's transcripts are found through an
+        index. `unindexed` lists further transcript ids to check, which are missing from that index.
         """
 
     @idempotent
@@ -167,13 +169,16 @@ class ShardClient(Client):
         watch: tuple[float, bool] | None = ...,
         by: str = ...,
     ) -> tuple[int, int]:
-        """Durably route the agents of the versions in `predecessors` to the version `successor`.
+        """Upgrade the agents of the versions in `predecessors`, by durably routing them to the version `successor`.
 
-        `share` is the share of agents that move, for a canary. `watch` is (seconds to watch the canary, whether a rollback
-        restores the agents' earlier states). `by` is the person who upgrades.
+        `share` is the percentage of agents that move. Less than 100 starts a canary. `watch` is (seconds to watch the canary,
+        whether a rollback restores the agents' earlier states). `by` is the person who upgrades.
 
-        Return (agents that inherit their old state, agents that already have a state under `successor`). A repeated request
-        returns zeros.
+        `seen` is the mapping that `versions` returned earlier. Raise `UsageError` if another upgrade has taken effect since
+        then.
+
+        Return two counts: the agents that inherit their old state, and those that already have a state under `successor`. A
+        repeated request returns zeros.
         """
 
     @idempotent
@@ -185,10 +190,11 @@ class ShardClient(Client):
 
     @idempotent
     async def versions(self, successor: str, older: Sequence[str], share: int) -> tuple[dict[str, str], str]:
-        """Preview an upgrade from the versions in `older` to `successor`, in which a canary gets `share` of the agents.
+        """Preview an upgrade of `share` percent of the agents, from the versions in `older` to `successor`.
 
-        Return a mapping from each older version to the version that now runs its agents, and the version that would run the
-        agents outside the canary. Raise `UsageError` if `succeed` would refuse the upgrade.
+        Return a pair. Its first item maps each version in `older` to the version that currently runs its agents. Its second
+        item is the version that would run the agents that are not upgraded. Raise `UsageError` if `succeed` would refuse the
+        upgrade.
         """
 
     @idempotent

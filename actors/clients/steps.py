@@ -16,7 +16,8 @@ from aip.runtime.transcripts.transcript import State, Work
 from ..ipc.request import idempotent
 from .shard import ShardClient
 
-# The request that opens a transcript includes the first entry only up to this size, since the reply sends that entry back.
+# The size limit for sending a transcript's first entry along with the `Open` request. A larger entry is left out, because the
+# reply would send it back.
 FIRST_BYTES_MAX = 32 * 2**10
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -1,7 +1,9 @@
-"""Client calls that have to wait for a person or a time. The broker takes each over as a durable message and resumes it.
+"""Turns a client's call into a durable message when the call must wait for a person or a time.
 
-A call that is repeated with its idempotency key goes to the agent like any other. If it stops at the same point, the broker
-finds the existing message, and the call gets that message's outcome.
+The broker stores that message and resumes it later.
+
+A client may repeat the call with the same idempotency key. The repeated call goes to the agent as usual. If it has to wait at
+the same point, the broker finds the existing message. The call then gets that message's outcome.
 """
 
 from __future__ import annotations
@@ -73,7 +75,7 @@ async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPE
     try:
         message = await broker.take_over(handed, to_record(waits), call.answers)
     except AIPError as refusal:
-        # Raise `EffectInDoubt` instead of the broker's refusal, which might make the caller repeat the effect.
+        # Raise the original `EffectInDoubt`. A caller that saw only the broker's refusal might repeat the effect.
         if isinstance(waits, EffectInDoubt):
             raise waits from refusal
         if not isinstance(refusal, NotFound):

@@ -138,7 +138,8 @@ class ConsensusGroup:
                 self._root.task(self._list_folders(name, node["NodeID"]))
         for name, ids in self._found.items():
             for id in sorted((ids or set()) - self._places.keys()):
-                # Nodes on one machine may see the same folders, so prefer a node that has no member yet.
+                # Several nodes on one machine may all see this member's folder. Among them, prefer a node that has no member
+                # yet.
                 others = (other for other, seen in self._found.items() if seen and id in seen)
                 self._places[id] = next(
                     (other for other in others if other not in self._places.values()), name

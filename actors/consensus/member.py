@@ -1,9 +1,11 @@
 """A member of the Raft group as a Ray actor, and the transport that reaches it.
 
-A member depends on no other process, not even on the agent of its node: it has to work while the control node is lost, and
-before a restored platform starts. So it reads no kill orders and writes no audit entries. It receives the platform's key as a
-node agent does (`nodes/admission.py`), and keeps only a derived key for its group, in memory. Each request carries a MAC under
-that key. A replayed request is a duplicate, which Raft and the table of replicated files tolerate.
+A member must work while the control node is lost, and before a restored platform starts. So it depends on no other process, not
+even on its node agent. It reads no kill orders and writes no audit entries.
+
+A member receives the platform's key in the same way as a node agent (`nodes/admission.py`). From this it derives a group key,
+and keeps only the group key, in memory. Each request is authenticated with a MAC under the group key. Replaying a request is
+harmless, since Raft and the table of replicated files tolerate duplicates.
 
 A lock on the member's folder keeps a second process for the same member from starting.
 """
@@ -120,9 +122,10 @@ class MemberProcess(Process):
 
 
 class MemberTransport:
-    """The `Transport` to members: through Ray, or with `peers` over the socket of the control node's member.
+    """Sends requests to the members of the Raft group (implements `Transport`).
 
-    It caches Ray's actor handles, so that the group keeps working while Ray's head node is down.
+    Requests normally go through Ray. If `peers` is given, the member on the control node is reached through its socket instead.
+    Ray's actor handles are cached, so that the group keeps working while Ray's head node is down.
     """
 
     def __init__(self, key: bytes, peers: Peers | None = None) -> None:

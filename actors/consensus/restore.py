@@ -187,7 +187,11 @@ def _make_parents(path: Path) -> None:
 
 
 def audit_signer(home: Home) -> Signer:
-    """Return the audit log's signer. If the old key is lost, the log keeps its name and gets an additional public key."""
+    """Return the audit log's signer.
+
+    If the signing key was lost, create a new key under the same log name. Add its public key to the log's list of verification
+    keys.
+    """
     path, log = home.root / AUDIT_KEY, log_path(home.audit)
     existing = verifiers(log)
     if existing and not path.exists():

@@ -110,7 +110,10 @@ class CouncilClient:
         return Decision(self.council.name, outcome, signatures)
 
     async def _rounds(self) -> AsyncIterator[None]:
-        """Yield after each confirmed reading of the agenda, until the time is up."""
+        """Poll the replicas for the council's agenda, and yield whenever f + 1 of them agree on it.
+
+        Raise `PlatformUnavailable` after `AGREED_WITHIN_S`.
+        """
         deadline, rounds = time.monotonic() + AGREED_WITHIN_S, 0
         while time.monotonic() < deadline:
             if await self._refresh():

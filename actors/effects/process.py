@@ -1,11 +1,12 @@
 """The process of the effect gateway, which alone has the connectors, their secrets and their sockets.
 
-`aip.governance.effects.gateway` defines the steps of an effect. This module connects it to the checkpoint shard (which records
-effects), the kill orders, the audit log, effects.yaml, the effects that plans allow, the key that verifies cells' requests, and
-the OPA server of aip.yaml.
+`aip.governance.effects.gateway` defines the steps of an effect. This module connects those steps to the checkpoint shard, which
+records effects, and to the kill orders and the audit log. It also supplies effects.yaml, each plan's allowed effects, and the
+OPA server from aip.yaml.
 
-That key is created at the first start, in a folder that only its owner can read. A cell reads it once when it opens, and keeps
-only a signing key derived from it. Code in a sandbox cannot read the folder, and so cannot sign requests for effects.
+Cells sign their requests, and the gateway verifies them with a root key. The root key is created at the first start, in a
+folder that only its owner can read. A cell reads the root key once when it opens, and keeps only a derived signing key.
+Sandboxed code cannot read the folder, and so cannot sign requests for effects.
 """
 
 from __future__ import annotations
@@ -122,8 +123,8 @@ class RunGrants:
         spec = read_spec(self._home, run)
         plan = parse(spec.plan_source, spec.plan_file)
         effects = {name: agent.effects for name, agent in plan.agents.items()}
-        # Agent types from before the last update may still be running turns. They may perform the effects that the current plan
-        # allows.
+        # After a service is updated, the old versions of its agents may still be running turns. Allow them the same effects as
+        # their new versions.
         before = {name: older[0] for name, older in spec.earlier.items()}
         return granted(before, effects) | granted(spec.types, effects)
 
@@ -172,7 +173,7 @@ class EffectGateway(Process):
     def _connected(self) -> dict[str, Connector]:
         """Build the configured connectors.
 
-        They send identity tokens, and the key for those is created, only if effects.yaml sets `issuer`.
+        If effects.yaml sets `issuer`, the connectors send identity tokens. Only then is a signing key for the tokens created.
         """
         identities = None
         if self._config.issuer is not None:

@@ -1,25 +1,26 @@
 """Applies the policy's rules on call arguments and on untrusted text, once a call's arguments are final.
 
-Each kind of message is checked in this place:
+The rules are checked at a different point for each kind of message:
 
-    call, stream, own tool, task, delivered message   in the recipient's turn, after validation and before its code
-    tell                                              there too, and first in the sender's turn, since a tell has no reply
-    message to a queue, a topic or a URL              in the broker
-    effect                                            in the effect gateway, or in the turn if the agent performs it itself
+  - A call, stream, task, delivered message or call of the agent's own tool is checked in the recipient's turn. The check comes
+    after argument validation and before the recipient's code.
+  - A tell is checked there too. It is first checked in the sender's turn, since no reply could report a refusal.
+  - A message to a queue, a topic or a URL is checked in the broker.
+  - An effect is checked in the effect gateway. If an agent performs the effect itself, it is checked in that agent's turn.
 
-The guard has already admitted the message, by a policy decision without `input.conditions`. The policy decides a second time
-only if a rule names the capability, or if the call writes after its conversation has read untrusted text. That decision is
-cached by the results of the conditions.
+By then the guard has already admitted the message, through a policy decision without `input.conditions`. The policy decides a
+second time in only two cases. Either a rule names the capability, or the call writes after its conversation has read untrusted
+text. The second decision is cached, with the results of the rules' conditions in its key.
 
 MCP tools, remote agents and the functions of other frameworks are assumed to write and to return external text. Effects are
-assumed to write. Before a source of external text runs, its caller's conversation is labelled as untrusted, so that no crash
-loses the label.
+assumed to write. If a callee returns external text, the caller's conversation is labelled as untrusted. This happens before the
+callee runs, so that a crash cannot lose the label.
 
 Stateful rules get their verdicts from `recall.py`, and can be evaluated only in the recipient's turn. A rule with `mode: log`
 is evaluated too, but its result goes to the audit log instead of the policy.
 
-A plan's own rules and its `untrusted` setting are enforced here, like a capability's own approval. They apply under any policy,
-and the policy never sees their results (`aip/governance/policy/plan_rules.py`).
+A plan can have its own rules and its own `untrusted` setting. This module enforces them directly, so they apply under any
+policy. The policy never sees their results (`aip/governance/policy/plan_rules.py`).
 """
 
 from __future__ import annotations
@@ -146,9 +147,9 @@ class CallRules:
         self._decisions: dict[Hashable, Decision] = {}
 
     def _in_force(self, envelope: Envelope | None) -> tuple[RuleBook, Needs | None]:
-        """Return the rules that apply to a message's work, and the state that they need.
+        """Return (the rules for a message, a description of the stored state that those rules read).
 
-        They combine the policy's rules with the plan's.
+        The rules are the policy's rules, plus those of the message's plan.
         """
         if envelope is None or not (label := envelope.labels and plan_rules(envelope)):
             return self.book, self._needs
@@ -270,12 +271,14 @@ class CallRules:
         failure = next((verdict.failure for _, verdict in enforced if verdict.failure), "")
         holding, book = [rule for rule, verdict in enforced if verdict.holds], self.book_for(envelope)
         allowing = [rule for rule in holding if rule.then == "allow"]
-        # Only the policy's own `allow` rules, not a plan's, exempt a write from the policy's check for untrusted text.
+        # The policy restricts writes after untrusted text was read. An `allow` rule lifts that restriction only if the rule
+        # comes from the policy, and not from a plan.
         by_policy = is_exposed and concern.writes and all(rule.plan for rule in allowing)
         for_plan = is_exposed and concern.writes_for_plan and not allowing
         by_plan = [rule for rule in holding if rule.plan and rule.then != "allow"]
         untrusted = _untrusted_by_plan(plan_setting(envelope), book) if for_plan else None
-        # If plan and policy both restrict writes after untrusted text, the plan can add a denial, but no second approval.
+        # Plan and policy may both restrict writes after untrusted text was read. The plan's denial always applies. The plan's
+        # demand for an approval is skipped if the policy already restricts this write.
         if untrusted and (untrusted.then == "deny" or not (by_policy and book.holds_untrusted)):
             by_plan.append(untrusted)
         unvouched = "; ".join(
@@ -338,7 +341,10 @@ class CallRules:
             self._note(LOGGED, envelope.sender if envelope.recipient == OWN else envelope.recipient, detail)
 
     def completed(self, decision: Decision, findings: Findings) -> Decision:
-        """Return `decision` with the results in `findings` added: those of the plan's own rules, and each rule's explanation."""
+        """Return the policy's `decision`, extended with `findings`.
+
+        This adds the results of the plan's own rules, and appends each rule's explanation to its reason or question.
+        """
         decision = self._under_any_policy(decision, findings)
         if not (notes := dict(findings.notes)):
             return decision
@@ -428,9 +434,10 @@ class CallRules:
     def check_correction(
         self, asked: WaitRequest, arguments: Any, credential: str, tenant: str, label: str
     ) -> None:
-        """Raise `Denied` if a rule is certain to deny a call with the `arguments` that its approver has edited.
+        """Check the `arguments` that an approver has edited. Raise `Denied` if a rule is certain to deny the edited call.
 
-        The approver thus gets the refusal at once. `label` identifies the rules of the call's plan.
+        The approver thus gets the refusal at once, instead of when the call resumes. `label` identifies the rules of the call's
+        plan.
         """
         from aip.runtime.guard.arguments import with_defaults
 
@@ -514,9 +521,10 @@ class _UntrustedRule(Rule, frozen=True):
 
 
 def _untrusted_by_plan(setting: str, book: RuleBook) -> Rule | None:
-    """Return the rule that a plan imposes on writes after untrusted text was read, or None if it allows them.
+    """Return a plan's rule for writes that follow untrusted text, or None if the plan allows such writes.
 
-    A plan can configure this in its `untrusted` key (`setting`) and in its rules (`book`). The stricter of the two applies.
+    A plan can restrict such writes in its `untrusted` key (`setting`) and in its rules (`book`). The stricter of the two
+    applies.
     """
     in_rules = book.plan_untrusted
     then, *approvers = setting.split() or ["allow"]

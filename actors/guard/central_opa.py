@@ -25,7 +25,8 @@ from aip.storage.settings import Home
 from ..records.live_settings import LOOK_EVERY_S, LiveSettings
 from .local_policy import LocalPolicy
 
-# Effects wait while the circuit is open, so the server is probed soon: first after one second, and later at least every ten.
+# Effects wait while this circuit breaker is open, so it probes the OPA server soon. The first probe comes after one second, and
+# later probes are at most ten seconds apart.
 CIRCUIT = BreakerConfig(window_calls=20, calls_min=5, open_s=1.0, open_max_s=10.0, half_open_calls=1)
 QUESTION = {"kind": "effect", "subject": {"type": "nobody"}, "target": {"type": "http"}, "capability": "get"}
 

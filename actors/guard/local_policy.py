@@ -1,32 +1,34 @@
 """The policy in one process. The guard checks every message against it, and a new version replaces it at run time.
 
-    AIP_HOME/policy/versions.json   checked five times a second (one `stat`); new versions are prepared in a thread, then used
+The file `AIP_HOME/policy/versions.json` is polled five times a second, with one `stat`. A new version is prepared in a thread
+before it is used.
 
-Obligations of a decision are met here, or the message is refused:
+A decision can carry obligations. Each obligation is fulfilled as follows, or else the message is refused:
 
-    label           the session is permanently marked as having seen data with these labels (`session_labels.py`)
-    isolation       the target's isolation was part of the input, so the decision implies it
-    record_before   the effect gateway always logs an effect before performing it
-    notice          text for people; nothing to do
-    approval        refused until a person has approved this very message (`governance/policy/approval.py`)
+    obligation      how it is fulfilled
+    label           The session is permanently marked as having seen data with the given labels (`session_labels.py`).
+    isolation       No action is needed, since the policy saw the recipient's isolation level when it decided.
+    record_before   The effect gateway always logs an effect before performing it.
+    notice          No action is needed, since a notice is only a text for people.
+    approval        The message is refused until a person has approved exactly this message (`governance/policy/approval.py`).
 
-Changing facts are part of the input only if the active rules read them, and cost nothing otherwise:
+Some values change often. They are part of the policy's input only if the active rules read them, and cost nothing otherwise:
 
-    rates           messages of the sender in this second, counted by this process
-    budget          what is left on the message's account, as far as it is known here
-    kill.level      the strictest order that covers the message and lets it pass
+    input field     value
+    rates           the number of messages from the sender in this second, as counted by this process
+    budget          the amount left on the message's account, as far as this process knows
+    kill.level      the level of the strictest kill order that applies to the message without blocking it
     now_s           the current time in whole seconds
-    subject         for a spawn: the depth in the agent's family, and the number of children
-    names, outside  the names that plans give sender and recipient, and whether the recipient is an outside system
-    reputation      the upper bound of the sender's reputation with the person behind the message
-    approved        the approvers, as reported by a message's attempt or, for an effect, by the run itself
+    subject         when an agent spawns a child: the depth in the agent's family tree, and the number of children
+    names, outside  the sender's and recipient's names in their plans, and whether the recipient is an external system
+    reputation      the upper bound of the sender's reputation, as seen by the person for whom the message is sent
+    approved        the people who approved; a message carries this list, and for an effect the run is asked
 
 Rates, budgets and reputations are rounded to steps, so that otherwise equal messages share one cached decision.
 
 Rules on arguments and on untrusted text are applied by `call_rules.py`.
 
-Effects may need a decision of the organisation's OPA server too (`ask_also`), which is asked after this policy has allowed
-them.
+After this policy has allowed an effect, the organisation's OPA server may have to allow it too (`ask_also`).
 
 Without an active policy every message is refused. If a new version cannot be prepared, the old one stays active and the failure
 is audited.
@@ -146,7 +148,7 @@ class Facts(NamedTuple):
     run: str
     tenant: str
     data: str  # The message's data labels, in their wire form.
-    # The message's labels, or () if no rule reads `tags`. They differ for each attempt, so including them defeats the cache.
+    # The message's labels, or () if no rule reads `tags`. Labels differ between attempts, so they would prevent cache hits.
     tags: tuple[tuple[str, str], ...]
     seen: tuple[str, ...]
     isolation: Isolation
@@ -405,7 +407,8 @@ class LocalPolicy:
             depth=known.depth,
             children=known.children,
         )
-        # If the agent performs an effect itself, the agent is also the target, so rules that name the agent must match.
+        # An agent can perform an effect itself, without the effect gateway. The target then gets the agent's names, so that
+        # rules about this agent apply.
         is_own = known.recipient == OWN
         target = Target(
             address=envelope.recipient,
@@ -447,7 +450,8 @@ class LocalPolicy:
         names = proposal.kind, proposal.connector, f"effects.{proposal.connector}"
         action = action_of(getattr(wish, "__dict__", wish))
         concern = rules.book_for(work).concern(names, action, proposal.kind not in SILENT, True)
-        # Only an effect from the broker's queue has `approved` set. Untrusted text read after it was queued cannot affect it.
+        # `approved` is set only for an effect from the broker's queue. Skip the check for untrusted text then. Text that the
+        # agent read after queuing the effect cannot have influenced it.
         if proposal.approved is not None:
             concern = concern._replace(writes=False, writes_for_plan=False, is_source=False)
         ruling = await self._rule(proposal, work, rules.findings(work, concern, Callee(lambda: wish, True)))
@@ -533,10 +537,13 @@ class LocalPolicy:
     def _open_duties(
         self, proposal: Proposal, decision: Decision, approved: tuple[str, ...]
     ) -> tuple[Mapping[str, Any], ...]:
-        """Return the obligations of an allowed effect that are not met here. Raises `ApprovalNeeded`."""
+        """Fulfil the obligations of an allowed effect, and return those that are left for the effect gateway.
+
+        Raises `ApprovalNeeded`.
+        """
         envelope, left = _work_of(proposal), []
         excluded = self.rules.excluded(envelope, decision)
-        # Sort the approvals demanded by rules to the end, since an approval for another obligation may satisfy them too.
+        # Sort a rule's approval after the other obligations. An approval given for one of those may satisfy the rule too.
         for duty in sorted(decision.obligations, key=is_of_rule) if decision.allow else ():
             if is_met(duty, approved, excluded):
                 continue
@@ -557,7 +564,8 @@ class LocalPolicy:
             kind = duty.get("kind")
             if kind == "label":
                 self.labels.add(envelope, duty["labels"])
-                # This keeps the decision out of the cache: an equal message in another conversation must add the labels too.
+                # Do not cache this decision. An equal message in another conversation would hit the cache and skip adding the
+                # labels.
                 owes_nothing = False
             elif kind == approval.KIND:
                 raise self.unapproved_message(duty, envelope)

@@ -1,8 +1,10 @@
 """Finds the rules of the plan that a message belongs to (`aip/governance/policy/plan_rules.py`).
 
-The label `PLAN_RULES` holds a run and the digest of its rules. A process on the control node reads unknown rules from the run's
-specification. A cell may be on another node, so it asks the orchestrator before its turn begins. If an update has replaced the
-rules meanwhile, the new ones apply. A message whose rules cannot be loaded is refused.
+A message's label `PLAN_RULES` holds a run id and the digest of that run's rules. Rules are cached by digest. On a cache miss, a
+process on the control node reads them from the run's specification. A cell may be on another node, so it fetches them from the
+orchestrator before the turn begins.
+
+If a plan update has replaced the rules meanwhile, the new rules apply. A message is refused if its rules cannot be loaded.
 """
 
 from __future__ import annotations
@@ -27,7 +29,8 @@ class PlanBooks:
         self.fetch: Callable[[str], Awaitable[bytes]] | None = None
         self._home = home
         self._known: SizedCache[str, tuple[str, PlanRules]] = SizedCache(CACHED_BYTES_MAX)  # By digest.
-        # The digest of each run's latest fetched rules. They replace the rules that an older message names, after an update.
+        # Run id -> digest of the rules last fetched for that run. After a plan update, older messages still name the old
+        # digest. If the old rules are not cached, these rules are used instead.
         self._fetched: dict[str, str] = {}
 
     def add(self, encoded: bytes) -> tuple[str, PlanRules]:

@@ -1,23 +1,23 @@
 """The guard's second check: the sender of a message, its project, and the person behind it.
 
-A message names its sender. Within a platform, the sending cell vouches for its senders: its own agents, or the run or client
-that its process represents. This check covers the rest. Sender and tenant must be well-formed, and the only reserved
-capabilities (`aip.…`) allowed are those that start and describe an agent.
+A message names its sender, and the sending cell vouches for that name. A cell may send for its own agents, or for the run or
+client that its process represents. This module checks everything else. Sender and tenant must be well-formed. Reserved
+capabilities (`aip.…`) are refused, except those that start or describe an agent.
 
-Projects are isolated. An agent's address names its project (`aip.base.ids.project_of`), so that the message alone decides, in the
-sender's cell and again in the recipient's:
+Projects are isolated from each other. An agent's address names its project (`aip.base.ids.project_of`), so the check needs only
+the message. It runs in the sender's cell and again in the recipient's cell. Below, A is a project:
 
-    sender          recipient       tenant of the message
-    agent of A      agent of A      must be A
-    run, client     agent of A      must be A; these are processes of the platform, which name their project
-    agent of A      any other       refused
+    sender          recipient            result
+    agent of A      agent of A           allowed only if the message's tenant is A
+    run, client     agent of A           allowed only if the message's tenant is A; these platform processes set the tenant
+    agent of A      outside project A    refused
 
-The credential of the message proves the person (`aip/runtime/guard/credential.py`). It must be issued by this platform for the
-message's project, be neither expired nor revoked by a kill order, and allow the capability. The policy decides what the
-person's roles permit.
+The message's credential proves on whose behalf it is sent (`aip/runtime/guard/credential.py`). This platform must have issued
+the credential for the message's project. The credential must allow the capability, and must be neither expired nor revoked by a
+kill order. The policy decides what the person's roles permit.
 
-A person's conversation (`aip/runtime/guard/conversations.py`) takes messages for that person only, whatever the policy says.
-Admins and the platform's owner may `erase` its memory.
+A conversation's agent accepts messages only on behalf of the conversation's owner, whatever the policy says
+(`aip/runtime/guard/conversations.py`). As an exception, admins and the platform's owner may `erase` the conversation's memory.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ PERSONS = frozenset({"run", "client"})  # The types of senders that represent a 
 ERASE, ADMIN = "erase", "admin"
 KNOWN_MAX = 100_000  # The maximum number of cached well-formed addresses, each with its project.
 
-# A function that returns the error for a message if a kill order has revoked the credentials issued in the given epoch.
+# A function that checks whether a kill order has revoked a message's credential, and returns the error or None. The `int` is
+# the number of the newest kill order at the time the credential was issued.
 Void = Callable[[Envelope, int], Killed | None]
 
 

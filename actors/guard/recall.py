@@ -4,9 +4,13 @@
       ▲                                            └─► reserve ──► the call ──► succeeded, failed
       └──────────── another call has changed a verdict ──┘
 
-A rule can limit a running total, such as dollars per day, and a call reserves its amount in that total. A refused call reserves
-nothing, so a large call that waits for an approval blocks no small one. Log-only rules never stop a call, even if the rules'
-stored state is unreachable. If a total has grown beyond the value that was approved, that counts as a changed verdict.
+A rule can limit a running total, such as dollars per day. A call reserves its amount in that total. A refused call reserves
+nothing, so a large call does not block small ones while it waits for an approval.
+
+Another call may change a verdict before the amount is reserved, and the evaluation then starts again. This also happens if a
+total has grown beyond the value that was approved.
+
+Log-only rules never stop a call, even if their stored state is unreachable.
 """
 
 from __future__ import annotations
@@ -150,7 +154,10 @@ class CallRecall:
         self._approved[key] = min(total, self._approved.get(key, total))
 
     async def hear(self, session: str) -> None:
-        """Remember the person's prompt for the calls of this turn and later turns, and forget any prompts that it replaces."""
+        """Store the person's prompt, so that rules can recognise typed values in this turn and in later turns.
+
+        Forget the prompts of any earlier turns that this turn replaces, as after an edit.
+        """
         arguments = self.scope["args"]
         prompt = arguments.get("prompt") if isinstance(arguments, dict) else None
         if isinstance(prompt, str) and self.scope["person"]["kind"] in ("person", ""):
@@ -280,7 +287,7 @@ class CallRecall:
     async def refused(self, *, asks: bool) -> None:
         name = list_name(DENIED, self._call.envelope.capability)
         items: Items = [(name, self._id, self._entry(asked=asks))] if name in self._needs.lists else []
-        # Release a reservation that an earlier attempt left behind, if its process died inside `reserve`.
+        # An earlier attempt may have died inside `reserve` and left its amount reserved. Release that amount.
         more = [Release(self._reservation, "")] if self._recalled.is_reserved else []
         await self._change(items, *more)
 
@@ -313,7 +320,8 @@ class CallRecall:
 
     async def succeeded(self, answer: bytes | None) -> None:
         call, items = self._call, Items()
-        # With `only_admits`, the tool is permitted now but runs later, so its amount stays reserved in the running totals.
+        # `only_admits` means that the tool was only permitted, and will run later. Until then, its amount stays reserved in the
+        # rules' running totals.
         more = [Wait(self._reservation, self._attempt)] if call.callee.only_admits and self._lookups else []
         if self._needs.keeps_result(call.concern, call.envelope.capability):
             results = [codec.decode(answer) if answer else None]
@@ -357,7 +365,10 @@ class CallRecall:
         return encode({name: part for name, part in parts.items() if _fits(part)})
 
     async def _change(self, items: Items, *more: Change, conversation: str = "") -> dict[str, int] | None:
-        """Store `items` and `more` in the rules' state. Return the running totals by key, or None if nothing was changed."""
+        """Update the rules' stored state: remember `items` for the conversation, and apply the changes in `more`.
+
+        Return the running totals by key, or None if nothing was changed.
+        """
         remembered = Remember(conversation or self._conversation, pseudonym(self._person), tuple(items))
         if self._is_clean_up or not (changes := [*more, remembered] if items else more):
             return None

@@ -95,9 +95,11 @@ def failed(rule: Rule, error: AIPError) -> Verdict:
 def _applies(rule: Rule, scope: Mapping[str, Any], is_validated: bool) -> bool:
     """Return whether a rule applies, ignoring letter case in the person's e-mail address.
 
-    Each condition is evaluated with the person's own spelling and with the rule's. If the two results differ, one spelling
-    matched, and its result wins; a third, unrelated spelling shows which one that is. Spellings that occur in the call's
-    arguments are tried too, but can only make a rule stricter.
+    The person's address may be `Ada@x.com`, while a condition spells it `ada@x.com`. So each condition is evaluated with both
+    spellings. If the results differ, the condition matched one spelling, and that result wins. To find the winner, the
+    condition is evaluated with a third spelling that matches nothing. The opposite of this third result wins.
+
+    Spellings that occur in the call's arguments are tried too, but can only make a rule stricter.
     """
     from aip.orchestration.strict_conditions import holds_strictly
 

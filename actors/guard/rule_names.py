@@ -26,7 +26,8 @@ class KnownTool(NamedTuple):
         return None if schema.get("additionalProperties") else schema.get("properties")
 
 
-# The calls of guarded programs, which no plan declares. `aip.models.proxy` has their routes, but is slow to import.
+# The model calls that programs under `aip guard` can make. No plan declares them. They are listed here because
+# `aip.models.proxy`, which defines them, is slow to import.
 PROXY_CALLS = [
     KnownTool((f"models.{vendor}",), capability, {})
     for vendor, capabilities in (("openai", ("chat", "embed")), ("anthropic", ("chat",)))
@@ -61,9 +62,10 @@ def unknown_server_tools(book: RuleBook, tools: Sequence[KnownTool]) -> list[str
 
 
 def unknown_names(book: RuleBook, tools: Sequence[KnownTool], unchecked: Sequence[str] = ()) -> Iterator[str]:
-    """Yield a warning for each tool or argument that the rules in `book` name but that `tools` lacks.
+    """Yield a warning whenever a rule in `book` names a tool or argument that is missing from `tools`.
 
-    `unchecked` lists the capability patterns that cannot be verified. These are reported only if they look like typos.
+    `unchecked` lists the capability patterns that cannot be verified. Such a pattern gets a warning only if it looks like a
+    typo.
     """
     agents = [KnownAgent(tool.names, (tool.capability,)) for tool in tools]
     near = {typo.message: f"; {typo.suggestion}" for typo in typos(book, agents)}

@@ -26,7 +26,8 @@ class Listed(NamedTuple):
 
     root: str
     tool: str
-    # Pairs of (field of an earlier call, field of the current call). The rule reads only earlier calls in which they are equal.
+    # Pairs of (field of an earlier call, field of the current call). An earlier call matters to the rule only if the two fields
+    # of a pair have equal values.
     joins: tuple[tuple[Path, Path], ...]
 
 
@@ -51,7 +52,10 @@ class Needs:
         return self._of[rule.id]
 
     def kinds(self, rule: Rule) -> tuple[str, ...]:
-        """Return the kinds of trusted values (`untrusted.known`) that a rule can use: its plan's, or else the policy's."""
+        """Return the kinds of trusted values (`untrusted.known`) that `rule` can use.
+
+        A plan's rule uses the kinds that the plan declares. Any other rule uses the policy's kinds.
+        """
         return self._kinds[bool(rule.plan)]
 
     def keeps_result(self, concern: Concern, capability: str) -> bool:
@@ -89,9 +93,10 @@ def _needs_of(rule: Rule) -> RuleNeeds:
 
 
 def _joins(node: Node, bound: frozenset[str]) -> Iterator[tuple[Path, tuple[Path, Path]]]:
-    """Find each `exists`, `exists_one` or `filter` in a condition that compares earlier calls with the current arguments.
+    """Find where a condition searches earlier calls for a value that equals an argument of the current call.
 
-    Yield (path of the list, (path within an earlier call, path of the current argument)).
+    Such a search is an `exists`, `exists_one` or `filter`, as in `earlier.order.exists(call, call.args.id == args.order)`. For
+    each search, yield (path of the list, (path within an earlier call, path of the current argument)).
     """
     if node.kind == "macro":
         selects = node.name in ("exists", "exists_one", "filter")

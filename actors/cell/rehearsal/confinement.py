@@ -1,13 +1,14 @@
 """Confines the cell of a rehearsal, and runs its turns.
 
-The whole process is confined, so no turn or task can escape. A rehearsed turn's resources are treated as follows:
+A rehearsal reruns recorded turns. The cell's whole process is confined, so no turn or task can escape.
 
-models, knowledge, skills             used for real, under the active policy
-workspaces                            an in-memory copy of the files as they were before the turn
-other calls, tells, effects           answered from the recording (`player.py`), or else refused by the guard
-messages, timers, checkpoints, files  dropped
-the plan's code                       runs in a sandbox (`sandbox.py`), unless side effects are allowed
-the data folder                       a copy, which is deleted when the cell exits
+    resource                              treatment in a rehearsed turn
+    models, knowledge, skills             used for real, under the active policy
+    workspaces                            replaced by an in-memory copy of the files as they were before the turn
+    other calls, tells, effects           answered from the recording (`player.py`), or else refused by the guard
+    messages, timers, checkpoints, files  dropped instead of being sent or stored
+    the plan's code                       run in a sandbox (`sandbox.py`), unless side effects are allowed
+    the data folder                       replaced by a copy, which is deleted when the cell exits
 """
 
 from __future__ import annotations
@@ -107,7 +108,10 @@ KEYS_TRIED_MAX = 1_000  # The maximum number of keys tried to find an address th
 
 
 class Confinement:
-    """Replaces a cell's ports that have side effects, and acts as the first check of its guard."""
+    """Keeps a rehearsal's cell from causing side effects.
+
+    It replaces the cell's interfaces that have side effects. It also runs as the first check of the cell's guard.
+    """
 
     name = "rehearsal"
 
@@ -457,7 +461,7 @@ async def _play(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Co
 def _message(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Envelope:
     """Rebuild the recorded call on behalf of the same person, in a new session.
 
-    The agent's key names the person, so that only that person can see the call's log lines.
+    The recipient's address includes the person's name. This makes the call's log lines visible to that person alone.
     """
     cell, cause, work, run = turn.cell, turn.envelope, recorded.work, here.run
     name, levels = agent_name(work.agent), levels_below(work.agent)

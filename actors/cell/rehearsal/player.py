@@ -62,8 +62,8 @@ class RehearsalPlayer(Player):
         self.course = Course()
         self.is_older = not recorded.transcript.attempts[0].has_frameworks
         self.ran_methods_in_place = not recorded.transcript.attempts[0].has_method_calls
-        # An error that cut the turn short and is not the rehearsed code's fault. It is stored here in case the agent catches
-        # it.
+        # An error that interrupted the turn through no fault of the rehearsed code. The agent may catch the error, so it is
+        # stored here and raised again after the turn.
         self.cut_off: AIPError | None = None
         self._version, self._recorded = version, recorded
         self._used: set[Step] = set()
@@ -185,7 +185,8 @@ class RehearsalPlayer(Player):
             refusal = None
         now = verdict_of([to_record(refusal)] if refusal else [])
         if is_as_recorded or (refusal is None and not (asked.target and then.capability == asked.capability)):
-            # Keep the recorded verdict (`then`). It may come from a check in the tool or its effect, which a rehearsal skips.
+            # Keep the recorded verdict (`then`). A rehearsal runs neither the tool nor its effect, and a check in either may
+            # have produced that verdict.
             now = then
         error = match and match.ended and match.ended.error
         if now.name not in (then.name, "refused") and (
@@ -234,7 +235,10 @@ class RehearsalPlayer(Player):
         return (best[3], best[0]) if best else (None, False)
 
     async def _refusal(self, asked: StepRequest, terms: Terms) -> tuple[AIPError | None, CallRecall | None]:
-        """Check a call against the version's rules and the capability's options, without asking an approver."""
+        """Check a call against the rehearsed version's rules and the capability's options (`terms`). No approver is asked.
+
+        Return (the refusal or None, the call's state for stateful rules or None).
+        """
         turn, policy, given = self.turn, self._version.policy, codec.decode(asked.payload)
         kind = (
             Kind.TELL

@@ -1,7 +1,8 @@
-"""Rebuilds what the rehearsed policy rules would have remembered before a recorded turn, had they been in force then.
+"""Rebuilds the state of policy rules for a rehearsal.
 
-Rules remember totals and earlier calls. This state is rebuilt from the calls that earlier turns of the same run actually made.
-The state of the platform's active rules is never touched.
+Rules remember totals and earlier calls. But the rehearsed rules may not have been in force when a turn was recorded. So their
+state is rebuilt from the calls that earlier turns of the same run made. The state of the platform's active rules is never
+touched.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from aip.runtime.transcripts.transcript import Step, Work
 from ...guard.call_rules import CallRules, Past
 
 TURNS_MAX = (
-    # Only this many of a run's newest turns are read. Sums start at zero with the oldest of them, as for a new rule.
+    # The maximum number of a run's turns to read, newest first. Older turns do not count toward the rules' totals.
     5_000
 )
 PAGE = 200
@@ -55,9 +56,10 @@ class NoMemory(LocalMemory):
 
 
 class RuleHistory:
-    """Rebuilds rule memory from transcripts.
+    """Rebuilds the state of policy rules from transcripts.
 
-    `log` reads a transcript. `today` returns the address and options that a recorded callee has in the rehearsed version.
+    `log(id)` reads a transcript. `today(agent, capability)` looks up a recorded callee in the rehearsed version of the plan. It
+    returns the callee's address and options.
     """
 
     def __init__(
