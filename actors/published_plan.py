@@ -11,14 +11,15 @@ its code is packed when it is published.
     repeats an idempotency key         is reused, and no second run starts
     waits only briefly (MCP clients)   continues; the answer names the run, so that the caller can wait again (`long_runs.py`)
 
-**Gates.** Questions from the run's approval gates and agents go to the caller (`aip/runtime/guard/question.py`). The call
-returns the question, and the caller repeats the call with the answer, while the run continues. Callers decide with their own
-permissions. If they are not allowed to, or do not answer, the run waits for `aip approve`, and the call waits for the run. No
-call is in progress between a question and its answer, so a caller who exits then does not cancel the run.
+**Questions.** A run may need an approval, or one of its agents may ask a question (`aip/runtime/guard/question.py`). The call
+then returns that question, while the run continues. The caller answers by repeating the call with the answer. Callers decide
+with their own permissions. A caller may lack permission, or decline to answer. The run then waits for `aip approve`, and the
+call waits for the run. Between a question and its answer, no call is in progress. So a caller can exit at that point without
+cancelling the run.
 
-The run counts against the quota of the default project, and its messages are sent on behalf of the person who called. Only
-clients can call a published plan. If an agent could, the run would escape that agent's budget and the limits of its credential.
-Within a plan, use a task with `plan:` instead, which is subject to both.
+The run counts against the quota of the default project. Its messages are sent on behalf of the person who called. Only clients
+can call a published plan. A run started by an agent would escape that agent's budget and the limits of its credential. Within a
+plan, use a task with `plan:` instead, which obeys both the budget and those limits.
 """
 
 from __future__ import annotations
@@ -69,7 +70,8 @@ from .records.running import find, sockets_of
 from .runs.sub_run import outputs_of, views
 
 CLIENT = "client/"  # The address prefix of senders that are not agents.
-# The wait ends this long before the caller's deadline, to leave time to report which run is still going.
+# A call stops waiting for its run this long before the caller's deadline. That leaves time to tell the caller the id of the
+# unfinished run.
 REASON_S = 0.2
 PROGRESS_EVERY_S = 0.25  # The pause between progress reports, which are meant for people.
 RUNNING_SHOWN_MAX = 3  # The maximum number of task names in a progress message.
@@ -156,7 +158,10 @@ class PublishedPlan(Agent):
             ) from None
 
     def _begun_before(self, run: str, ctx: Context) -> str:
-        """Return `run` if the caller in `ctx` started it through any version of this plan. Otherwise raise `NotFound`."""
+        """Check that the caller in `ctx` started `run` by calling this plan, and return `run`. Raise `NotFound` otherwise.
+
+        A call to another version of this plan also counts.
+        """
         with contextlib.suppress(NotFound):
             if RUN.match(run):
                 spec = read_spec(self._home, run)
@@ -245,7 +250,7 @@ class PublishedPlan(Agent):
         return True
 
     async def _revived(self, run: str, verb: str) -> RunClient:
-        """Return a client for `run`, first restarting the run's process if it must run to handle the command `verb`."""
+        """Return a client for sending the command `verb` to `run`. If the command needs the run's process, restart that first."""
         await OrchestratorClient(self._peers, timeout_s=ACT_S).revive(run, verb, is_bound=True)
         return RunClient(self._peers, run, timeout_s=ACT_S)
 
@@ -264,7 +269,10 @@ def _role(ctx: Context) -> Role:
 
 
 def gate_name(view: RunView, task: str) -> str:
-    """Return a unique name for a gate's question, so that an answer cannot count for a second gate."""
+    """Return a unique id for the pending approval or question of `task`.
+
+    The id keeps an answer from being applied to a different question.
+    """
     return f"{view['run']}.{list(view['tasks']).index(task)}.{view['tasks'][task]['generation']}"
 
 

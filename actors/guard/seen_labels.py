@@ -1,4 +1,8 @@
-"""Tracks the data labels that a message's work has seen, across all its sessions (`aip/runtime/guard/sessions.py`)."""
+"""Tracks which data labels, such as `secret`, the sender of a message has seen.
+
+Labels are stored per session. A session is a run or a conversation, and a message may belong to several
+(`aip/runtime/guard/sessions.py`).
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,7 @@ class SeenLabels:
     def pass_on_common(self, sources: Iterable[str], target: str) -> None:
         """Give the conversation `target` the data labels that all conversations in `sources` have in common.
 
-        Use this when `target` receives a text that occurs in each source. A common text, such as a greeting, then does not make
-        `target` secret just because one source is.
+        Use this when `target` receives a text that occurs in every source. For example, a greeting may occur in one secret
+        conversation and in many others. That greeting does not make `target` secret.
         """
         self.add_to(target, sorted(set.intersection(*(set(self.store.seen(source)) for source in sources))))

@@ -1,8 +1,8 @@
 """Connections between processes of one node: requests and answers over Unix sockets.
 
-A Ray call costs about a millisecond, the same frame over a Unix socket some tens of microseconds. So every actor opens an
-`Endpoint` beside its Ray methods, which `Peers` uses where both ends are on one node. The folder of the sockets belongs to its
-user alone (0700).
+A Ray call takes about a millisecond. The same request takes some tens of microseconds over a Unix socket. So every actor also
+serves its methods on a socket, through an `Endpoint`. `Peers` uses that socket if the caller is on the same node. Only the
+platform's user can open the sockets' folder (0700).
 
 A packet is `length u32 | request u64 | verb u8 | method length u8 | method | payload`, little endian. A connection carries many
 requests at once, which are answered in any order. If it breaks, its open requests fail with `CellLost`, since they may have
@@ -16,11 +16,11 @@ been handled. If it cannot be opened, requests fail with `NotSent`, which means 
     4 PROOF        client      the peer's identity (`delivery/peer_identity.py`); requests follow without waiting for a verdict
     5 GOAWAY       server      the number of the last request that it has read, u64
 
-An endpoint that closes in good order sends GOAWAY, as in HTTP/2 (RFC 9113, 6.8). Later requests fail with `NotSent`, so that they
-can go to the next process instead of being lost while this one exits.
+An endpoint sends GOAWAY when it shuts down cleanly, as in HTTP/2 (RFC 9113, 6.8). Later requests fail with `NotSent`. The
+caller can then safely resend them to the process that replaces this one.
 
-An endpoint with a verifier fails every request of a connection that has proven no identity, or whose peer was replaced. Handlers
-find the peer in `PEER`.
+An endpoint with a verifier requires each client to prove its identity. It fails all requests of a client without a valid proof.
+It also fails the requests of an old process that a restart has replaced. Handlers read the client's identity from `PEER`.
 """
 
 from __future__ import annotations
@@ -51,9 +51,10 @@ OnRefusal = Callable[[PeerNotAuthenticated], None]
 
 _HEAD = struct.Struct("<IQBB")
 REQUEST, ANSWER, FAIL, CHALLENGE, PROOF, GOAWAY = range(6)
-# A packet carries at most one message frame of up to 16 MiB, so a packet above this limit is invalid.
+# A larger packet is invalid. The limit is generous: a packet carries at most one frame of messages, of up to 16 MiB.
 PACKET_BYTES_MAX = 64 * 2**20
-# How long running requests may continue at close. It is enough to acknowledge a frame, but not for long polls.
+# How long running requests may continue after the endpoint starts to close. That is enough to acknowledge received messages,
+# but not to finish a long poll.
 LAST_ANSWERS_S = 0.05
 
 _records = msgspec.msgpack.Encoder()
@@ -320,7 +321,10 @@ class Connection(_PacketProtocol):
             future.set_exception(from_record(_record.decode(payload)))
 
     def _refuse_after(self, last_request: int) -> None:
-        """Send no more requests. The connection stays open for the answers to those that the server has read."""
+        """Stop sending requests, because the server reads none after the number `last_request`.
+
+        Later requests fail with `NotSent`. The connection stays open until the earlier requests are answered.
+        """
         self.closed = True
         for request, future in self._open.items():
             if request > last_request and not future.done():
@@ -332,7 +336,10 @@ class Connection(_PacketProtocol):
             self.close()
 
     def _begin(self) -> None:
-        """Wake the requests that wait for the server's authentication challenge, which has arrived or never will."""
+        """Wake the requests that are waiting for the server's authentication challenge.
+
+        Call this when the challenge arrives, or when it can no longer arrive.
+        """
         challenged, self._challenged = self._challenged, None
         if challenged is not None and not challenged.done():
             challenged.set_result(None)

@@ -89,7 +89,7 @@ def lasting_folder(control_home: str, folder: str = "") -> Path:
 
 
 def last_node_with(home: Home, folder: str, pattern: str) -> int:
-    """Return the highest number of a local node whose persistent folder has a path matching `pattern`, or 0 if none has."""
+    """Search the local nodes' persistent folders for the glob `pattern`. Return the highest node number with a match, or 0."""
     nodes = (path for path in lasting_folders(str(home.root), folder).glob("*") if path.name.isdecimal())
     return max((int(node.name) for node in nodes if any(node.glob(pattern))), default=0)
 

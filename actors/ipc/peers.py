@@ -4,16 +4,16 @@ Every actor has a name (`checkpoint-0`, `cell-3f2a-1`, `run-r-…`), which is al
 serves the same methods over its socket and through Ray. A restarted actor keeps its name, and opens the same socket. A run in a
 shared process has its own socket too, but Ray calls go to the shared process (`host_of`).
 
-    process                          node
-    cells                            as listed by the orchestrator; until that list arrives, this node if their socket is here
+    process                          the node on which it is assumed to run
+    cells                            the node in the orchestrator's list. Until the list arrives, a local socket means this node
     node agents                      the node that they manage
     clients, and all others          the control node
 
 Clients do not connect to Ray. The control node's agent forwards the requests between clients and other nodes (`relay`).
 
-Either way the peer knows which process sends the request (`aip/runtime/delivery/peer_identity.py`): a connection authenticates
-when it opens, and a call through Ray carries a signature (`seal`). A relay can neither alter a signed request nor send one
-under another name.
+The receiver always knows which process sent a request (`aip/runtime/delivery/peer_identity.py`). A socket connection
+authenticates when it opens, and a call through Ray carries a signature (`seal`). A relay can neither alter a signed request nor
+send a request under another name.
 """
 
 from __future__ import annotations
@@ -92,7 +92,10 @@ _handles: dict[str, Any] = {}
 
 
 def host_of(name: str, hosts: int) -> str:
-    """Return which of the `hosts` shared processes hosts the run `name` (`run-ID`), if the run has no dedicated process."""
+    """Return the name of the shared process for the run `name` (`run-ID`). `hosts` is the number of shared processes.
+
+    The result does not apply to a run that has a dedicated process.
+    """
     return f"{RUN_HOST}{zlib.crc32(name.encode()) % hosts}"
 
 
@@ -109,12 +112,13 @@ class Peers:
         self._prover = prover
         self._node = node
         self._clock = clock
-        # Returns a cell's node, or None if unknown. A process that has the orchestrator's table of cells replaces this.
+        # This callback returns a cell's node, or None if unknown. Processes that know where the cells run assign their own.
         self.where: NodeOf = lambda cell: None
         self.run_hosts = DEFAULT_LIMITS.run_hosts
         self.label_sync: LabelSync | None = None
         self.has_ray = (
-            # This is False in a platform embedded in an application, where every process is local, even one that just exited.
+            # Whether the platform runs on Ray. An embedded platform does not, so all its processes count as local, even exited
+            # ones.
             True
         )
         self._is_abandoned = False
@@ -136,14 +140,14 @@ class Peers:
         return connection is not None and not connection.closed
 
     def has_platform_ended(self) -> bool:
-        """Return whether the platform has exited, which makes waiting useless.
+        """Return whether the platform has exited, so that callers can stop waiting for it.
 
-        Only an external program can outlive the platform.
+        This is always False in the platform's own processes. The subclass for external programs overrides it.
         """
         return False
 
     def is_local(self, name: str) -> bool:
-        """Return whether the process is on this node. If so, it is reached by its socket, even during a restart."""
+        """Return whether the process `name` runs on this node. A local process is called by socket, even while it restarts."""
         if not self.has_ray:
             return True
         if name.startswith("cell-"):
@@ -186,7 +190,8 @@ class Peers:
             try:
                 return await self.request(name, method, payload)
             except again as error:
-                # Start the timeout at the first failure: a frozen process may have used it all up before being replaced.
+                # Start the timeout only at the first failure. The first attempt may wait on a frozen process for longer than
+                # `timeout_s`, which would leave no time to retry.
                 if not failures:
                     deadline = time.monotonic() + timeout_s
                 failures += 1
@@ -207,7 +212,8 @@ class Peers:
         if opening is None:
             # Drop closed connections. Most names never recur, since each run and each client has its own.
             self._connections = {peer: conn for peer, conn in self._connections.items() if not conn.closed}
-            # Use an empty context: a connection keeps its context, and a turn's context would keep the agent in memory.
+            # Use an empty `contextvars` context, because a connection holds a reference to its context. A turn's context would
+            # prevent the turn's agent from being garbage collected.
             opening = self._opening[name] = asyncio.create_task(
                 Connection.connect(self.socket(name), self._prover), context=Context()
             )
@@ -218,9 +224,10 @@ class Peers:
         return connection
 
     def _keep(self, name: str, opened: asyncio.Future[Connection]) -> None:
-        """Register a new connection.
+        """Store the connection to `name` once the future `opened` has finished.
 
-        This happens here because its callers may have been cancelled, which would leave it unclosed.
+        This is a done callback, because all callers of `_open` may have been cancelled. An unstored connection would never be
+        closed.
         """
         self._opening.pop(name, None)
         if not opened.cancelled() and opened.exception() is None:
@@ -312,7 +319,8 @@ async def by_name(name: str, ask: Callable[[Any], Awaitable[Any]], host: str = "
         if isinstance(cause, NotOpen) or (
             isinstance(cause, PeerNotAuthenticated) and cause.details.get("untimely")
         ):
-            # The actor was not ready, or found the signature stale (a busy machine, a clock change). `NotSent` allows a retry.
+            # The actor did not handle the request, so raise `NotSent` to allow a retry. Either the actor was not ready, or the
+            # request's signature had expired. A busy machine or a clock change can make a signature expire.
             if host:
                 _handles.pop(name, None)  # Drop the cached actor: the run may have left `host`.
             raise NotSent(name) from error

@@ -1,18 +1,18 @@
-"""A platform's keys. Each is created once, and only its owner can read it. Code in a sandbox never can.
+"""A platform's keys. Each is created once, and only the platform's OS user can read it. Sandboxed code can read none of them.
 
     key                              purpose
-    AIP_HOME/platform/effects.key    the platform's root key, which verifies the signatures (stamps) on effect requests. A cell
-                                     keeps only the key derived for that cell (`cell_stamp_key`)
+    AIP_HOME/platform/effects.key    the platform's root key, which verifies the signatures on effect requests. A cell
+                                     keeps only its own signing key, derived from the root key (`cell_stamp_key`)
     derived: the link key            every process uses it to prove its identity and to verify other processes
     derived: the credential key      signs the credentials of persons, which cells verify
-    derived: MCP's request state key gateways use it to protect the state that MCP clients send back
-    derived: the seed of agent keys  an agent's `did:key` follows from the seed and the agent's name
+    derived: MCP's request state key protects the state that a gateway hands to an MCP client between requests
+    derived: the seed of agent keys  an agent's `did:key` is derived from this seed and the agent's name
     AIP_HOME/platform/identity.pem   signs the tokens that identify agents to outside systems; the gateway serves the public key
-    AIP_HOME/platform/issuer.pem     signs credentials and cards of agents; its public half is the platform's `did:key`.
-                                     It may be split across nodes instead (`keys/`). A recovered key is in `issuer.key`
+    AIP_HOME/platform/issuer.pem     signs credentials and agent cards; its public half is the platform's `did:key`.
+                                     It may be split across nodes instead (`keys/`). After a recovery it is in `issuer.key`
     SOCKETS/visitor.key              authenticates clients. It cannot be used to pose as a platform process
 
-Another node receives the platform's key from the orchestrator (`nodes/admission.py`).
+The orchestrator sends the root key to each node that joins (`nodes/admission.py`).
 """
 
 from __future__ import annotations
@@ -71,7 +71,10 @@ def read_private(path: Path) -> bytes:
 
 
 def identity_key(home: Home) -> ec.EllipticCurvePrivateKey:
-    """Return the key that signs agents' tokens for external systems, created on first use. Raises `Denied` if it is exposed."""
+    """Return the key that signs agents' tokens for external systems, creating it on first use.
+
+    Raises `Denied` if other users can read the key's file.
+    """
     # Imported late: only two processes need it, but every cell imports this module.
     from cryptography.hazmat.primitives.asymmetric import ec
 

@@ -120,9 +120,11 @@ class Request(Generic[P, R]):
 
 
 class _AnnotationNamespace(dict[str, Any]):
-    """Resolves names in type annotations. A name that `module` lacks is imported as `late` says, or else means `Any`.
+    """Resolves the names in type annotations, by looking them up in `module`.
 
-    So a name imported only for type checking must be a `TypedDict`, or be listed in `Client.late_types`.
+    `late` maps further names to the modules from which they are imported on demand. Any other name resolves to `Any`.
+
+    So a name imported under `TYPE_CHECKING` must be listed in `Client.late_types`, unless it is a `TypedDict`.
     """
 
     def __init__(self, module: Mapping[str, Any], late: Mapping[str, str]) -> None:
@@ -237,7 +239,10 @@ class Client:
         return self
 
     async def retrying(self, request: Request[..., Any], payload: bytes, timeout_s: float | None) -> bytes:
-        """Send a request, and retry it as far as its declaration allows. Clients of on-demand processes extend this."""
+        """Send a request, with retries. An idempotent request is always retried, and any other only if it was never sent.
+
+        Subclasses override this, for example to start the receiving process on demand.
+        """
         send = self.peers.request_with_retry if request.is_idempotent else self.peers.request_at_most_once
         return await send(
             self.process, request.name, payload, self.timeout_s if timeout_s is None else timeout_s

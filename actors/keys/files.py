@@ -1,8 +1,8 @@
-"""The public records of a data directory's secret-shared keys, and the list of all its keys.
+"""Lists a data directory's keys, and stores a public record for each key that is split into shares.
 
-keys/issuer.json      the key that signs credentials, once split across nodes. It overrides a key file in `platform/`
-keys/home.json        the data directory's encryption key, if aip.yaml has `at_rest: {key: nodes}`
-keys/recovery.json    the recovery key, and the owner's encryption key encrypted with that recovery key
+keys/issuer.json      describes the key that signs credentials, if nodes share it. It overrides a key file in `platform/`
+keys/home.json        describes the data directory's encryption key, if aip.yaml has `at_rest: {key: nodes}`
+keys/recovery.json    describes the recovery key, and holds the owner's encryption key, encrypted for the recovery key
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ _DAMAGED = "restore that file from a backup of this data directory"
 
 class RecoveryRecord(msgspec.Struct, frozen=True):
     recovery: Recovery
-    id: str  # A checksum of the recovery key: data encrypted for a damaged key could never be decrypted.
+    # A checksum of `recovery`. It detects a damaged key, since data encrypted with such a key could never be decrypted.
+    id: str
     owner_keys: dict[str, bytes] = {}  # Key id -> the data directory's key, encrypted for the recovery key.
     format: Literal[1] = 1
 

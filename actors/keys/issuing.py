@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 def issuing_key(home: Home) -> SigningKey:
     """Return the key that signs credentials and cards, creating it on first use. Raise `Denied` if others can read it."""
-    # List the key files before checking `is_spread`: a concurrent split erases them only after `is_spread` is true.
+    # Another process may be splitting the key into shares. It first makes `is_spread` true, and then erases the key files. So
+    # list the files first: the opposite order could find neither shares nor files, and create a new key.
     whole = whole_issuer_files(home)
     if is_spread(home):
         from . import client, files

@@ -1,15 +1,17 @@
 """The key keeper, which coordinates the keys that are secret-shared among nodes.
 
-It finds the share holders, asks them to sign and to distribute new shares, and replaces lost holders.
+A holder is a node that stores a share of a key. The keeper finds the holders, and replaces lost ones. It asks them to sign, and
+to distribute new shares.
 
-It starts on first use, in the audit log's process, because holders require proof that each request was logged. Its only state
-is the key records in the data directory. A key is changed in this order, so that a crash at any point loses nothing:
+Holders require proof that each request is in the audit log. So the keeper runs in the audit log's process, where it starts on
+first use. Its only state is the keys' public records in the data directory. It changes a key's shares in this order, so that a
+crash loses nothing:
 
     1. each new holder stores its new share on disk, and keeps any old share
     2. the key's record is written and, if the data directory is replicated, reaches a majority of replicas
-    3. holders receive the record, and erase the old share; an unshared key is erased from the data directory
+    3. the holders receive the record and erase their old shares; a file with the complete key is erased too
 
-Each poll of the holders repeats step 3.
+The keeper polls the holders regularly, and repeats step 3 each time.
 """
 
 from __future__ import annotations
@@ -56,8 +58,8 @@ from .issuing import issuing_key, whole_issuing_key
 LOOK_EVERY_S, LOOK_AGAIN_S = 3.0, 0.2  # The polling intervals; the second applies while node agents start.
 AGENTS_WITHIN_S = 30.0  # The time that node agents get to start.
 ANSWER_WITHIN_S = 5.0
-# The maximum number of cached signatures. The cache ensures that a public card is signed and logged once, however often it is
-# read.
+# The maximum number of cached signatures. Without the cache, each read of a public agent card would sign the card again, and
+# add an audit entry.
 SIGNATURES_MAX = 1_000
 
 
@@ -98,7 +100,8 @@ class Keeper:
         self._settings: tuple[str, float] | None = None  # (key share folder, `replace_after_s` setting)
         self._records: dict[str, KeyRecord] = {}  # Key name -> its public record, as last sent to the nodes.
         self._leaving: Collection[str] = ()
-        # Key name -> when all nodes with a share of it last answered, or when replacing a missing node was last tried.
+        # Maps a key's name to the start of the wait before its missing share holders are replaced. The wait restarts whenever
+        # all holders are available, and at each attempt to replace one.
         self._whole_at: dict[str, float] = {}
         self._signatures: dict[bytes, bytes] = {}
         self._reported: set[tuple[bytes, str]] = set()
@@ -197,7 +200,10 @@ class Keeper:
         )
 
     async def _look(self, *, everywhere: bool) -> None:
-        """Find the nodes that hold key shares, and synchronise the keys' public records. `everywhere` asks all ordinary nodes."""
+        """Find the nodes that hold key shares, and exchange the keys' public records with them.
+
+        With `everywhere`, search all general-purpose nodes instead of only the known holders.
+        """
         self._settings = self._settings or (folder_of(self._home), settings_of(self._home).replace_after_s)
         records = await asyncio.to_thread(files.records_of, self._home)
         if (is_news := records != self._records) and self._process.replicas is not None:
@@ -220,7 +226,7 @@ class Keeper:
         }
         for path in whole_issuer_files(self._home):
             if did_of(whole_issuing_key(path).public_key()) in dids:
-                # Rename the key file before it is overwritten with zeros, so that a crash leaves no zeroed file under its name.
+                # Rename the file before `shred` fills it with zeros. Otherwise a crash could leave zeros in place of the key.
                 path.rename(path.with_name(f".{path.name}.erased"))
         for path in list(self._home.platform.glob(".issuer.*.erased")):
             shred(path)
@@ -263,9 +269,10 @@ class Keeper:
             raise PlatformUnavailable(f"{node} does not answer") from None
 
     def _report(self, holder: bytes, fault: Fault) -> None:
-        """Record a share holder's false answer, or its dispute of the audit log, but only once.
+        """Write an audit entry if the share holder `holder` gave a false answer or disputed the audit log.
 
-        Each audit entry causes a checkpoint, which the holder is asked to sign, so repeated reports would never end.
+        Each fault is reported only once per holder, to avoid an endless loop. An audit entry causes a new checkpoint, and the
+        holder would fail again when asked to sign it.
         """
         if (fault.is_lie or fault.reason == DISPUTE) and (holder, fault.reason) not in self._reported:
             self._reported.add((holder, fault.reason))
@@ -357,6 +364,9 @@ class Keeper:
             await self._look(everywhere=True)
 
     def _endorsement(self, record: KeyRecord) -> str:
-        """Have the current issuing key endorse its successor, through the normal signing path. This blocks."""
+        """Return a JSON statement in which the current issuing key endorses the new key in `record`. This call blocks.
+
+        The statement is signed like any other credential.
+        """
         successor = did_of(SpreadKey(self._home, record).public_key())
         return json.dumps(credential.endorse(issuing_key(self._home), successor, time.time()))

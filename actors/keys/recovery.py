@@ -60,7 +60,10 @@ def deal_shares(
 
 
 def keep_owner_key(home: Home) -> None:
-    """Let the recovery shares restore the data directory's encryption key too, if that key was set after they were created."""
+    """Add the data directory's encryption key to the recovery record, so that the recovery shares can restore it.
+
+    This is needed when the owner sets that key after the shares were created.
+    """
     before = files.recovery_record(home)
     if before is not None and (after := _with_owner_key(home, before)) != before:
         files.write_json(home.root / RECOVERY_RECORD, after)

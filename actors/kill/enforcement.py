@@ -1,26 +1,27 @@
 """Enforces kill orders on processes that do not obey them. Enforcement escalates through these steps:
 
     enforcer                                      what it stops                                         how
-    the cell itself                               the turns under the order                             `aip.runtime`
+    the cell itself (`aip.runtime`)               the turns that the order covers                       cancellation
     the node agent (`nodes/agent.py`)             the cell, if such a turn continues                    SIGKILL
     the orchestrator (`RayKillFallback`)          a process that survives SIGKILL                       `ray.kill`
     `aip kill --local` (`kill_processes`)         all processes that may work for the target            SIGKILL from outside
 
-`kill_processes` needs no running actor. The order is already in force when it is called, so only running work is left: a turn
-that does not yield, or a thread. Depending on the order's target, it kills these processes:
+`kill_processes` needs no running actor. The kill order is already in force by then, so no new work starts. Only running work
+remains, such as a thread or a turn that never yields. The order's target decides which processes are killed:
 
     target                     processes killed
     the platform, this node    every cell and every run
     a pool                     its cells
-    a plan                     its runs, and the same cells as for any other target
-    any other target           runs of that name; cells that have a running turn, or are unresponsive
+    a plan                     the plan's runs; every cell that has a running turn or is unresponsive
+    any other target           the targeted run, if any; every cell that has a running turn or is unresponsive
 
-A process that hosts many runs has no plan code, and obeys kill orders by itself. So it is killed only if it is unresponsive, or
-if the order covers its whole node.
+Some processes host many runs. They execute no user code, and obey kill orders by themselves. Such a process is killed only if
+it is unresponsive, or if the order covers its whole node.
 
-A cell hosts agents of many runs. When it is killed, the agents of other runs continue from their checkpoints. A pid on a health
-page counts only if that process descends from our own Ray (`records/processes.py`), so that a stale page never names an
-unrelated process.
+A cell hosts agents of many runs. After a cell is killed, the agents of unaffected runs continue from their checkpoints.
+
+The pids come from the processes' health files, which may be stale. So a process is killed only if it descends from our own Ray
+(`records/processes.py`).
 """
 
 from __future__ import annotations

@@ -1,20 +1,21 @@
 """The process of the kill switch. It reports each kill order to people and to the audit log, and issues orders automatically.
 
-An order is in force once it is in the *fence*: the kill switch's state on disk and in shared memory (`aip.governance.kill`).
-`aip kill` writes it there directly, so killing needs no running actor. This process polls the fence, and catches up on orders
-that were issued while it was down.
+The kill switch stores its orders on disk and in shared memory. That store is called the *fence* (`aip.governance.kill`). An
+order is in force once it is stored there. `aip kill` writes to the fence directly, so killing needs no running actor. This
+process polls the fence. After a restart it catches up on the orders that it missed.
 
     task       what it does
-    follow     queues a notification for each new order at once, and writes the order to the audit log when it can
+    follow     queues a notification for each new order at once, and audits the order once the audit log is available
     deliver    sends queued notifications by webhook and mail (`notify:` in aip.yaml), to each receiver independently
     announce   notifies interested receivers of approvals, effects of unknown outcome, spent budgets and failed messages
     watch      passes events to detectors (`kill:` in aip.yaml), which may issue orders
     site       copies the orders of a headquarters platform (`site:` in aip.yaml)
-    lease      exchanges orders with the other nodes, and allows each node to perform effects for at most 2 s more
+    lease      exchanges orders with the other nodes; each exchange permits that node's effects for at most 2 s
 
-These tasks do not wait for each other: a slow receiver delays no order, and a log that is down delays no notification. The
-journal records how many orders have been audited and notified. A change of aip.yaml takes effect within a second; an invalid
-file changes nothing. On a full disk notifications are still sent, and their records wait in memory.
+These tasks do not wait for each other. A slow receiver delays no order, and an unavailable audit log delays no notification.
+The journal counts the orders that were audited, and those for which notifications were queued. A change of aip.yaml takes
+effect within a second, and an invalid file changes nothing. On a full disk, notifications are still sent, and the journal's new
+records wait in memory.
 """
 
 from __future__ import annotations
@@ -135,7 +136,8 @@ class KillSwitch(Process):
         home = self.site.home
         self._settings = LiveSettings(home, settings.NAME, KillSettings(), self.feed.note)
         self._receivers = LiveSettings(home, notify_settings.NAME, NotifySettings(), self.feed.note)
-        # The proxy settings are only watched here, to audit their changes for all processes, since this one always runs.
+        # This process watches the proxy settings just to audit their changes. It does so for all processes, because it is
+        # always running.
         self._proxy = LiveSettings(home, PROXY, ProxySettings(), self.feed.note)
         self._headquarters = Headquarters(home, self.fence, self.feed.note)
         self._detectors = triggers.Detectors(self._settings.value.triggers)
@@ -316,7 +318,7 @@ class KillSwitch(Process):
             kind = "kill.lifted" if order.lifted else "kill"
             detail = msgspec.to_builtins(order)
             detail["ordered_at"] = detail.pop("at")
-            # Pass the order to the audit feed only once, since the feed retries until the event is logged.
+            # Queue each order's audit event only once. `self.feed` itself retries until the event is in the audit log.
             if self._noted != order.epoch:
                 dropped = self.feed.dropped
                 self.feed.note(kind, order.target, detail)
@@ -376,8 +378,9 @@ class KillSwitch(Process):
 
     async def _feed(self, event: triggers.Event) -> None:
         if isinstance(event, triggers.AuditAnswered) and not event.confirmed and self._reserve.is_low():
-            # Report success if a full disk made the audit log fail. A failure could trigger an automatic kill order that
-            # outlasts the full disk, and new work is refused anyway.
+            # The audit write failed while the disk is full. Tell the detectors that it succeeded, or they might issue a kill
+            # order. That order would remain after space is freed. It is also unnecessary, since a full disk already stops new
+            # work.
             event = triggers.AuditAnswered(confirmed=True)
         if isinstance(event, triggers.QuorumSeen):
             self._has_quorum = event.held

@@ -1,8 +1,10 @@
 """Reports on kill orders: what they cannot reach, effects with an unknown outcome, and targets that do not exist.
 
-Everything is read from files, so that it works without any running process. An order on an unknown name is in force too, for
-future agents, but is nearly always a typo. So the report suggests similar known names: deployed types with their pools and
-capabilities, active runs with their plans, projects and agents, nodes, and projects.
+This module reads only files, so it works without any running process.
+
+An order on an unknown name is valid, and applies to future agents of that name. But such a name is nearly always a typo, so the
+report suggests similar known names. The candidates are nodes, projects, and deployed types with their pools and capabilities.
+Active runs are candidates too, with their plans and agents.
 """
 
 from __future__ import annotations
@@ -88,7 +90,10 @@ def behind(home: Home, target: str, ended: Collection[str], issued_at: float = m
 
 
 def _touches(target: str, row: dict[str, Any]) -> bool:
-    """Return whether the effect in `row` may belong to `target`. True for any `kind:name` target, which `row` cannot rule out."""
+    """Return whether the effect described by `row` may belong to the kill order's `target`.
+
+    A target of the form `kind:name` always matches, because `row` has too little information to check it.
+    """
     return (
         target == PLATFORM
         or ":" in target
@@ -97,7 +102,8 @@ def _touches(target: str, row: dict[str, Any]) -> bool:
     )
 
 
-# Only this many of the newest runs are read, which takes about a second. With more runs, no name is reported as unknown.
+# The search for a kill order's target reads at most this many of the newest runs, which takes about a second. If more runs
+# exist, the target might be among them, so it is never reported as unknown.
 RUNS_MAX = 10_000
 FILED_WITHIN_S = 600.0  # The maximum delay between a run's end and the writing of its summary file.
 SIMILAR_MAX = 5
@@ -118,7 +124,8 @@ def similar_names(home: Home, target: str, issued_at: float = math.inf) -> list[
     unreadable files.
     """
     if target in (PLATFORM, DRILL) or operations.fence_of(home).follows() is not None:
-        return None  # The built-in targets always exist, and only the control node can check any other name.
+        # Built-in targets always exist. Other names cannot be checked here, unless this is the control node.
+        return None
     # Of an agent address `type/key`, only the type is checked: any key is valid, since agents start when they are called.
     wanted = target if target.startswith("run/") else type_of(target)
     known: set[str] = set()
@@ -145,7 +152,10 @@ def most_similar(target: str, known: Iterable[str]) -> list[str]:
 
 
 def _names(home: Home, at: float) -> Iterator[Collection[str] | None]:
-    """Yield all names that an order can target, in groups. Yield None if there are too many runs to read."""
+    """Yield the names that a kill order can target, as several collections. Runs count if they were open at the time `at`.
+
+    A final None means that the names are incomplete, because there are too many runs to read.
+    """
     for record in deployed_types(stores.REGISTRY.at(home)).values():
         yield {
             *names_of(record.name),

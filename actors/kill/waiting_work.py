@@ -1,7 +1,8 @@
 """Finds the work that needs a person's attention, such as approvals, so that notifications can be sent for it.
 
-The receivers are set under `notify` in aip.yaml, and `aip/runtime/guard/waiting.py` defines the kinds of work. If many messages
-are waiting, each poll reads only the new messages, and the full list is reread every `WHOLE_EVERY_S`.
+The receivers of notifications are set under `notify` in aip.yaml. `aip/runtime/guard/waiting.py` defines what can wait for a
+person. That includes messages in the broker. If many of those are waiting, each poll reads only the new ones. The full list is
+then reread every `WHOLE_EVERY_S`.
 """
 
 from __future__ import annotations
@@ -36,13 +37,17 @@ class WaitingWork:
         self._runs = OpenRuns(process)
         self._broker = BrokerClient(self._peers, timeout_s=ASK_S)
         self._orchestrator = OrchestratorClient(self._peers, timeout_s=ASK_S)
-        # The messages that wait for a person. Between full reads of the broker's list, this keeps only those that are still due
-        # for a notification.
+        # The messages that wait for a person. A poll drops those that need no further notification. They reappear when the
+        # broker's full list is next read.
         self._held: list[Waiting] = []
         self._after, self._whole_at = "", 0.0
 
     async def read(self, is_due: Callable[[Waiting], bool]) -> tuple[list[Waiting], bool, str]:
-        """Return the work that waits for a person, whether that list is complete, and the error of any unreadable source."""
+        """Return (the items that wait for a person, whether that list is complete, an error text).
+
+        The error text is "" unless a source of items could not be read. `is_due` returns whether an item still needs a
+        notification.
+        """
         if time.monotonic() >= self._whole_at:
             self._held, self._after = [], ""
         is_whole, self._held = not self._after, list(filter(is_due, self._held))

@@ -55,7 +55,8 @@ def drain(platform: PlatformRecord, drain_s: float, on_progress: Callable[[str],
         except Exception as error:  # noqa: BLE001 - raised again by `result`
             answer.set_exception(error)
 
-    # Use a thread, since the caller may run its own event loop. An executor would make Ctrl-C wait for the call.
+    # Send the request from a thread, since the caller may already run an event loop. Use a daemon thread: with an executor,
+    # Ctrl-C would have to wait for the request to finish.
     answer: Future[Drained] = Future()
     threading.Thread(target=run, name="aip-drain", daemon=True).start()
     try:

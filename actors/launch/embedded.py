@@ -1,8 +1,9 @@
 """Starts and ends a platform inside an application's process, as `launcher.py` does on Ray.
 
-The process that *holds* a data directory has a POSIX record lock on one of its files. The kernel drops that lock with the
-process, and a forked child does not inherit it. The platform's record names the holder, and gets its address only when the
-application's plan is deployed. So clients never see a platform without its agents.
+The application claims the data directory with a POSIX record lock on one of its files. The kernel releases that lock when the
+application exits, and a forked child does not inherit it. The platform's record names the application's process. The platform's
+address is added to the record only after the application's plan is deployed. So clients never see a platform without its
+agents.
 """
 
 from __future__ import annotations
@@ -147,8 +148,8 @@ def drop_inherited(home: Home, record: PlatformRecord) -> None:
     for descriptor in map(int, os.listdir("/dev/fd")):
         with suppress(OSError):
             if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
-                # With a default socket timeout, `socket.socket` below makes the duplicate non-blocking, and so the original
-                # too. Save the original's mode, to restore it.
+                # If a default socket timeout is set, `socket.socket` below makes the duplicated descriptor non-blocking. The
+                # original descriptor shares that mode, so save the mode and restore it.
                 was_blocking = os.get_blocking(descriptor)
                 with socket.socket(fileno=os.dup(descriptor)) as copy:
                     os.set_blocking(descriptor, was_blocking)

@@ -283,7 +283,8 @@ class EmbeddedHost(ProcessHost):
     def check_run(self, run: RunSpec) -> None:
         check_settings(run)
         if run.bundle in self.earlier_bundles and not run.serves:
-            # Allow older code here: a schedule's runs use the code version that the schedule was created with.
+            # Skip the pool checks for a run of older code. A schedule keeps starting its runs with the code that it was created
+            # with.
             return
         for pool in pools_of(run):
             self.check_pool(pool)
@@ -333,7 +334,7 @@ def check_settings(run: RunSpec) -> None:
 
 def _check_pool_settings(pool: PoolSpec) -> None:
     wanted = {
-        # Only pools with user code (`code_root`) are refused, so that tool servers may keep this setting.
+        # Refuse this setting only for pools of user code (`code_root`). Pools of tool servers may have it.
         "isolation: process": pool.isolation == "process" and pool.code_root,
         "node": pool.node,
         "runtime_env": pool.runtime_env,

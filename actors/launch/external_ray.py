@@ -171,7 +171,8 @@ def _read(path: Path) -> str:
 def leave(home: Home, platform: PlatformRecord, grace_s: float) -> Stopped:
     """Stop our actors and their child processes on this machine, and remove our files. Ray keeps running."""
     began_s = time.monotonic()
-    # List our processes before ending the actors: a child process whose parent actor is gone cannot be recognised as ours.
+    # List our processes before ending the actors. An actor's child process can be recognised as ours only while the actor is
+    # running.
     ours = owned_processes(platform)
     actors = _end_actors(platform)
     tools = wait_until_gone(ours, began_s + grace_s / 2)
@@ -184,7 +185,8 @@ def leave(home: Home, platform: PlatformRecord, grace_s: float) -> Stopped:
 def _end_actors(platform: PlatformRecord) -> list[str]:
     """Kill our actors on all nodes and return their names. A subprocess does this, since this process does not import Ray."""
     if not head_is_alive(platform) or not (Path(platform.temp_dir) / "aip").is_dir():
-        return []  # The orchestrator never started, so any actors with our names belong to another platform.
+        # Ray has exited, or our orchestrator never started. Any actor with one of our names then belongs to another platform.
+        return []
     environment = {key: value for key, value in os.environ.items() if not key.startswith("RAY_")}
     result = subprocess.run(  # noqa: S603  # our own interpreter and module
         [sys.executable, "-P", "-m", "aip.actors.launch.external_ray", platform.address],

@@ -4,17 +4,17 @@ Each Ray actor is a process that needs a second of CPU time to import Ray and ou
 while Ray starts, and forks each worker from itself. So a process starts in a tenth of the time, and shares the memory of the
 imported modules.
 
-    ray start ─ fork ─ fork server ─ fork ─ worker            `worker.py`, which the raylet runs, requests it
+    ray start ─ fork ─ fork server ─ fork ─ worker            the raylet runs `worker.py`, which requests this fork
                                    └ fork ─ boot              `boot.py` creates the orchestrator, and ends
 
 Guarantees
-    - No code of a plan runs in the fork server, since a process reads its request after the fork.
-    - The policy is only analysed here. Each process verifies and loads the active policy itself.
+    - No code of a plan runs in the fork server, since only the forked child reads what it must run.
+    - The fork server analyses the policy rules, but does not load them. Each process verifies and loads them itself.
     - The fork server has no second thread when it forks, so that no lock is copied while it is held.
     - The fork server is optional. Without it, and always on macOS, Ray starts workers in its usual, slower way.
     - The fork server exits with `ray start`, even after SIGKILL, because a pipe between them closes.
 
-Source: ray_config_def.h of Ray 2.61, whose settings are read once, by `import ray`.
+Source: ray_config_def.h of Ray 2.61. Ray reads the settings in that file only once, during `import ray`.
 """
 
 from __future__ import annotations
@@ -78,10 +78,11 @@ OPEN_FILES_WANTED = 65_536
 TITLE = "aip: fork server"
 PAGE = "fork-server"
 REQUESTS_MAX = 128  # The backlog of waiting fork requests. A fork takes a millisecond.
-# This score makes the kernel kill workers before Ray itself when memory is short. Ray sets it only on processes that it starts.
+# This `oom_score_adj` makes the kernel kill workers before Ray itself when memory is short. Ray sets it on the workers that it
+# starts, so forked workers must set it themselves.
 OOM_SCORE = "1000"
-# This variable holds a pid, and a worker exits when that process does. We set it to the pid of `ray start`, which exits
-# together with its raylet.
+# A Ray worker exits when the process with the pid in this environment variable exits. We store the pid of `ray start` there,
+# since `ray start` exits together with its raylet.
 RAYLET_PID = "RAY_RAYLET_PID"
 JOB = "RAY_JOB_ID"
 NO_JOB = "ffffffff"  # Ray's nil job id. A worker that starts with it takes its job id from its first task.

@@ -1,7 +1,9 @@
-"""Reads the manifests of new code in a child of the platform's fork server, which has imported AIP already.
+"""Reads the manifests of new agent code in a child of the platform's fork server.
 
-Only a fully successful result is used. Otherwise `aip.compute.inspection` starts a new interpreter, which reports the errors:
-the platform may have no fork server, or different packages from its client.
+The child has already imported AIP, which saves time.
+
+This can fail: the platform may have no fork server, or other packages than the client. After any failure the child's result is
+discarded. `aip.compute.inspection` then reads the manifests in a new interpreter, which reports any errors.
 """
 
 from __future__ import annotations
@@ -18,7 +20,8 @@ from pathlib import Path
 
 from aip.compute import inspection
 
-# Manifests are stored permanently, so they must not come from a platform with another AIP installation or version.
+# Identifies this AIP installation and version. The fork server reads manifests only for a client with the same value, because
+# manifests are stored permanently.
 _INSTALLATION = f"{sys.prefix}:{os.path.realpath(inspection.__file__)}:{inspection.VERSION}"
 
 

@@ -4,12 +4,12 @@ Run as `python -m aip.actors.launch.formation HOME MODE REPLICAS FOLDER`.
 
 It runs after Ray has started and before the platform does (`step.py`).
 
-A group begins with one member on the control node, and the orchestrator adds the others (`consensus/group.py`). For a restore,
-the members found on the nodes are started with a key that this process generates, and elect a leader. So a restore needs a
-majority.
+A new group begins with one member on the control node, and the orchestrator adds the others (`consensus/group.py`). For a
+restore, this process starts the members that it finds on the nodes. It gives them a newly generated key. The members then elect
+a leader, so a restore needs a majority of them.
 
-The take-over mode is for an unattended head (`aip/operations/pod`). It restores as soon as a majority has joined. It founds a
-group only when as many nodes as replicas have joined, and none of them has data.
+The take-over mode is for a Ray head that starts unattended (`aip/operations/pod`). In this mode, the restore begins as soon as
+a majority of the replicas has joined. A new group is created only if REPLICAS nodes have joined, and none of them has data.
 """
 
 from __future__ import annotations
@@ -67,7 +67,8 @@ async def form(site: NodePaths, mode: str, replicas: int, folder: str) -> None:
     listed = await asyncio.gather(*(on_node(node, folders.find) for node in nodes), return_exceptions=True)
     for node, members in zip(nodes, listed, strict=True):
         if isinstance(members, BaseException):
-            # This node could not be searched and may hold replicas, so fail unless this is a restore, which creates none.
+            # This node could not be searched, and may hold replicas. Creating a new group would then be unsafe, so fail. A
+            # plain restore never creates a group, so it can skip the node.
             if mode != RESTORE:
                 raise members
             continue
@@ -127,7 +128,8 @@ async def _take_over(site: NodePaths, replicas: int, folder: str) -> None:
             except NotFound as error:
                 if error.message != NEVER_COMPLETE or not is_complete:
                     raise
-                # The group's creation was interrupted before any write was acknowledged, so deleting it loses nothing.
+                # An earlier start was interrupted while it created this replica group. The group never acknowledged a write, so
+                # deleting it loses nothing.
                 for id, node in places.items():
                     await on_node(node, folders.delete, group, id)
                 groups = set()

@@ -1,4 +1,4 @@
-"""Handles keys when a platform starts: the nodes that hold key shares, and the encryption of the data directory."""
+"""The startup steps for keys: adds nodes to hold key shares, and encrypts the data directory or fetches its key."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ def needs_nodes(home: Home) -> bool:
 
 
 def with_holders(home: Home, asked: LaunchOptions, options: LaunchOptions) -> LaunchOptions:
-    """Return `options` with enough local nodes to hold the key shares, unless `asked` already specifies the nodes."""
+    """Return `options` with enough local nodes to hold the key shares.
+
+    `asked` holds the user's original options. If those specify nodes, `options` is returned unchanged.
+    """
     if asked.has_other_machines or asked.nodes or asked.nodes_max:
         return options
     nodes = options.nodes
@@ -40,7 +43,10 @@ def with_holders(home: Home, asked: LaunchOptions, options: LaunchOptions) -> La
 
 
 def before_ray(home: Home, *, may_restore: bool) -> None:
-    """Encrypt the data directory with its owner's key, or check the requirements for a key that nodes hold.
+    """Prepare the data directory's encryption, before Ray starts.
+
+    If the owner supplies the key, encrypt the secrets and key files now. If the nodes hold the key, only check the
+    prerequisites, since no node runs yet.
 
     Raises `HomeKeyNeeded` and `UsageError`.
     """
@@ -67,7 +73,7 @@ def after_ray(home: Home, platform: PlatformRecord, on_progress: Progress) -> No
 
 
 def refuse_unfinished(home: Home) -> None:
-    """Raise `UsageError` if the last start was killed before it had fetched and applied the key that the nodes hold."""
+    """Raise `UsageError` if the nodes hold the encryption key, and the last start was killed before it applied that key."""
     if needs_nodes(home) or (sealing_of(home) is None and key_name(home) == NODES):
         raise UsageError(
             "the last start did not obtain the key of this data directory",

@@ -8,7 +8,7 @@ Guarantees
     All or nothing              A start that fails or is interrupted ends all its processes and removes its files.
     No foreign process          Only processes that provably descend from this head are killed. `ray stop` is never used.
     No stale record             `find` returns a record only if the recorded pid has the platform's id in its environment.
-                                So kill -9, a reboot or a reused pid never count as a running platform.
+                                So a record left by kill -9 or a reboot is ignored, even if its pid was reused.
     Copies are independent      Commands in a copy of a data directory never reach or stop the original's platform.
     No access from outside      All ports are on loopback, behind a token that only this user can read (0600 in a 0700 folder).
                                 Ray's session folder is world-writable, so it is placed inside a 0700 folder.
@@ -16,17 +16,17 @@ Guarantees
 
 Limits
     SIGKILL of the program that calls `start` (or a second Ctrl-C) leaves processes behind. The next `start` or `stop` finds them
-    by the record, which is written before the head starts. `stop` drains the actors first (`drain.py`).
+    through platform.json, which is written before the head starts. `stop` first lets the actors finish (`drain.py`).
 
-    state     platform.json      head                          next state
+    state     platform.json      head                          event -> next state
     absent    none               none                          start -> starting
     starting  without address    none, or not yet ready        ready -> running; failure, Ctrl-C -> absent
-    running   complete           running, with the record's id stop -> absent; kill -9, reboot -> stale
-    stale     any                ended, or a foreign process   start -> starting; stop -> absent
+    running   complete           running; platform id matches  stop -> absent; kill -9, reboot -> stale
+    stale     any                ended; its pid may be reused  start -> starting; stop -> absent
 
-`records/processes.py` defines which processes belong to a platform, `ray_head.py` which parts of Ray are left out, and
-`local_nodes.py` how further nodes start, by hand or by Ray's autoscaler (`nodes_max`). With `LaunchOptions.address` the platform
-joins a running Ray instead (`external_ray.py`).
+`records/processes.py` defines which processes belong to a platform. `ray_head.py` leaves out unneeded parts of Ray.
+`local_nodes.py` starts further nodes, on request or for Ray's autoscaler (`nodes_max`). With `LaunchOptions.address` the
+platform joins a running Ray instead (`external_ray.py`).
 """
 
 from __future__ import annotations
@@ -199,7 +199,10 @@ def refuse_embedded(record: PlatformRecord | None) -> None:
 
 
 def _make_room(home: Home) -> None:
-    """If the disk is full, free reserved space for the startup files or the audit log's last entries."""
+    """If the disk is full, delete part of the files that reserve disk space.
+
+    A start needs room for its files, and a stop needs room for the audit log's last entries.
+    """
     from aip.runtime.journal.disk_space import Reserve  # Imported late: every command imports this module.
 
     Reserve(home).make_room()
@@ -223,7 +226,8 @@ def _refuse_shared_nodes(home: Home) -> None:
 
 def _refuse_moved(home: Home, record: PlatformRecord) -> None:
     """Raise `PlatformUnavailable` if the data directory was moved while in use by a platform that is still running."""
-    # An external Ray outlives the platform, so also check that the platform's temporary folder still exists.
+    # On an external Ray, `head_is_alive` stays true after the platform has stopped. So also check the platform's temporary
+    # folder, which a stop removes.
     if not record.is_of(home) and head_is_alive(record) and os.path.isdir(record.temp_dir):
         raise PlatformUnavailable(
             f"this data directory was moved from {record.home.root} while its platform was running",

@@ -112,7 +112,7 @@ class LaunchOptions:
     replicas: int = 0  # 0 uses the number in aip.yaml, or else that of the last start.
     restore: bool = False  # Restore the data directory from the replicas before starting.
     restore_if_lost: bool = False  # Restore only if the data directory is empty and the nodes have replicas.
-    # Restore the data directory once a majority of its replicas is reachable, or create replicas if none exist.
+    # If true, restore the data directory as soon as a majority of its replicas is reachable. If no replicas exist, create them.
     take_over: bool = False
 
     @property
@@ -131,7 +131,7 @@ class LaunchOptions:
 
 
 def temp_root(candidates: Iterable[str] | None = None) -> str:
-    """Return the first writable temporary folder in which Ray's socket paths fit the kernel's length limit."""
+    """Return the first writable temporary folder whose path is short enough for Ray's Unix sockets."""
     tried = list(candidates if candidates is not None else (tempfile.gettempdir(), "/tmp", "/var/tmp"))  # noqa: S108
     for root in tried:
         longest = os.path.join(root, "aip-12345678", str(NODES_MAX), SESSION_EXAMPLE)
@@ -291,16 +291,17 @@ def trim_head(ray_params: Any, head: bool) -> None:
     utils.get_dashboard_dependency_error = lambda: None
     prepare_node(ray_params)
     if not ray_params.include_dashboard:
-        # `--include-dashboard=false` still starts the dashboard process, only for a usage reporter, and waits 2 s for it. If
-        # Ray renames the method, this has no effect, and the start is slower.
+        # With `--include-dashboard=false`, Ray still starts the dashboard process to report usage, and waits 2 s for it. This
+        # patch prevents that. If Ray renames `start_api_server`, the patch has no effect, and startup is merely slower.
         Node.start_api_server = lambda self, **kwargs: None
 
 
 def prepare_node(ray_params: Any) -> None:
-    """Make the fork server create the workers, and let the raylet start without waiting for Ray's agents.
+    """Make the fork server create Ray's workers, and let the raylet start without waiting for Ray's helper processes.
 
-    `agent_ports` has chosen the agents' ports, but Ray does not pass one of them to the raylet. The raylet waits for a file
-    with that port, so this writes the file in advance.
+    Ray calls these helpers agents, and `agent_ports` has already chosen their ports. But Ray does not pass the dashboard
+    agent's listening port to the raylet. The raylet waits for a file with that port instead, so this function writes the file
+    in advance.
     """
     from ray._private.node import Node
     from ray._raylet import persist_port  # type: ignore[attr-defined]  # Written in Cython.

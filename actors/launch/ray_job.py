@@ -54,7 +54,8 @@ class Job:
 
         Raises `PlatformUnavailable` if the job server at `address` does not answer, or refuses `token`.
         """
-        # Turn off Ray's own token handling before the import. Our requests carry the token, so it goes only to this cluster.
+        # Disable Ray's own handling of auth tokens before importing Ray. We add the token to our requests ourselves, so that
+        # only this cluster receives it.
         os.environ |= {"RAY_AUTH_MODE": "disabled", "RAY_USAGE_STATS_ENABLED": "0"}
         from ray.job_submission import JobSubmissionClient
 

@@ -33,7 +33,10 @@ from .ray_head import LaunchOptions, Progress
 
 @dataclass(frozen=True, slots=True)
 class Formation:
-    """Describes how to set up the replicas before the platform starts. A restore with 0 replicas keeps the group's size."""
+    """Describes how to set up the replicas before the platform starts.
+
+    For a restore, `replicas` may be 0, which keeps the existing number of replicas.
+    """
 
     replicas: int
     folder: str = ""

@@ -11,9 +11,10 @@ from .ray_head import LaunchOptions
 
 
 def refuse_unmet(running: PlatformRecord, options: LaunchOptions, has_other_idle_stop: bool) -> None:
-    """Raise `UsageError` naming the options that the running platform does not satisfy.
+    """Raise `UsageError` if `options` asks for something that the `running` platform lacks, such as a dashboard.
 
-    The options that the platform was started with are always accepted.
+    Repeating the options of the original start is always accepted. `has_other_idle_stop` means that `--idle-stop` differs from
+    the platform's value.
     """
     if options.nodes_max:
         lacks_nodes = not os.path.exists(autoscaler_file(running))

@@ -1,8 +1,11 @@
 """A startup step (`step.py`) that fetches the data directory's encryption key from the nodes, for `at_rest: {key: nodes}`.
 
-On the first start the nodes generate the key. No node agent runs yet, since it needs the platform's key, which is still
-encrypted. So each node's key holder is an actor that exits with this step. The key is the holders' BLS signature over a
-constant, and is kept in the control node's memory (`aip/storage/at_rest/memory.py`).
+On the first start, the nodes generate the encryption key. Normally node agents hold the key shares. But they cannot run yet,
+because they need the platform's root key, which is still encrypted. So this step starts a temporary actor on each node to hold
+the shares.
+
+The share holders jointly sign a constant with BLS, and that signature is the encryption key. It is kept in the control node's
+memory (`aip/storage/at_rest/memory.py`).
 """
 
 from __future__ import annotations
@@ -36,7 +39,10 @@ LOOK_EVERY_S = 1.0
 
 
 async def unseal(site: NodePaths, folder: str) -> None:
-    """Fetch the key from its holders into memory. Raises `TooFewHolders`, `Unavailable`, `UsageError` and `HomeKeyNeeded`."""
+    """Fetch the data directory's encryption key from the nodes that hold its shares, and keep it in memory.
+
+    Raises `TooFewHolders`, `Unavailable`, `UsageError` and `HomeKeyNeeded`.
+    """
     group_named("bls12-381")  # If the optional package is missing, fail here rather than on each node.
     home, holders = site.home, _Holders(site, folder)
     record = files.record_of(home, files.HOME)

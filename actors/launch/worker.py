@@ -17,7 +17,8 @@ FORK_SERVER = "AIP_FORK_SERVER"  # The environment variable with the path of the
 WORKER = "ray._private.workers.default_worker"
 TAKEN = b"+"
 PLAIN_ENVIRONMENT = "--runtime-env-hash=0"
-# This variable marks a gateway's worker, which the fork server may create: its Ray `runtime_env` changes no packages.
+# This environment variable marks the Ray worker of a gateway. Such a worker has a `runtime_env`, but needs no other packages.
+# So the fork server may still create it.
 SERVE = "AIP_GATEWAY"
 
 

@@ -1,31 +1,35 @@
 """The node agent runs on each node. It kills processes that hang or ignore kill orders, and links its node to the platform.
 
-A cell's own watchdog identifies an agent that blocks the loop, and ends the cell after `loop_fatal_s`. But code that holds the
-interpreter lock stops the watchdog thread too. The node agent is a separate process: it kills every process on its node whose
-health page has had no heartbeat for too long (`records/frozen.py`), and a supervisor starts a replacement.
+Each cell has a watchdog thread. It identifies an agent that blocks the event loop, and ends the cell after `loop_fatal_s`. But
+code that holds the interpreter lock stops that thread too. So the node agent, a separate process, checks the heartbeat of every
+process on its node. It kills a process whose heartbeat has stopped for too long (`records/frozen.py`). A supervisor then starts
+a replacement.
 
-It also enforces kill orders. A turn that continues after an order stopped it (it catches its cancellation, runs in a thread,
-blocks the loop) is ended with its cell, `END_GRACE_S` after it was first seen. The other agents continue from their
-checkpoints.
+The node agent also enforces kill orders. A turn can outlive a kill order by catching its cancellation, using a thread, or
+blocking the loop. The node agent asks each cell for such turns. If one persists for the grace period `END_GRACE_S`, the node
+agent kills the cell. The cell's other agents continue from their checkpoints.
 
-    state of a cell while a kill order stops turns                     consequence
-    reports no turn under the order, and no thread                     not asked again until the next order
-    reports a turn under the order, or a thread                        SIGKILL after the grace period
-    does not answer, and an agent under the order blocks its loop      SIGKILL after the grace period
+    the cell's response while a kill order is in force                 consequence
+    reports no targeted turn and no thread running                     not asked again until the next order
+    reports a targeted turn or a thread running                        SIGKILL after the grace period
+    does not answer, and a targeted agent blocks the cell's loop       SIGKILL after the grace period
     does not answer, and the order covers all its agents               SIGKILL after the grace period
-    no heartbeat, no answer since the order, and may host the target   SIGKILL after the grace period
+    does not answer, has no heartbeat, and may host a targeted agent   SIGKILL after the grace period
     does not answer, in any other case                                 SIGKILL after `loop_fatal_s`, as always
 
-SIGKILL also ends a stopped process. A process that survives it (an uninterruptible wait, or a Ray that lost it) is reported to
-the audit log and the orchestrator, which then uses `ray.kill` (`kill/enforcement.py`).
+SIGKILL also ends a suspended process. But a process may survive SIGKILL, for example in an uninterruptible wait or if Ray has
+lost it. The node agent reports a survivor to the audit log and the orchestrator. The orchestrator then uses `ray.kill`
+(`kill/enforcement.py`).
 
-The control node's agent relays requests for clients (`ipc/peers.py`), and serves policies and code (`sync.py`) and secrets
-(`secrets.py`) to the other nodes. On any other node the agent is the first process. It receives the platform's key from the
-orchestrator (`admission.py`), creates the node's folder, synchronises with the platform's clock (`base/clock.py`), renews the
-lease that effects on that node require, and synchronises files.
+On the control node, the node agent relays requests for clients (`ipc/peers.py`). It also serves policies, code (`sync.py`) and
+secrets (`secrets.py`) to the other nodes.
 
-Every node agent is a witness of the audit log (`witnesses.py`), since it is separate from the log's process and outlives it. It
-also holds its node's key shares, if there are any (`keys/holders.py`).
+On any other node, the node agent is the first process to start. It receives the platform's root key from the orchestrator
+(`admission.py`), and creates the node's folder. It synchronises files and the clock (`base/clock.py`) with the control node. It
+also renews the node's lease, a short-lived permission to perform effects.
+
+Every node agent cosigns the audit log's checkpoints as a witness (`witnesses.py`). It suits that role because it is separate
+from the log's process, and outlives it. It also stores its node's key shares, if there are any (`keys/holders.py`).
 """
 
 from __future__ import annotations
@@ -214,7 +218,8 @@ class NodeAgent(Process):
         try:
             return await KillClient(self.peers).lease.once(renewal)
         except NotSent:
-            # The request may have been refused as stale because the control node's clock changed, so synchronise again.
+            # A request with an outdated timestamp is refused. The control node's clock may have changed, so synchronise this
+            # node's clock again.
             if self._clock_sync is not None:
                 await self._clock_sync.sync()
             raise
@@ -271,9 +276,10 @@ class NodeAgent(Process):
             return None
 
     def _covered_by_page(self, page: Health) -> list[str]:
-        """Return [violator] if the cell that `page` describes is unresponsive and under a kill order, and otherwise [].
+        """Identify who violates a kill order, judging only by the cell's health record `page`.
 
-        The violator is the agent that blocks the cell's loop, or else the cell's pool.
+        Return [] if the cell is responsive, or if no kill order stops it. Otherwise return a list of one name. That name is the
+        agent that blocks the cell's loop, if known, and otherwise the cell's pool.
         """
         pool = pool_of(page.name)
         names = [f"pool:{pool}"]
@@ -283,7 +289,7 @@ class NodeAgent(Process):
         return names[-1:] if silent and self.kill_check.rules(*names).turns >= Treatment.STOPPED else []
 
     async def _orders_in_question(self, page: Health) -> list[str]:
-        """Return the targets of the kill orders that a cell without a heartbeat may be violating."""
+        """Return the kill order targets that may be running in the cell of `page`. Return [] if that cell has a heartbeat."""
         if page.ok:
             return []
         pool = pool_of(page.name)
@@ -297,7 +303,8 @@ class NodeAgent(Process):
     def _end_by_order(self, page: Health, agents: list[str]) -> None:
         """Kill a cell whose `agents` ignore a kill order. Only SIGKILL ends a process that is stuck in native code."""
         detail = {"pid": page.pid, "silent_s": round(page.beat_age_s, 1), "blocked_by": page.blocked_by}
-        # Only report the cell, since SIGKILL would end the whole application. The guard still refuses the agent's calls.
+        # In an embedded platform, SIGKILL would end the whole application. So report the cell instead of killing it. The guard
+        # still refuses the calls of the targeted agents.
         if self.host.is_embedded:
             self._obeys.add((page.name, page.generation))
             self.feed.note("cell.outlived_order", page.name, detail | {"agents": agents})
@@ -339,10 +346,10 @@ RENEW_AGAIN_S = 0.1  # The retry delay after a failed renewal. A lease lasts for
 class LeaseRenewer:
     """Keeps a node's kill orders in sync with the kill switch, and renews the lease that lets the node perform effects.
 
-    The kill switch answers at once if the orders have changed, and otherwise after a delay (a long poll). So an order issued at
-    the kill switch takes effect on this node a moment later, and an order issued on this node reaches the kill switch with the
-    next request, half a second later. Over a slow connection the kill switch waits less. The lease rules are in
-    `aip.governance.kill.lease`.
+    The node sends requests in a loop, as long polls. The kill switch answers at once if its orders have changed, and otherwise
+    after a delay. So an order from the kill switch takes effect on this node a moment later. An order issued on this node
+    reaches the kill switch with the next request, half a second later. The kill switch shortens its delay if the connection is
+    slow. The lease rules are in `aip.governance.kill.lease`.
     """
 
     def __init__(
@@ -372,7 +379,8 @@ class LeaseRenewer:
                 was_failing = bool(why)
                 self._note("lease.not_renewed" if why else "lease.renewed", self._node, {"error": why})
             if why:
-                # Assume the longest round trip, so that the retry asks for an immediate answer instead of a long poll.
+                # Set the estimated round-trip time to its maximum. The next request then asks the kill switch to answer at
+                # once, instead of long polling.
                 self._holder.way_s = lease.ASK_TIMEOUT_S
                 await asyncio.sleep(RENEW_AGAIN_S)
 

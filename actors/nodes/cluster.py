@@ -1,18 +1,19 @@
 """Tracks the cluster's nodes for the orchestrator, and runs a node agent on each node that has a cell.
 
-A new cell waits until it is admitted on its node. The orchestrator finds out where Ray placed it, and starts the node agent
-there. The agent exits some seconds after the last cell, because Ray's autoscaler removes a node only if it has no actor at all.
-The agent stays on a node that holds a key share.
+A new cell cannot start until its node has a node agent. So the orchestrator finds out where Ray placed the cell, and starts a
+node agent there. The node agent exits some seconds after the node's last cell, because Ray's autoscaler removes only nodes
+without actors. On a node that holds a key share, the node agent keeps running.
 
-Ray marks a node that is about to shut down as draining: `ray start --block` does so on SIGTERM, which Kubernetes sends to every
-pod that it deletes, and so does `ray drain-node`. Ray places nothing more there, and ends the node once it is empty. So its
-cells are replaced (`Pool.replace_cells_on`), and its agent exits right after the last cell.
+Ray marks a node as draining when the node is about to shut down. This happens on `ray drain-node`, and when `ray start --block`
+receives SIGTERM. Kubernetes sends that signal to every pod that it deletes. Ray places no new actors on a draining node, and
+ends the node once it is empty. So the node's cells are replaced elsewhere (`Pool.replace_cells_on`), and its node agent exits
+right after the last cell.
 
-A node whose attestation evidence fails its rules is refused (`admission.py`): its cells wait, and `aip status` shows the
-reason. Admission is retried from time to time, because rules and collateral may be renewed.
+A node is refused if its hardware attestation fails the configured rules (`admission.py`). Its cells then wait, and `aip status`
+shows the reason. The check is repeated from time to time, because the rules or the vendor's verification data may be updated.
 
-The control node's agent is a permanent child of its supervisor. The other agents are temporary children: this module checks
-once a second whether each is needed and restarts it if so, however often it has died.
+A supervisor always restarts the control node's agent. This module restarts the other node agents itself. Once a second it
+starts each one that is needed, however often that one has died.
 """
 
 from __future__ import annotations
@@ -55,7 +56,10 @@ ENDED_ON_PURPOSE = frozenset({1, 3, 4})  # `NodeDeathInfo` reasons: shut down, d
 
 
 def slots_of(kind: str) -> str:
-    """Return the name of the slot resource for a node kind. A separate name keeps Ray from placing ordinary agents there."""
+    """Return the name of the Ray resource that counts agent slots on nodes of `kind`, such as `gpu`.
+
+    Each kind has its own resource, so that Ray places no ordinary agents on special nodes.
+    """
     return f"{kind}_slots" if kind else SLOTS
 
 
@@ -156,7 +160,7 @@ class ClusterNodes:
             del self.leaving[name]
 
     async def admit_cell(self, cell: Any) -> None:
-        """Have a node agent started on the node where Ray placed the new actor `cell`, which needs that agent to start."""
+        """Request a node agent on the node where Ray placed the new actor `cell`. A cell cannot start without a node agent."""
         self._keep_nodes([await cell.node_name.remote()])
 
     async def keep_agents(self, nodes: list[str], everywhere: bool) -> tuple[list[str], list[str]]:
@@ -175,7 +179,7 @@ class ClusterNodes:
         self._keep_nodes(name for name in actors if name.startswith("node-"))
 
     def _keep_nodes(self, nodes: Iterable[str]) -> None:
-        """Keep a node agent running on each of `nodes` until a cell runs there, or that cell's start times out."""
+        """Mark `nodes` as needing a node agent for the next `ADMITTED_WITHIN_S`, which gives a new cell time to start there."""
         self._starting_until |= dict.fromkeys(nodes, time.monotonic() + ADMITTED_WITHIN_S)
 
     def room(self) -> int:

@@ -42,9 +42,9 @@ def _folder() -> Path:
 
 
 def trim(folder: Path, seen: set[str], is_alive: Callable[[int], bool] = psutil.pid_exists) -> set[str]:
-    """Delete surplus logs of exited workers, but only of those in `seen`, the result of the previous call.
+    """Delete the logs of exited Ray workers, except for the newest `ENDED_KEPT_MAX`. Return the ids of all exited workers.
 
-    Return the ids of all exited workers.
+    `seen` is the result of the previous call. Only workers in `seen` lose their logs, so log collectors have time to read them.
     """
     names = os.listdir(folder)
     outputs = (found for name in names if (found := _OUTPUT.match(name)) and not is_alive(int(found[2])))
@@ -63,7 +63,10 @@ def trim(folder: Path, seen: set[str], is_alive: Callable[[int], bool] = psutil.
 
 
 def _ours_since(output: Path) -> float:
-    """Return when a platform process last wrote to its stdout or stderr file, or 0 for another program's worker."""
+    """Return when the Ray worker with the stdout file `output` last wrote to stdout or stderr.
+
+    Return 0 if the worker belongs to another program.
+    """
     with suppress(FileNotFoundError), output.open("rb") as file:
         if OURS in file.read(HEAD_BYTES):
             return max(path.stat().st_mtime for path in (output, output.with_suffix(".err")) if path.exists())

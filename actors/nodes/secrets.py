@@ -29,7 +29,11 @@ PAUSE_S = 0.2
 
 
 class ControlSecrets(ControlClient):
-    """Fetches secrets from the control node for a cell. It calls through Ray, since the cell's `Peers` are bound to its loop."""
+    """Fetches secrets from the control node for a cell.
+
+    It calls through Ray, so that it works in any thread. The cell's usual connections (`Peers`) work only on the cell's event
+    loop.
+    """
 
     def __init__(self, prover: PeerProver, clock: Clock) -> None:
         self._prover = prover

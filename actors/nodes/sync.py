@@ -1,16 +1,20 @@
-"""File synchronisation between the control node (`NodeSyncServer`) and the other nodes (`NodeSyncClient`, in each node agent),
-twice a second.
+"""Synchronises files between the control node and the other nodes, twice a second.
 
+`NodeSyncServer` runs on the control node, and `NodeSyncClient` in each other node's agent.
+
+    direction              data       content
     sent to each node      policies   their versions, bundles and trusted keys, all resent whenever one file changes
-                           spawns     which agent spawned which, since a kill order covers descendants too (semantics K6)
+                           spawns     which agent spawned which; a kill order covers spawned agents too (semantics K6)
                            code       a pool's code bundle, when the pool's first cell starts on that node
     sent to control node   spawns     which agents the node's own agents have spawned
                            logs       what the node's agents log for their runs
 
-So policies, kill orders on descendants, and logs work on every node after a short delay. Kill orders and data labels must take
-effect at once, and use other channels. Spawns and logs are append-only files, so a byte offset marks what is new. After a crash
-a line may be sent and stored twice, which is better than losing it. A node deletes its copy of a log that is fully sent, idle
-and closed, so an exchange does not scan the logs of old runs.
+So policies and logs work on every node after a short delay, and so do kill orders on spawned agents. Kill orders themselves and
+data labels must take effect at once, so they use other channels.
+
+Spawn records and logs are append-only files, so a byte offset marks what is new. After a crash a line may be sent and stored
+twice, which is better than losing it. A node deletes its copy of a log once the log is fully sent, idle and closed. That spares
+each exchange a scan of old runs' logs.
 """
 
 from __future__ import annotations
@@ -94,7 +98,11 @@ class NodeSyncServer:
         return packed.getvalue()
 
     def _new_spawns(self, node: str, known: Mapping[str, int]) -> Iterable[Piece]:
-        """Yield the parent-child records of agents that `node` lacks. Local files are sent with the name prefix `CONTROL`."""
+        """Yield the new lines of the files that record which agent spawned which, for sending to `node`.
+
+        `known` maps each file name to the number of bytes that `node` already has. The control node's own files are sent under
+        names with the prefix `CONTROL`.
+        """
         folder = lineage_of(self._home)
         files = (path.name for path in _files(folder))
         names = {name: name if is_others(name) else f"{CONTROL}.{name}" for name in files}
@@ -135,8 +143,8 @@ class NodeSyncServer:
     def _policy(self) -> dict[str, bytes]:
         folder = rollout.folder(self._home)
         files = {str(path.relative_to(folder)): path.read_bytes() for path in self._policy_files()}
-        # An empty folder of trusted keys means that no key is trusted, whereas a missing folder means that every signer is. So
-        # the folder's existence is sent too.
+        # Also send whether the folder of trusted keys exists. If the folder is empty, no signer is trusted. If it is missing,
+        # every signer is trusted.
         return files | ({TRUST: b""} if (folder / TRUST).is_dir() else {})
 
 

@@ -1,14 +1,18 @@
 """Witnesses of the audit log: node agents that cosign its checkpoints, and the client that requests their signatures.
 
-The witness rules are in `aip.governance.audit`. This module manages a witness's folder (`state/witness-<name>`), its key, and
-the log's key, which is trusted on first use. On one machine a witness detects tampered platform processes, and also mistakes
-such as a log restored from a copy, lost writes, or two platforms in one folder. Whoever owns the OS account also controls its
-witness, so only nodes with other owners are independent witnesses. On a cluster some other nodes cosign as well, and the same
-nodes are used as long as they answer. The public key of every witness that ever cosigned is stored beside the log. If the key
-that signs credentials is secret-shared among nodes, it cosigns as one more witness.
+The witness rules are in `aip.governance.audit`. This module manages a witness's folder (`state/witness-<name>`) and its signing
+key. A witness also stores the log's public key, which it trusts on first use.
 
-A witness refuses to sign if it has seen a different history of the log. One `audit.disputed` entry is written for each disputed
-log size, and the log continues: stopping it is up to the operator, or to a trigger on that entry.
+Even on a single machine, a witness detects platform processes that were tampered with. It also detects mistakes, such as a log
+restored from a copy, lost writes, or two platforms in one folder. But the owner of an OS account controls any witness under
+that account. So a witness is independent only on a node with a different owner.
+
+On a cluster, some of the other nodes cosign as well. The same nodes are used for as long as they answer. The public keys of all
+past and present witnesses are stored beside the log. The key that signs credentials is one more witness, if it is secret-shared
+among nodes.
+
+A witness refuses to sign if it has seen a different history of the log. One `audit.disputed` entry is then written per disputed
+log size. The log keeps accepting entries. To stop it, the operator must intervene or set up a trigger on that entry.
 """
 
 from __future__ import annotations
@@ -61,7 +65,7 @@ class NodeWitness:
 
 
 def witnesses_of(home: Home, clock: Callable[[], float]) -> Callable[[], list[str]]:
-    """Return a function that lists the reachable node agents, always including the control node's."""
+    """Return a function that lists the names of the reachable nodes. The control node is always included."""
     reports = NodeReports(stores.KILL.at(home), clock)
     return lambda: [
         CONTROL,

@@ -47,7 +47,8 @@ class Removal(msgspec.Struct, frozen=True):
     """Runs or conversations that are being removed (`retention/removal.py`)."""
 
     by: str
-    # The runs or conversations ended or were last used before this time. None if a person chose them.
+    # The retention cutoff: these runs or conversations ended or were last used before this time. None if a person asked for the
+    # removal.
     before_s: float | None
     runs: tuple[str, ...] = ()
     conversations: tuple[str, ...] = ()  # The id hash of each conversation, as it appears in agent addresses.

@@ -82,9 +82,9 @@ def current_types(
 
 
 def may_be_durable(manifest: Mapping[str, Any], capability: str) -> bool:
-    """Return whether a capability may record its steps.
+    """Return whether `capability` may be durable, which means that its steps are recorded for replay.
 
-    If an agent accepts capabilities that its manifest does not describe, those count as durable.
+    An `open_ended` agent also accepts capabilities that are missing from its manifest. Those count as durable.
     """
     described = manifest.get("capabilities", {}).get(capability)
     return bool(manifest.get("open_ended") if described is None else described.get("durable"))

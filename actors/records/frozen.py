@@ -1,19 +1,19 @@
 """Detects frozen processes from their health pages, and kills them. Their supervisors restart them, as after a crash.
 
-A process is frozen when its event loop has written no heartbeat for `limits.frozen_s`. Cells and run hosts get `loop_fatal_s`
-plus `GRACE_S` instead, and gateways get less. The node agent watches all other processes on its node, and is itself watched
-(`base/process.py`).
+A process is frozen when its event loop has written no heartbeat for `limits.frozen_s`. For cells and shared run processes, the
+limit is `loop_fatal_s` plus `GRACE_S`. For gateways it is a fraction of `frozen_s`. The node agent watches all other processes
+on its node, and is itself watched (`base/process.py`).
 
-    state of a process without a heartbeat         how the time is counted
-    it is stopped, sleeps or waits for the disk    in full
-    it waits for a processor                       not at all, since the machine is busy
-    it computes                                    as processor time; see `Patience`
-    it starts, and replays its journal             only while it is stopped; its supervisor has a start timeout
-    the node agent is paused too                   not at all, since the whole machine is paused
+    state of a process without a heartbeat         how much of that time counts towards the limit
+    it is stopped, sleeps or waits for the disk    all of it
+    it waits for a processor                       none, since the machine is busy
+    it computes                                    the processor time that it uses, weighted by `Patience`
+    it starts, and replays its journal             only time spent stopped; its supervisor applies a start timeout
+    the node agent is paused too                   none, since the whole machine is paused
 
-Fencing: SIGKILL also ends a stopped process, and a process with a pending SIGKILL runs no more of its code. But Ray can report
-an actor as dead while its process still runs. So each new process first kills the previous owner of its health page
-(`succeed`).
+Two processes of one name must never run at once. But Ray can report an actor as dead while its process still runs. So each new
+process first sends SIGKILL to the previous owner of its health page (`succeed`). That suffices even for a stopped process: with
+SIGKILL pending, a process runs no more of its code.
 
 A page identifies its owner by pid and start time, so a pid that the kernel has reused is never signalled.
 """
@@ -42,7 +42,8 @@ GAP_S_MAX = 3.0  # The maximum time counted between two checks. Any excess means
 GRACE_S = 5.0  # This lets a cell's own watchdog act first, since it can report more.
 SIGKILL_GRACE_S = 5.0  # The kernel takes milliseconds, except in an uninterruptible wait.
 GONE_EVERY_S = 0.01
-# A process is reported as unresponsive after this long without a heartbeat. With less, a busy one would fail health checks.
+# A process is reported as unresponsive after this long without a heartbeat. With a shorter time, merely busy processes would
+# fail health checks.
 SILENT_S = 5.0
 GATEWAY = "gateway-"
 GATEWAY_SHARE = (
@@ -61,7 +62,7 @@ class Patience:
 
 
 def patience_with(pulse: Pulse, limits: Limits) -> Patience:
-    # Count CPU time fivefold, so that an endless loop is detected on time even if it gets only a fifth of a CPU.
+    # Count each CPU second as five seconds. An endless loop is then detected on time, even if it gets only a fifth of a CPU.
     if pulse.name.startswith(SHARED):
         return Patience(limits.loop_fatal_s + GRACE_S, cpu_weight=5.0)
     # Ignore CPU time here: a run gets a dedicated process so that its steps may compute for a long time (R15).
@@ -180,7 +181,7 @@ async def succeed(page: HealthPage) -> None:
 
 @contextlib.asynccontextmanager
 async def watched(folder: Path, name: str) -> AsyncIterator[None]:
-    """Keep a health page for a process outside the supervision tree, so that the node agent kills it if it freezes."""
+    """Write heartbeats for an unsupervised process while the block runs. If the process freezes, the node agent kills it."""
 
     async def beat() -> None:
         while True:

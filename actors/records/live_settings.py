@@ -61,8 +61,8 @@ class LiveSettings(Generic[M]):
             self._kept.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_private(self._kept, loaded.model_dump_json(), replace=True, sync=False)
         except OSError as error:
-            # The new settings still apply. The unsaved copy is only a fallback for a process that starts while aip.yaml is
-            # invalid.
+            # Saving a copy of the settings failed, but the new settings still apply. The copy is needed only by a process that
+            # starts while aip.yaml is invalid.
             self._note("settings.not_kept", FILE, {"section": self._name, "error": str(error)})
         return True
 

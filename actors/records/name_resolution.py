@@ -10,8 +10,11 @@ These meanings of a name are tried in order, and the newest matching version is 
     greeter.1a2b3c4d@5e6f…   one version of that configuration
     memory                   AIP's own agent of that name, deployed or not (`aip.base.ids.WELL_KNOWN`)
 
-If a plan has several agents of the matching class, the agent whose name in the plan matches is used. If there is none, the name
-is ambiguous. The functions are pure: `types` is the registry's list, oldest first (`deployed_types.py`).
+A plan may have several agents of the matching class. The name then means the agent that has exactly this name in the plan.
+Without such an agent, the name is ambiguous.
+
+The functions here are pure. Their parameter `types` is the registry's list of deployed types, oldest first
+(`deployed_types.py`).
 """
 
 from __future__ import annotations
@@ -79,7 +82,10 @@ def _with_name(types: Sequence[Type], name: str) -> Sequence[Type]:
 
 
 def _version(entry: Type) -> str:
-    """Return the part of a type's name after `@`. It is equal for a plan's agents with the same code and isolation."""
+    """Return the version: the part of a type's name after `@`.
+
+    Two agents of a plan have the same version if they have the same code and isolation setting.
+    """
     return str(entry["type"]).partition("@")[2]
 
 

@@ -2,8 +2,9 @@
 
 Such code expects steps and effects to return maps instead of models.
 
-Pools have no date, and their records did not change with that commit. Run specifications and the checkpoint shard's journal did
-change, so the orchestrator inspects those once, before it starts the shard.
+A pool's record does not reveal its age: it has no date, and its format did not change with that commit. The formats of run
+specifications and of the checkpoint journal did change. So the orchestrator inspects those files once, before it starts the
+process that writes that journal.
 """
 
 from __future__ import annotations
@@ -42,9 +43,10 @@ class _Spec(msgspec.Struct, frozen=True):
 
 
 def plain_pools(home: Home, pools: Collection[PoolSpec], shard: Path) -> list[str]:
-    """Return the names of the `pools` whose code is so old that it expects step results as dicts instead of models.
+    """Return the names of the `pools` with old code, which expects step results as dicts instead of models.
 
-    If a newer AIP version has already used this data directory, only pools that a stored run refers to can be identified.
+    `shard` is the checkpoint journal's folder. If no newer AIP version has used this data directory, all user code is old.
+    Otherwise a pool is recognised as old only if a stored old run uses it.
     """
     names = {pool.pool for pool in pools if pool.code_root or (pool.types and pool.is_sandboxed)}
     if not names:

@@ -32,7 +32,8 @@ EMBEDDED = "embedded:"  # A platform inside an application has the address `embe
 LOOPBACK = "127.0.0.1"
 TLS_SETTINGS = ("RAY_USE_TLS", "RAY_TLS_SERVER_CERT", "RAY_TLS_SERVER_KEY", "RAY_TLS_CA_CERT")
 LOCK_WAIT_S = (
-    120.0  # The timeout for the launch lock. A start that waits for a cloud's nodes may take longer.
+    # How long to wait for the launch lock. This may expire while another start holds the lock and waits for cloud nodes.
+    120.0
 )
 POLL_S = 0.02
 RESTORING = ".restoring"  # This folder exists in the data directory until `aip restore` finishes.

@@ -1,22 +1,25 @@
 """Pools of cells: each pool's declaration, the cells that it should have, and the cells that are running.
 
-`Pool` keeps the state and decides which cells are `wanted`. The orchestrator has the pool's supervisor run those cells.
+`Pool` keeps the state, and decides which cells should run: the `wanted` cells. The orchestrator tells the pool's supervisor to
+run them.
 
     cell        name               its agents
     shared      cell-POOL-NUMBER   any agents of the pool; a cell is added when the others have `density` agents each
-    dedicated   cell-POOL-pDIGEST  one agent, pinned to it (`isolation: process`). The name follows from the agent's address, so
+    dedicated   cell-POOL-pDIGEST  one agent, pinned to it (`isolation: process`). The name is derived from its address, so
                                    that a restarted orchestrator finds the same cell
-    node        cell-POOL-nNODE    models and remote tool servers, for the callers on its node (`root/node_cells.py`)
+    node        cell-POOL-nNODE    the agents that call models and remote tools for one node (`root/node_cells.py`)
 
-Shared cells start as soon as agents need them, but are removed slowly. A cell that has been superfluous for a minute is
-*drained*: it accepts no new agents, and its agents finish their turns, checkpoint, and move to the other cells (semantics A4).
-It ends when it is empty. When the last cell of a node has ended, the autoscaler may remove the node.
+Shared cells start as soon as agents need them, but are removed slowly. A cell is *drained* after it has been superfluous for a
+minute. A draining cell accepts no new agents. Its agents finish their turns, checkpoint, and move to the other cells (semantics
+A4). The cell ends when it is empty. When the last cell of a node has ended, the autoscaler may remove the node.
 
-A pool without agents and runs is idle. Its cells end after `idle_pool_s`, or at once if other work waits for their slots. A
-pool is not idle while messages wait for a cell that is starting: that may take minutes if an autoscaler has to add a machine.
+A pool is idle if it has no agents and no runs. Its cells then end after `idle_pool_s`, or at once if other agents need their
+slots. A pool is not idle while messages wait for one of its cells to start. That start may take minutes if an autoscaler has to
+add a machine.
 
-Cells on a node that is about to shut down are *replaced*: their successors start first, on other nodes, and then the old cells
-are drained. If a successor is late, the old cell ends anyway; its agents checkpoint, and continue when there is room.
+When a node is about to shut down, its cells are *replaced*. New cells start on other nodes first, and then the old cells are
+drained. If a new cell does not start in time, the old cell ends anyway. The old cell's agents then checkpoint, and continue
+when there is room.
 """
 
 from __future__ import annotations
@@ -37,10 +40,12 @@ CELL_START_S = 1_200.0  # The time limit for starting a cell. An autoscaler may 
 INSTALL_S = 600.0  # The time limit for installing a runtime environment, equal to Ray's own.
 ARRIVES_WITHIN_S = 5.0  # The time within which a new cell receives and reports its first agent.
 SPARE_S = 60.0  # How long a cell must be superfluous before it is drained, since more work may follow soon.
-# The idle timeout for cells whose code an update has replaced. It covers two heartbeats, in which cells report their agents.
+# The idle timeout for the cells of old code after an update. Cells report their agents with each heartbeat, and this time spans
+# two heartbeats.
 REPLACED_IDLE_S = 2.0
 SPARE_SHARE = 0.8  # A cell is removed only if its agents leave the other cells at most 80 % full.
-SPARE_BUSY = 0.5  # A cell is removed only if its work leaves the other cells busy at most half the time.
+# A cell is removed only if the other cells, after taking over its agents, would be busy at most half the time.
+SPARE_BUSY = 0.5
 
 
 # The maximum number of agent names kept per type, which is more than a plan has. The oldest names, from ended runs, are
@@ -80,14 +85,15 @@ class PoolSpec(msgspec.Struct, frozen=True):
     outside: frozenset[str] = frozenset()  # The agent types that forward requests to external systems.
     node: str = ""  # The kind of node that the pool's cells need, or "" for an ordinary node.
     together: str = ""  # Pools with the same value run on one node.
-    # The name of the agents' data folder. UNSET is not serialised, so it leaves the hash that names the pool unchanged.
+    # The name of the agents' data folder. A pool's id is a hash of these fields, and UNSET fields are left out of that hash.
     data: str | msgspec.UnsetType = msgspec.UNSET
-    # In a rehearsal, (its run id, "rehearsed" for the new code or "control" for the old). Such cells cannot perform effects.
+    # Set only if the pool belongs to a rehearsal, which tests new code on recorded cases. The pair is the rehearsal's run id,
+    # and "rehearsed" (new code) or "control" (old code). The pool's cells cannot perform effects.
     rehearses: tuple[str, str] | msgspec.UnsetType = msgspec.UNSET
     # Whether the pool's code is so old that it expects dicts as step results (`plain_results.py`). Edited code gets a new pool,
     # without this flag.
     plain_results: bool | msgspec.UnsetType = msgspec.UNSET
-    # Whether the plan has `ungoverned: refuse`. If unset, it does not affect the pool's id.
+    # Whether the plan has `ungoverned: refuse`. While UNSET, this field is left out of the hash that forms the pool's id.
     refuses_ungoverned: bool | msgspec.UnsetType = msgspec.UNSET
     has_plan_rules: bool | msgspec.UnsetType = msgspec.UNSET
     repeated_tools: tuple[str, ...] | msgspec.UnsetType = (
@@ -119,12 +125,18 @@ class PoolSpec(msgspec.Struct, frozen=True):
 
     @property
     def run(self) -> str:
-        """The id of the service run whose process hosts these agents instead of cells, or "" for any other pool."""
+        """The id of the service's run, if this pool receives a service's calls. Otherwise "".
+
+        The agents of such a pool live in the run's own process instead of in cells.
+        """
         kind = next(iter(self.types), "")  # In a service's pool, every type's config names the same run.
         return str(self.configs[kind]["run"]) if self.types.get(kind) == SERVICE else ""
 
     def joined(self, more: PoolSpec) -> PoolSpec:
-        """Return this spec merged with the newer spec `more` of the same pool. If either belongs to a service, return `more`."""
+        """Merge this spec with `more`, a newer spec of the same pool, and return the result.
+
+        The specs of a service's pool are not merged: `more` is returned unchanged.
+        """
         if self.run or more.run:
             return more
         names = {
@@ -182,7 +194,8 @@ class Pool:
         # Until this time the pool requests no new nodes for more agents: a model vendor's rate limit may be the bottleneck, and
         # more nodes would not help (`root/spreading.py`).
         self.vendor_bound_until: float | None = None
-        # The wanted cells that make model and tool calls for one node, each with when it last ran or was first wanted.
+        # A node cell makes the model and tool calls for one node. This maps each required node cell to when it was last seen
+        # running. Before its start, the time is when it was first requested.
         self.node_cells: dict[str, float] = {}
         self.local: dict[str, dict[str, str]] = {}  # Node -> agent type -> the cell serving it there.
         self.with_sessions: set[str] = set()  # Types of tool servers that keep state for a session.
@@ -207,15 +220,16 @@ class Pool:
     def hold(self, run: str, agents: int) -> None:
         """Keep the pool alive for a run that starts with this many `agents`."""
         self.runs.add(run)
-        # Count only agents that share cells. Agents with a process of their own are passed to `want` instead.
+        # `expected` counts only agents in shared cells. With process isolation, the method `want` requests a cell per agent
+        # instead.
         if self.spec.isolation != "process":
             self.expected[run] = agents
 
     def want(self, pins: Iterable[str], warm: Container[str], now: float) -> None:
-        """Mark the cells that a starting run needs as wanted.
+        """Request the cells that a starting run needs.
 
-        `pins` are the agent addresses that get a dedicated cell. Those in `warm` start now, and the others at their first
-        message.
+        `pins` lists the addresses of the agents that each get a dedicated cell. If an address is also in `warm`, its cell
+        starts now. The other dedicated cells start at their agent's first message.
         """
         self.idle_since, self.is_replaced = now, False
         pinned = {address: self.pins.get(address) or self._own_cell(address) for address in pins}
@@ -226,14 +240,20 @@ class Pool:
             self.wanted.add(self._shared_cell(0))
 
     def adopt(self, cells: Iterable[str], now: float) -> None:
-        """Adopt the cells that survived the previous orchestrator. Messages may be waiting for cells that are still starting."""
+        """Take over the `cells` that survived an orchestrator restart.
+
+        Some may still be starting, with messages waiting for them. So the pool behaves as if a message had arrived at `now`.
+        """
         if survivors := set(cells):
             self.wanted |= survivors
             self.node_cells |= {cell: now for cell in survivors if node_of_cell(cell)}
             self._messages_at = now
 
     def coming(self, cells_max: int) -> int:
-        """Return how many cells must be added for the agents that runs are expected to start, up to `cells_max` in total."""
+        """Return how many more cells the pool needs for the agents that its runs will start.
+
+        The pool never grows beyond `cells_max` cells.
+        """
         needed = -(-sum(self.expected.values()) // self.density)
         return max(0, min(needed, cells_max) - len(self.serving()))
 
@@ -269,7 +289,8 @@ class Pool:
             self._spare_since = None
             self.grow(needed - len(serving))
             return True
-        # End empty cells before draining another, so that a cell ends only after other processes were told that it drains.
+        # End the empty draining cells before choosing another cell to drain. The chosen cell then lasts until the next call. So
+        # other processes learn of its drain before it ends.
         ended = self._end_drained()
         self._drain_spare(serving - self._on_leaving_nodes, self._agents(), now)
         return ended
@@ -325,13 +346,14 @@ class Pool:
             self.draining.add(
                 min(serving, key=lambda cell: (cells_by_node[self._node(cell)], -_number(cell)))
             )
-            # Halve the wait before draining another cell. That drain also waits until this cell has ended.
+            # If another cell is superfluous too, drain it after only half of the usual wait.
             self._spare_since = now - SPARE_S / 2
 
     def replace_cells_on(self, nodes: Mapping[str, float], now: float) -> bool:
-        """Replace the cells on nodes that are about to shut down. Return True if the wanted cells have changed.
+        """Replace the cells on nodes that are about to shut down. Return True if the set `wanted` has changed.
 
-        `nodes` maps each node to the time until which its cells may wait for their successors.
+        `nodes` maps each such node to a deadline. At the deadline the node's cells end, even if their replacements have not
+        started.
         """
         self._on_leaving_nodes = {cell for cell, member in self.members.items() if member.node in nodes}
         if not self._on_leaving_nodes:
@@ -381,14 +403,17 @@ class Pool:
 
     @property
     def emptying(self) -> set[str]:
-        """The cells that get no new agents: those being drained, and those that will stop while they still host agents."""
+        """The cells that get no new agents.
+
+        These are the draining cells, and the cells that must stop at once because their node shuts down.
+        """
         return self.draining | (self._on_leaving_nodes - self.wanted)
 
     def _node(self, cell: str) -> str:
         return self.members[cell].node if cell in self.members else ""
 
     def release(self, run: str, now: float, is_active: Callable[[str], bool]) -> bool:
-        """End the cells that only this run's agents used, because the run has ended or is passivated."""
+        """End the dedicated cells of `run`, which has ended or is suspended. Return True if the set `wanted` has changed."""
         if run in self.runs:  # This is called on every pool, since a run may also use other runs' pools.
             self.idle_since = now
         self.runs.discard(run)
@@ -399,7 +424,8 @@ class Pool:
         leaving = cells & self.wanted
         self.wanted -= cells
         for cell in cells - self.members.keys():
-            # Unassign the cell's agent here: `left` does that when a cell exits, but this cell never started.
+            # Normally the method `left` unassigns a cell's agent when the cell exits. This cell is not running, so unassign its
+            # agent here.
             self._unpin(cell, is_active)
         return bool(leaving)
 
@@ -447,7 +473,7 @@ class Pool:
 
 
 def node_of_cell(cell: str) -> str:
-    """Return the node that a node cell belongs to, or "" for other cells."""
+    """Return the node that `cell` makes model and tool calls for, or "" if it is another kind of cell."""
     suffix = cell.rpartition("-")[2]
     return f"node-{suffix[1:]}" if suffix.startswith("n") else ""
 

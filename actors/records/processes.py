@@ -1,19 +1,20 @@
 """Finds the processes of a platform, measures their memory and CPU use, and stops them.
 
-Every process inherits the marker AIP_PLATFORM_ID from the head. Ray's workers and agents call setproctitle, which overwrites the
-memory behind /proc/PID/environ, so that their marker cannot be read. A process belongs to the platform if one of these is true:
+Every process inherits the environment variable AIP_PLATFORM_ID from Ray's head, as a marker. But the marker is unreadable in
+Ray's workers and agents: they call setproctitle, which overwrites /proc/PID/environ. So a process belongs to the platform if
+one of these is true:
 
-    - it shows the marker
-    - it is in the session of a running head that shows the marker
-    - it is in the session of an ended head, and its working folder or an open file is in the platform's temporary folder (the
-      kernel gives no new process a pid that still names a session)
+    - its marker is readable, and has the platform's id
+    - it is in the session of a running head with that marker
+    - it is in the session of an ended head, and its working folder or an open file is in the platform's temporary folder. (The
+      session id is still reliable: the kernel does not reuse the head's pid while its session exists.)
     - its parent belongs to the platform
 
-A person's shell whose working folder is the platform's meets none of these. The same rules apply to each further node of this
-machine (`launch/local_nodes.py`), which leads its own session.
+A person's shell meets none of these conditions, even if its working folder is the platform's temporary folder. Each further
+node on this machine leads its own session, and is treated like the head (`launch/local_nodes.py`).
 
-On a Ray that another program started (`launch/external_ray.py`), the workers of its raylet that hold a socket in the platform's
-private folder belong to the platform, with their children. Ray itself does not.
+The rules differ if another program started Ray (`launch/external_ray.py`). A Ray worker then belongs to the platform if it
+holds a socket in the platform's private folder. So do the worker's children. Ray's own processes do not.
 
 Sources: credentials(7) for sessions, proc(5).
 """
@@ -254,7 +255,8 @@ def end(home: Home, record: PlatformRecord, grace_s: float) -> Stopped:
     began_s = time.monotonic()
     names: dict[int, str] = {}
     killed: dict[int, str] = {}
-    # Collect the shared memory files, to report any that survive. Ray's object store never does: Ray unlinks it at once.
+    # List the shared memory files now, to report any that remain after the stop. Ray's object store never remains, because Ray
+    # unlinks its file right after creating it.
     shared = {path for process in owned_processes(record) for path in shared_memory_files(process)}
     for sweep in range(SWEEPS_MAX):
         ours = owned_processes(record)
@@ -328,4 +330,5 @@ def stop_from_inside(home: Home, grace_s: float = 10.0) -> None:
         stderr=subprocess.DEVNULL,
         start_new_session=True,
     ) as first:
-        first.wait()  # The child forks and exits at once, so the process that remains is not our descendant.
+        # The child forks and exits at once. Its fork performs the stop, and no longer counts as a descendant of the platform.
+        first.wait()

@@ -38,7 +38,9 @@ class Submitter(msgspec.Struct, frozen=True):
     """The person who submitted a run through a gateway. The run's messages carry this person's credentials."""
 
     person: str
-    role: str = ""  # The access key's role. If empty, each attempt looks up the person's role in the project.
+    # The role of the access key that submitted the run. If empty, the person's role in the project is looked up for each task
+    # attempt.
+    role: str = ""
     attributes: dict[str, Any] = {}
     may: tuple[str, ...] = ()  # The capabilities that the access key is limited to. Empty allows all.
 
@@ -62,7 +64,7 @@ class OnTrial(msgspec.Struct, frozen=True):
 
     before: RunSpec
     since_s: float
-    # Maps each agent to its (turns, failures, rejected requests) under the version before the update.
+    # Maps each agent's name to its counts of (turns, failures, rejected requests) before the service was updated.
     baseline: dict[str, tuple[int, int, int]]
 
 
@@ -124,7 +126,7 @@ class RunSpec(msgspec.Struct, frozen=True):
         return {name: by_type[kind] for name, kind in self.types.items()}
 
     def folders(self) -> dict[str, str]:
-        """Map the name of each built-in agent that serves a plan's `knowledge` or `skills` folder to its address."""
+        """Return {agent name: address} for the built-in agents that serve the plan's `knowledge` and `skills` folders."""
         kinds = {
             kind
             for use in self.pools

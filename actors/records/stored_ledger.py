@@ -59,7 +59,8 @@ def open_ledger(home: Home, holder: str) -> tuple[PlatformLedger, StateJournal]:
                 CHANGE, encode((time.time(), Forget("")))
             )  # This record changes nothing, but the snapshot below needs at least one record.
             journal.journal.compact(ledger.snapshot())
-        # Delete the migrated journals only at a later start, once readers are done with them and replicas have the snapshot.
+        # An earlier start has already imported the legacy journals, so delete them. That start kept them, since readers might
+        # still use them, and replicas might lack the new snapshot.
         else:
             for store in FORMER:
                 shutil.rmtree(store.at(home), ignore_errors=True)
@@ -70,7 +71,7 @@ def open_ledger(home: Home, holder: str) -> tuple[PlatformLedger, StateJournal]:
 
 
 def erase_spender(home: Home, person: str) -> None:
-    """Erase `person` from the spending report, and from the history that policy rules keep. The platform must be stopped."""
+    """Erase `person` from the spending report, and from the stored history for policy rules. The platform must be stopped."""
     ledger, opened = open_ledger(home, "an erasure")
     with closing(opened.journal) as journal:
         ledger.spending.erase(person, None)

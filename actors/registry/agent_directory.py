@@ -126,7 +126,7 @@ class AgentDirectory:
     # Search
 
     def rate(self, records: Iterable[str]) -> None:
-        """Mark the agents whose reputations are named in `records` as rated, in the search index."""
+        """Mark agents as rated in the search index. `records` holds the names of their reputation records."""
         for record in records:
             if (search := self._projects.get(project_of(record))) is not None:
                 search.rate(record)

@@ -7,14 +7,18 @@
     records  the reputation of agents (`reputation_records.py`)
     updates  resources that agents reported as changed (`resource_updates.py`)
     outside  agents of other platforms that announced themselves (`agent_directory.py`)
-    seen     signatures of requests to the gateway, each of which is accepted only once (`seen_signatures.py`)
+    seen     the signatures of past gateway requests, kept to refuse replays (`seen_signatures.py`)
 
-A client that caches the types polls their `revision`, and reloads the `manifests` when it has increased.
+The list of types has a `revision` number. A client that caches the types polls that number, and reloads the `manifests` after
+an increase.
 
-`find(capability)` returns the running agents with that capability. For a matching type that was deployed outside a plan and has
-no running agent, it adds one address, since a call starts the agent (semantics A1). The caller chooses among the results by
-reputation. Calls to a known address never need the registry. A caller finds only agents of its own project. `search` is for
-people and programs: it ranks this platform's agents and external agents by search words, reputation and liveness.
+`find(capability)` returns the running agents with that capability. It also covers types that were deployed outside a plan and
+have no running agent. For each such type it adds one address, since a call starts the agent (semantics A1). The caller chooses
+among the results by reputation. A caller finds only agents of its own project. Calls to a known address never need the
+registry.
+
+`search` is for people and programs. It ranks this platform's agents and external agents by search words, reputation and
+liveness.
 """
 
 from __future__ import annotations
@@ -54,8 +58,8 @@ from .resource_updates import ResourceUpdates
 from .seen_signatures import SeenSignatures
 
 LEASE_S = 5.0  # Five missed heartbeats.
-# `find` returns at most this many running agents, and as many that are not running. That is enough to spread calls, since
-# callers refresh the list every few seconds.
+# `find` returns at most this many running agents, plus at most this many agents that are not running. That is enough for load
+# balancing, since callers refresh their list every few seconds.
 FOUND_MAX = 64
 
 

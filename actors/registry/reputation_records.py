@@ -2,10 +2,10 @@
 
     request     what happens
     report      a run reports its ratings of agents, once, when it ends
-    rebuild     the ratings are read again from the journals of all ended runs, and replace those runs' earlier reports
-    bounds      cells get an upper estimate of each reputation, for use in policies, at most once a minute with a heartbeat
+    rebuild     the registry rereads the ratings from all ended runs' journals, replacing those runs' earlier reports
+    bounds      a cell gets each reputation's upper bound for its policies, in a heartbeat reply, at most once a minute
 
-Ratings from the runs of the platform's owner are stored under the owner's name, like those of any other person.
+Each rating is stored under the name of the person whose run produced it. The platform's owner is no exception.
 """
 
 from __future__ import annotations
@@ -86,7 +86,11 @@ class ReputationRecords:
         return self._bounds
 
     def weakest(self, agent: str, person: str) -> Beta:
-        """Return the distribution of `agent`'s worst-rated reputation factor, using only the ratings that count for `person`."""
+        """Return the counts of good and bad observations for the weakest factor of `agent`'s reputation.
+
+        The result depends on the asking `person`. Ratings by the supplier of the agent's code count only when that supplier
+        asks.
+        """
         return weakest(self.known.marks(agent, self._clock(), person))
 
     def agents(self, project: str) -> list[str]:

@@ -10,9 +10,9 @@
 
 Guarantees
     Off unless set     A kind of data is removed only if aip.yaml sets a time for it. An invalid file removes nothing.
-    Needed data stays  Before a run is removed, its files, pending messages and the journal must confirm that it is unused.
+    Needed data stays  A run is removed only if its files, the pending messages and the journal all show it to be unused.
     Audited            A removal is in the audit log before the first file is deleted.
-    Removed is gone    A sweep or removal ends with a purge of the journals, which leaves no byte of the removed data.
-    Bounded work       A sweep's cost grows with expired data, active work and deployed code, not with the data kept.
-                       The exception is the purge, which rewrites the agent state store, with an entry for each agent.
+    Removed is gone    Each removal ends with a purge: the journals are rewritten without any byte of the removed data.
+    Bounded work       A cleanup's cost grows with expired data, active runs and deployed code, not with the data kept.
+                       The purge is an exception: it rewrites the agent state store, which has an entry for each agent.
 """

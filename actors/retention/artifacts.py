@@ -1,7 +1,7 @@
 """Deletes the artifacts that no run uses any more.
 
-Only released artifacts are checked: those that a run has dropped, and those of removed runs. `ArtifactStore.collect` checks all
-artifacts, and so also finds those whose writer died before it recorded that its run uses them.
+An artifact is checked only if a run has dropped it, or if its run was removed. This misses one case: a writer may die after
+storing an artifact, but before recording its use. `ArtifactStore.collect` checks all artifacts, and so finds those too.
 """
 
 from __future__ import annotations
@@ -13,15 +13,18 @@ from aip.orchestration.artifact import ArtifactStore, Collected
 from aip.orchestration.stored_runs.catalog import CatalogWriter
 from aip.storage.settings import Home
 
-# An artifact stored within this time is not deleted. A run records its use of an artifact only just after storing it, and
-# meanwhile another run may release an artifact with the same content.
+# An artifact is never deleted within this time after it was stored. A run first stores an artifact, and only then records that
+# it uses it. In between, another run may release the same content, which would make the artifact look unused.
 GRACE_S = 60.0
 
 
 def sweep_artifacts(
     home: Home, catalog: CatalogWriter, now_s: float, going: Collection[str] | None = None
 ) -> Collected:
-    """Delete the artifacts that runs no longer use. If `going` lists runs, only count what removing them would free."""
+    """Delete the artifacts that runs no longer use, and return their number and total size.
+
+    Passing `going` makes this a dry run. It then counts the artifacts that would be unused without the runs in `going`.
+    """
     store = ArtifactStore(home.artifacts)
     released = set(catalog.released())
     # Read the open runs first: a run that ends meanwhile is then either in this list or in the catalog.

@@ -1,11 +1,13 @@
 """Keeps the catalog of runs (`aip/orchestration/stored_runs/catalog.py`) in step with their files.
 
+    situation                         what happens
     when a run starts or resumes      the catalog lists it as open, before its process starts
-    when a run ends                   its outcome is recorded, and then the orchestrator's journal drops its idempotency key
+    when a run ends                   the catalog records its outcome; then the orchestrator's journal drops its idempotency key
     after a crash                     the open runs are checked again
     if the catalog is missing         it is rebuilt in the background, while submissions with an idempotency key wait
 
-An idempotency key is always in the journal or in the specification of a run that has begun, so losing the catalog loses no key.
+Losing the catalog loses no idempotency key. Each key is also in the orchestrator's journal, or in the specification file of a
+started run.
 """
 
 from __future__ import annotations
@@ -86,7 +88,10 @@ class CatalogKeeper:
             self._built.set()
 
     async def call(self, work: Callable[..., T], *arguments: Any) -> T:
-        """Run a catalog operation in a thread. Raises `DiskFull` and `PlatformUnavailable`; a damaged catalog is emptied."""
+        """Call `work`, a catalog operation, in a thread. Raises `DiskFull` and `PlatformUnavailable`.
+
+        If the catalog turns out to be damaged, it is emptied so that it can be rebuilt.
+        """
         try:
             return await asyncio.to_thread(work, *arguments)
         except sqlite3.DatabaseError as error:
@@ -108,7 +113,7 @@ class CatalogKeeper:
             await self._new.submit(spec)
 
     def _store_new(self, specs: list[RunSpec]) -> list[None]:
-        """Create the folders, catalog entries and specification files of new runs, all or nothing."""
+        """Create a folder, a catalog entry and a specification file for each new run. On failure, remove all the new folders."""
         created: list[Path] = []
         try:
             with self.catalog.changing_folder():
@@ -154,7 +159,10 @@ class CatalogKeeper:
         return entries
 
     async def catch_up(self) -> bool:
-        """Add the runs that are missing from the catalog. Return whether the runs folder had to be listed."""
+        """Bring the catalog up to date with the runs' files.
+
+        Return True if the catalog was so outdated that all run folders had to be listed.
+        """
         async with self._catching_up:
             is_listed = not await self.call(self.catalog.is_current)
             if is_listed:
@@ -170,7 +178,7 @@ class CatalogKeeper:
             return is_listed
 
     def _ended_unseen(self) -> list[str]:
-        """Return the runs that have ended but that the previous orchestrator left open in the catalog."""
+        """Return the ended runs that the catalog still lists as open. The previous orchestrator did not record their end."""
         idle = (run for run in self.catalog.open_runs() if run not in self._declarations.active)
         return [run for run in idle if end_of(self._home, run) is not None]
 
@@ -247,7 +255,10 @@ def code_of(spec: RunSpec, watched_since_s: float = math.inf) -> Iterator[str]:
 
 
 def code_of_run(home: Home, run: str, watched_since_s: float = math.inf) -> Iterator[str]:
-    """Like `code_of`, yield the agent types and code digests that the stored `run` uses, if it exists. Raises `Corrupt`."""
+    """Yield the agent types and code digests that the stored `run` uses, or nothing if the run does not exist.
+
+    `watched_since_s` is passed to `code_of`. Raises `Corrupt`.
+    """
     with contextlib.suppress(NotFound, NotADirectoryError):
         yield from code_of(read_spec(home, run), watched_since_s)
 

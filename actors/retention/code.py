@@ -4,13 +4,13 @@ Each edit under `aip dev`, each service update and each upgrade leaves such code
 holds:
 
     a retained run, a schedule or a published plan uses it
-    it has agents outside of runs, whose states an upgrade may still take over, or it has agents in memory
-    an upgrade from it or to it, or a service update that replaced it, can still be rolled back
+    it has agents in memory, or it has stored agents outside of runs (an upgrade may still migrate their states)
+    it is part of a code upgrade, or was replaced by a service update, and that change can still be rolled back
     a pending message or a subscription refers to it
-    an open run, or an agent outside of runs, has spawned an agent of this type, and may still hold that agent's address
-    it is the newest version of a class that was deployed on its own, or outside callers reach a service through it
+    one of its agents was spawned by an open run or by an agent outside of runs (the spawner may still use its address)
+    it is the newest version of a class deployed without a plan, or it receives external calls to a service
 
-Older versions of a service need no code, because the newest version takes over their states.
+The code of a service's older versions is not kept, because the newest version takes over their agents' states.
 """
 
 from __future__ import annotations
@@ -217,10 +217,11 @@ def _old_files(home: Home, before_s: float, is_unused: Callable[[str], bool]) ->
 
 
 def _delete(home: Home, files: Iterable[Path], before_s: float, pools: Collection[str]) -> None:
-    """Delete the code bundles and other `files` that are still older than `before_s`, and the spawn logs of removed pools.
+    """Delete `files`, which are code bundles and related files, and the spawn logs of removed pools.
 
-    A bundle is first renamed, so that it disappears atomically. A bundle that `pack` has just reused is skipped. A bundle's
-    encrypted documents are never deleted before the bundle itself. `pools` names the pools that remain.
+    Anything modified since `before_s` is skipped, such as a bundle that `pack` has just reused. A bundle is first renamed, so
+    that it disappears atomically. A bundle's encrypted documents are never deleted before the bundle itself. `pools` names the
+    pools that remain.
     """
     for path in files:
         if not path.is_dir():
@@ -244,7 +245,10 @@ def _delete(home: Home, files: Iterable[Path], before_s: float, pools: Collectio
 
 
 def _lineage_of_other_pools(home: Home, pools: Collection[str]) -> Iterator[Path]:
-    """Yield the logs of which agent spawned which, for cells outside `pools`, if all spawned agents' runs were removed."""
+    """Yield the obsolete spawn logs. Each cell has such a log, which records which agent spawned which.
+
+    A log is obsolete if its cell's pool is not in `pools`, and every spawned agent belonged to a removed run.
+    """
     for path in _lineage(home).glob("cell-*"):
         if pool_of(path.name.removesuffix(".old")) not in pools:
             with contextlib.suppress(FileNotFoundError):

@@ -1,16 +1,18 @@
 """Removes ended runs and idle conversations, and forgets the agents of services that have ended.
 
+A removal has these steps:
+
     1  check       Check each run against its own files, the journal, its related runs and the broker's messages.
-    2  journal     Record the `Removal` durably. Its runs can then no longer resume, and a new orchestrator would complete it.
+    2  journal     Record the `Removal` durably. Its runs can no longer resume. After a crash, the removal continues.
     3  audit log   Write one entry for each run.
-    4  delete      Delete the broker's conversations, the shard's states and transcripts, the files, and the catalog entries.
+    4  delete      Delete the conversations, the agents' states, the transcripts, the files, and the catalog entries.
     5  journal     Record that the removal is done.
-    6  purge       Purge the journals of the shard and the orchestrator, once for all removals of a sweep.
+    6  purge       Erase the removed data from the checkpoint and orchestrator journals, once per batch of removals.
 
 Steps 3 and 4 can be repeated, so a crash may duplicate an audit entry. Only one removal runs at a time.
 
-A conversation is deleted only if it is still idle in step 4, and its agents are deleted only afterwards. So a conversation that
-gets a new turn meanwhile loses nothing.
+A conversation may get a new turn during its removal. It then loses nothing: step 4 deletes a conversation only if it is still
+idle. Its agents are deleted only after the conversation itself.
 """
 
 from __future__ import annotations
@@ -81,11 +83,11 @@ class Root:
 
 
 class InUse(msgspec.Struct, frozen=True):
-    """The runs and types that the broker's messages and subscriptions name."""
+    """The runs and agent types that must be kept, because messages or subscriptions in the broker refer to them."""
 
     runs: frozenset[str] = frozenset()  # The runs that pending messages refer to.
-    # The runs whose agents have failed messages. A person may retry such a message, so the run's record of completed effects
-    # must be kept, or the retry would repeat them.
+    # The runs whose agents have failed messages. A person may retry such a message. The run's record of completed effects must
+    # be kept, or the retry would repeat those effects.
     recipients: frozenset[str] = frozenset()
     types: frozenset[str] = frozenset()
 
@@ -189,9 +191,10 @@ class Remover:
             await asyncio.sleep(LOOK_AGAIN_S)
 
     async def remove(self, runs: Sequence[str], before_s: float | None, by: str) -> dict[str, str]:
-        """Remove those of `runs` that are no longer needed. Return the other runs, each with the reason for keeping it.
+        """Remove those of `runs` that are no longer needed. Return {run: reason} for the runs that are still needed.
 
-        If `before_s` is None, a person chose the runs, and nothing is removed unless all of them can be.
+        `before_s` is the retention cutoff: runs that ended later are kept. None means that a person asked for the removal. In
+        that case, either all `runs` are removed or none.
         """
         async with self._lock:
             await self._complete()
@@ -321,9 +324,10 @@ class Remover:
 
 
 def _is_over(home: Home, run: str) -> bool:
-    """Return whether the service `run` has ended with every task succeeded or skipped.
+    """Return whether `run`, a service's run, has ended and each of its tasks has succeeded or was skipped.
 
-    Otherwise a person may retry a `finally` task, which needs the state of the service's agents.
+    After any other outcome, a person may still retry a `finally` task. That retry needs the stored state of the service's
+    agents.
     """
     view = end_of(home, run)
     return view is not None and all(

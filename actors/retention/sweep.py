@@ -160,9 +160,9 @@ class Sweeper:
 
     async def _journals(self, report: SweepReport, by: str) -> None:
         if self._remover.is_purge_due or report.code.count or by != BY:
-            with suppress(
-                DiskFull
-            ):  # The sweep itself succeeded. `finish` retries the purge later, and reports the full disk.
+            # A full disk must not fail the sweep, whose removals have succeeded. `finish` calls `purge` again later, and
+            # reports the full disk.
+            with suppress(DiskFull):
                 await self._remover.purge()
 
     async def finish(self) -> None:

@@ -39,7 +39,8 @@ from .sweep import Sweeper
 LOOK_EVERY_S = 5.0
 # The delay between a service's end and deleting its agents, which have usually stopped by then.
 FORGET_AFTER_S = 1.0
-# The delay before the first sweep. Startup work is more urgent, but a platform on a laptop may stop before the hourly sweep.
+# The delay between startup and the first removal of expired data. Startup work goes first. But waiting the usual hour is too
+# long, since a platform on a laptop may stop sooner.
 FIRST_SWEEP_S = 60.0
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -57,7 +58,9 @@ class Retention:
         *,
         has_process: Callable[[str], bool],
     ) -> None:
-        """Create this before the orchestrator journals its own start, while `declarations.term` is still its predecessor's.
+        """Create this object before the orchestrator journals its own start.
+
+        `declarations.term` counts the orchestrator's starts, and must still have the previous orchestrator's value.
 
         When code is removed, this object deletes the affected entries from `pools` and `supervisors`.
         """
@@ -156,8 +159,8 @@ class Retention:
     @handles(OrchestratorClient.gc)
     async def _gc(self, by: str, dry_run: bool = False, older_than_s: float | None = None) -> SweepReport:
         only_clients("remove data")
-        # Postpone the first automatic sweep. Otherwise a platform started just for `aip gc --dry-run` would delete the data a
-        # minute later.
+        # Postpone the first automatic sweep. A platform may have been started just for `aip gc --dry-run`. A sweep a minute
+        # later would then delete the data that the dry run merely listed.
         self._swept_s = self._swept_s or time.monotonic()
         await self._prepare_removal()
         return await self._sweeper.sweep(by, dry_run, older_than_s)

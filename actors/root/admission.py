@@ -37,7 +37,8 @@ from .schedules import Schedules
 from .slot_markets import Money, SlotMarkets
 
 START_AGAIN_S = 1.0  # The delay before retrying a start that failed on a full disk.
-# How long a submission waits for its run to start on a running host, to spare the client polling.
+# How long a submission waits for its run to start, if the process for the run is already up. This saves the client from
+# polling.
 STARTED_WITHIN_S = 1.0
 NAMES_FREE_WITHIN_S = 20.0  # The timeout for an ended service to free its agents' names (usually 1 s).
 
@@ -95,7 +96,10 @@ class Runs:
         return run
 
     async def wait_for_names(self, spec: RunSpec) -> None:
-        """If an earlier service of the same plan has ended, wait until it has freed its agents' names for `spec` to use."""
+        """Wait until the service in `spec` can use its agents' names.
+
+        An earlier service of the same plan may have ended without freeing those names yet.
+        """
         if (service := service_pool(spec)) is None:
             return
         pools, earlier = self.pools, self.pools.run_of(service.spec)
@@ -109,7 +113,10 @@ class Runs:
                     await asyncio.sleep(LOOK_EVERY_S)
 
     async def _has_ended(self, run: str) -> bool:
-        """Return whether `run` has ended. An active run's process is asked first, since it ends before its summary is stored."""
+        """Return whether `run` has ended.
+
+        A run's summary file is written some time after its end. So if the run is listed as active, ask its process first.
+        """
         if run in self._active:
             with contextlib.suppress(AIPError):
                 return (await RunClient(self.process.peers, run).short.within(STARTED_WITHIN_S)())[
@@ -244,12 +251,13 @@ class Runs:
                 self.process.kill_check.record_spawn(PLAN + name, f"run/{run}")
             await self.pools.add_for(spec)
             if spec.updated_by and (service := service_pool(spec)) and self.pools.run_of(service.spec) == run:
-                # Register the updated service's agents again, in case the orchestrator crashed during the update.
+                # Declare the service's agents again. The orchestrator may have crashed while it was updating this service.
                 await self.pools.declare_service(service)
-            # Sync the schedules in the background: a schedule may be starting this run, so waiting could deadlock.
+            # Update the run's schedules in a background task. Waiting here could deadlock, because a schedule may itself be
+            # waiting for this run to start.
             if spec.schedules or spec.updated_by:
                 self.process.task(with_room(partial(self.schedules.follow, run)))
-            # The run may have added pools, so send the other processes the current table of cells.
+            # The run may have added pools, so send the current list of pools and cells to the other processes.
             self.process.task(self.pools.membership.publish_changes())
         except (AIPError, OSError) as error:
             if is_no_room(error):
@@ -286,7 +294,8 @@ class Runs:
             for pool in self.pools.served_by(run):
                 task(with_room(partial(self.pools.end_service, pool)))
         elif state == "paused":
-            # Reset this so that `wake_due` rereads the kill orders: the one that paused the run may be revoked already.
+            # Make `wake_due` reread the kill orders, by resetting the number of the last order that it saw. A kill order paused
+            # this run, and may already have been revoked.
             self._epoch = 0
         self.schedules.run_ended(run)
         self.pools.colocation.end(run)

@@ -5,16 +5,16 @@ Ray itself sees only the cells that are already waiting for a slot. The orchestr
     need                                              why Ray cannot see it yet
     a plan's agents will fill more cells than exist   the next cell starts only once the previous one is full
     a pool's cells are busy (`spreading.py`)          its next cell needs a node with a free processor
-    a run is queued for slots (`run_queue.py`)        a queued run has no cells. For a long queue, twice the current
-                                                      slots are requested first
+    a run is queued for slots (`run_queue.py`)        a queued run has no cells yet. (A long queue first causes a
+                                                      request for up to twice the cluster's current slots.)
 
-A request names the *total* number of slots that the cluster should have, including used ones, as `request_resources` counts
-them. Each run causes only one request. The request is withdrawn once there is room for the run, or after `PATIENCE_S`, and
-unused nodes are then removed like any idle node.
+A request names the *total* number of slots that the cluster should have, as Ray's `request_resources` expects. The total
+includes the slots in use. Each run causes only one request. The request is withdrawn once there is room for the run, or after
+`PATIENCE_S`. Unused nodes are then removed like any idle node.
 
-Ray keeps a single request per cluster until the next one replaces it. So a previous orchestrator's request is found and
-withdrawn, another program's request is left alone, and `aip down` withdraws ours if Ray keeps running. A request is met
-completely or not at all: one that exceeds the cluster's maximum has no effect.
+Ray keeps only one request per cluster, until the next request replaces it. So this module withdraws a request left by a
+previous orchestrator, but never replaces another program's request. `aip down` withdraws our request if Ray keeps running. Ray
+meets a request completely or not at all. A request above the cluster's maximum size has no effect.
 """
 
 from __future__ import annotations
@@ -30,10 +30,11 @@ from ..records.pool import Pool
 
 LOOK_EVERY_S = 1.0
 PATIENCE_S = 1_200.0  # How long a request to the autoscaler lasts: as long as a cell waits for a new machine.
-# The result of `needs` maps run ids to slots. This prefix plus the cluster's slot count is its key for the whole run queue.
+# `needs` returns slot counts by run id. One extra key stands for the whole run queue. That key is this prefix followed by the
+# cluster's current slot count, such as `line/2000`.
 LINE = "line/"
-# How long the autoscaler is asked for enough slots for all queued runs. If it can add them, it begins within this time. After
-# that, it is asked only for the slots of the next run.
+# How long to ask the autoscaler for enough slots for all queued runs. An autoscaler that can meet the request starts adding
+# nodes within this time. Afterwards the request covers only the next run in the queue.
 LINE_PATIENCE_S = 30.0
 BUNDLE_SLOTS = 100  # Agent slots per Ray resource bundle. Each bundle must fit on any node that hosts agents.
 # A request has at most this many resource bundles, since the autoscaler repacks them on every round.
@@ -48,9 +49,10 @@ class AutoscalerHints:
         self._served: set[str] = set()
 
     def wanted(self, needs: Mapping[str, int], room: int, now: float) -> int:
-        """Return how many agent slots the cluster, which has `room` slots, should grow to, or 0 for no request.
+        """Return the total number of agent slots to request from the autoscaler, or 0 for no request.
 
-        `needs` maps each run to the number of slots that the whole cluster must have for that run.
+        `room` is the cluster's current number of slots. `needs` maps each run to the total that the cluster needs for that run
+        to fit.
         """
         self._since = {run: self._since.get(run, now) for run in needs}
         self._served = {
@@ -72,7 +74,8 @@ def needs(pools: Iterable[Pool], cells_max: int, next_in_line: Mapping[str, int]
     """
     # Count only ordinary agent slots: skip pools that run on the control node or on a special kind of node, such as `gpu`.
     apart = [pool for pool in pools if not pool.spec.at_control and not pool.spec.node]
-    # Count no future cells for pools that must share a node, since `colocation.py` requests that node itself.
+    # Some pools must run together on one node. Count no future cells for them, since `colocation.py` requests their node
+    # itself.
     coming = {pool.spec.pool: 0 if pool.spec.together else pool.coming(cells_max) for pool in apart}
     in_all = sum(sum(map(pool.slots, pool.wanted)) + coming[pool.spec.pool] * pool.density for pool in apart)
     by_run = {run: in_all for pool in apart if coming[pool.spec.pool] for run in pool.expected}

@@ -1,9 +1,11 @@
 """Node capacity: refuses a run at its submission if no node of this cluster, present or future, could take its agents.
 
-Future nodes are those that an autoscaler may start, by its configuration file. If that is unknown (on Kubernetes only the
-operator knows it, and listed hosts may still be starting), no run is refused, and its cells wait.
+Future nodes are those that an autoscaler's configuration file allows. Sometimes the future nodes are unknown. On Kubernetes,
+only the Ray operator has that configuration. With a fixed list of hosts, some hosts may still be starting. In these cases no
+run is refused, and a run's cells wait for a node instead.
 
-A run is never refused for lack of ordinary nodes: a node can be added at any time, and most clusters begin without one.
+A run is never refused for lack of general-purpose nodes. Such a node can be added at any time, and most clusters begin without
+one.
 """
 
 from __future__ import annotations
@@ -100,7 +102,11 @@ def slots_in_reach(home: Home, living: Iterable[Mapping[str, Any]], kind: str) -
 
 
 def to_come(configuration: Mapping[str, Any], living: int) -> NodeCapacity | None:
-    """Return the resources of the node types that an autoscaler may add, or None while listed hosts may still be starting."""
+    """Return the resources of each node type that the autoscaler's `configuration` allows it to add.
+
+    A configuration may list fixed hosts instead. Then return None until all of them have joined, and [] afterwards. `living` is
+    the number of running nodes.
+    """
     hosts = configuration.get("provider", {}).get("worker_ips")
     if hosts is not None:
         return None if living <= len(hosts) else []  # `living` counts the head, but `hosts` omits it.

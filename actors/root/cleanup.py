@@ -1,11 +1,13 @@
-"""Deletes the health pages and sockets of dead processes on the control node, and returns the orchestrator's free memory.
+"""Cleans up on the control node: deletes dead processes' health files and sockets, and gives unused memory back to the OS.
 
-A process removes its page and socket on a clean exit, and a restarted process with the same name reuses both. But most names
-are never reused, so without this cleanup each killed process would appear as unresponsive in every report of its node.
+A process removes its health file and socket on a clean exit. After a crash, a restarted process of the same name reuses both.
+But most names are never reused. Without this cleanup, each killed process would appear as unresponsive in every status report
+of its node.
 
-Ray keeps a record of each actor in the process that started the actor, and never frees it (`HandleActorStateNotification` in
-Ray's `actor_manager.cc`). These small records fragment the heap, so the C library does not return the freed blocks between them
-by itself. Only a restart frees the records, so the orchestrator restarts itself at `limits.ended_processes_max`.
+For each actor that the orchestrator starts, Ray keeps a small record in the orchestrator's memory. Ray never frees these
+records (`HandleActorStateNotification` in Ray's `actor_manager.cc`). They fragment the heap, so the C library returns free
+memory to the OS only when asked. Only a restart frees the records themselves. So the orchestrator restarts itself after
+`limits.ended_processes_max` processes have ended.
 """
 
 from __future__ import annotations

@@ -9,11 +9,11 @@ Pools that belong together have the same *group* name. Each time a cell starts, 
 
 If a group's node is lost, the first cell to restart chooses the new node, and the other cells follow it there.
 
-To find a node, a Ray placement group reserves the resources of all the group's cells at once. If no node has room, this makes
-the autoscaler add one. The reservation is released immediately, since cells reserve their own resources. If other work takes
-the room in between, a cell waits for room on that node.
+To find a node, this module asks Ray for a placement group with the resources of all the group's cells. If no node has room,
+that request makes the autoscaler add one. The placement group is removed as soon as Ray has placed it, since cells reserve
+their own resources. Other actors may take the room before the cells start. The cells then wait for room on the chosen node.
 
-A group's last node is journaled for passivated runs, because their agents' files are on that node's disk.
+While a run is suspended, its group's last node is kept in the journal. The run's agents have their files on that node's disk.
 """
 
 from __future__ import annotations
@@ -55,10 +55,11 @@ def room(uses: Iterable[PoolUse], density: int) -> dict[str, float]:
 def place(
     nodes: Collection[str], last: str, is_kept: bool, living: Mapping[str, Mapping[str, Any]]
 ) -> str | None:
-    """Return the node for a new cell of a group of pools that share one node, or None if a node has to be found first.
+    """Choose the node for a new cell, whose pool belongs to a group of pools that share one node.
 
-    Prefer one of `nodes`, which host the group's cells. Otherwise use the group's `last` node if `is_kept`, which means that a
-    run has been active ever since the group ran there. Only nodes in `living` count.
+    `nodes` are the nodes with running cells of the group, and are preferred. The second choice is `last`, the node that the
+    group last used. It is chosen only if `is_kept`, which means that some run has been active ever since. A node must be in
+    `living` to be chosen. Return None if no node qualifies, so that the caller must search for one.
     """
     running = [node for node in sorted(nodes) if node in living]
     if running:
@@ -94,7 +95,10 @@ class Colocation:
         self._asking: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def begin(self, run: str, uses: Iterable[PoolUse]) -> None:
-        """Record the Ray resources that a starting run needs for each group of its pools that must share a node."""
+        """Record the Ray resources that the starting `run` needs on a single node.
+
+        Pools with the same `together` value share a node, so each such group gets its own total.
+        """
         groups: defaultdict[str, list[PoolUse]] = defaultdict(list)
         for use in uses:
             groups[use.spec.together].append(use)
@@ -135,7 +139,11 @@ class Colocation:
         return {record.node for pool in self._of(group) for record in pool.members.values()}
 
     async def _find(self, spec: PoolSpec) -> str:
-        """Find a node with room for the largest active run that is colocated with pool `spec`. Wait while a cell is needed."""
+        """Find a node for the pools that must share a node with pool `spec`.
+
+        The node must have room for the largest active run of those pools. Keep waiting for a node until none of the pools needs
+        a cell any more.
+        """
         from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 
         group, slots = spec.together, slots_of(spec.node)

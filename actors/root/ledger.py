@@ -1,12 +1,14 @@
 """The orchestrator's ledger of budgets and quotas (`aip/orchestration/platform_ledger.py`; semantics R4, X1).
 
-A change is journaled before it is acknowledged, so it survives `kill -9` of any process. A *hold* reserves an amount for a call
-in progress. If the process that owns a hold dies, the hold is charged in full after two sweeps, and other requests stop waiting
-for its release. Cells' requests that do not fit yet queue here in arrival order. Proxies for external programs retry instead.
+A change is journaled before it is acknowledged, so it survives `kill -9` of any process.
 
-Calls through the gateway belong to no run. Their cost is reserved here, against the part of the project's quota that the
-project's runs do not use. The allowances granted to their cells, and their sub-budgets (`ctx.split`), are kept in an in-memory
-`RunLedger` without limits.
+A *hold* reserves an amount for a call in progress. A periodic sweep looks for holds whose process has died. After two sweeps
+such a hold is charged in full, and other requests stop waiting for its release. If a cell's request does not fit the budget
+yet, it waits here, in arrival order. A proxy for an external program does not wait, but retries its request.
+
+Calls through the gateway belong to no run. Their cost is reserved here, from the project's quota minus what the project's runs
+use. Cells get budget allowances for such calls, and may divide them with `ctx.split`. An in-memory `RunLedger` tracks these
+allowances, and sets no limits of its own.
 """
 
 from __future__ import annotations
@@ -56,7 +58,8 @@ from ..runs.budget import PARTS_KEPT_MAX, RunLedger
 from ..runs.hold_queue import HoldQueue
 from .rule_memory import RuleMemoryKeeper
 
-# This is long enough for a restarted orchestrator to find all running processes before it sweeps.
+# How often to charge the budget reservations of dead processes. A restarted orchestrator finds all running processes within
+# this time, so it does not mistake them for dead.
 SWEEP_EVERY_S = 60.0
 HELD_S_MAX = DAY_S  # No call takes this long, so the settlement of an older hold must have been lost.
 
@@ -110,7 +113,7 @@ class LedgerKeeper:
             await self._journal.close()
 
     def _log_sums(self) -> None:
-        """Write the spending totals that have increased to the audit log, so that a restored platform can recover them."""
+        """Write each spending total to the audit log if it has increased. A restored platform recovers the totals from there."""
         rows = self.state.take_grown()
         for start in range(0, len(rows), ROWS_MAX):
             self._note("budget.sums", "ledger", {"rows": rows[start : start + ROWS_MAX]})
@@ -142,10 +145,10 @@ class LedgerKeeper:
         return None
 
     def _final(self, hold: Hold, refusal: ErrorRecord) -> ErrorRecord:
-        """Return the error to send to the caller whose reservation `hold` was refused with `refusal`.
+        """Return the error to send to a caller after the reservation `hold` was refused. `refusal` is the ledger's own error.
 
-        If a budget was exceeded, the refusal is also journaled for the operator. If the project's quota was exceeded, it is
-        converted to a quota error.
+        If a budget was exceeded, journal the refusal for the operator and return it unchanged. If the project's quota was
+        exceeded, return a quota error instead.
         """
         details, tenant, now = refusal.details, _tenant_of(hold.account.payer), self.clock()
         if "budget" in details and not _is_probe(hold.amounts):
@@ -157,9 +160,9 @@ class LedgerKeeper:
         return refusal
 
     def _holders(self, hold: Hold, account: str, unit: str) -> Iterator[tuple[str, int]]:
-        """Yield (name, amount) for each running process's reservation that counts against the same limit as `hold`.
+        """Yield (name, amount) for each reservation that competes with the reservation `hold` for one limit.
 
-        `account` and `unit` identify that limit.
+        `account` and `unit` identify that limit. Reservations of dead processes are skipped.
         """
         for meter in core.meters(hold.account, hold.person, self.clock()):
             if meter.unit == unit and account in (meter.name, meter.account.name):
@@ -361,7 +364,7 @@ class LedgerKeeper:
                     self._log_sums()
 
     def sweep(self, now: float) -> None:
-        """Charge the holds whose processes are gone, and forget expired accounts and ended runs."""
+        """Charge the budget reservations of dead processes in full, and forget expired accounts and ended runs."""
         state = self.state
         self.queue.drop_cells(self._is_there)
         orphans = {name for name in state.holds if not self._is_there(cell_of(name))}
@@ -397,7 +400,10 @@ def _tenant_of(account: str) -> str:
 
 
 def _check_cell(holder: str, tenant: str | None = None) -> None:
-    """Raise `SenderNotAllowed` unless the caller is `holder` and, if `tenant` is given, a cell of that project."""
+    """Raise `SenderNotAllowed` unless the calling process is the one named `holder`.
+
+    If `tenant` is given, the caller must also be a cell of the project `tenant`.
+    """
     peer = PEER.get()
     if peer is not None and (
         str(peer) != holder or tenant not in (None, project_of_pool(pool_of(peer.name)))

@@ -1,4 +1,7 @@
-"""The orchestrator's side of memberships (`records/membership.py`): builds them, and pushes them to all processes."""
+"""Builds memberships in the orchestrator, and pushes them to all processes.
+
+A membership lists the cells of each pool (`records/membership.py`).
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ class ClientLease(NamedTuple):
 
 
 class MembershipPublisher:
-    """Builds memberships, and pushes them to all cells, active runs and clients."""
+    """Builds the list of each pool's cells, and pushes it to all cells, active runs and clients."""
 
     def __init__(
         self,
@@ -45,7 +48,8 @@ class MembershipPublisher:
     ) -> None:
         self.epoch = epoch
         self.is_closed = True
-        # Set once all surviving cells are adopted: a cell missing from a membership would count as dead.
+        # Set once a restarted orchestrator has found all surviving cells. The list of cells must not be sent earlier, since
+        # receivers treat a missing cell as dead.
         self.is_complete = asyncio.Event()
         self._peers = peers
         self._pools = pools
@@ -74,9 +78,10 @@ class MembershipPublisher:
         return self.epoch
 
     def adopt_clients(self) -> None:
-        """Subscribe the previous orchestrator's clients, found by their sockets, to updates of the table of cells.
+        """After an orchestrator restart, resume sending the list of cells to the existing clients. Their sockets identify them.
 
-        Otherwise a client would get no updates until it subscribes again, and would reject replies from a restarted cell.
+        Otherwise a client's list would be outdated until the client subscribed again. Meanwhile the client would reject replies
+        from any restarted cell.
         """
         for name in self._peers.clients():
             self.clients.setdefault(name, ClientLease(time.monotonic() + CLIENT_LEASE_S, 0))
@@ -112,7 +117,8 @@ class MembershipPublisher:
         try:
             await asyncio.wait_for(CellClient(self._peers, name).membership.once(payload), PUSH_TIMEOUT_S)
         except (NotSent, CellLost, TimeoutError, AIPError):
-            # Drop an unreachable client. Cells and runs need no retry: they fetch the update themselves later.
+            # If the unreachable process is a client, unsubscribe it. If it is a cell or a run, it fetches the update itself
+            # later, so no retry is needed.
             self.clients.pop(name, None)
 
 

@@ -1,14 +1,17 @@
 """A node cell makes model and tool server calls directly from its callers' node, so that prompts bypass the control node.
 
-The agent for a model or a remote tool server is stateless. It keeps a single address, but has an instance on each node: a
-cell's calls go to the node cell on its own node (`Membership.local`), and all other calls go to the control node. Because the
-address is the same, kill orders, policies and records see one agent. A node cell runs only AIP's code, takes no slots, and ends
-after the last ordinary cell on its node.
+Each model and each remote tool server is represented by a stateless agent. That agent has a single address, but an instance on
+each node. A cell's calls go to the instance in the node cell on its own node (`Membership.local`). All other calls go to the
+instance on the control node. Because the address is the same, kill orders, policies and logs see one agent. A node cell runs
+only AIP's code, and takes no agent slots. It ends after the last ordinary cell on its node.
 
-Such an agent stays on the control node if it uses a loopback address, cloud credentials, or an address for which the control
-node has a proxy or its own certificates. This does not apply if it sets `calls_from: caller`, or if the other node is on the
-same host. A tool server that opens sessions stays too, unless it sets `calls_from: caller`. Tool servers that are local
-programs, or have `effects`, a `login` or `sampling`, always stay. Special nodes, such as `gpu`, get no node cells.
+Some of these agents need the control node's setup, and so run only there. That applies if the server has a loopback address or
+needs cloud credentials. It also applies if the control node reaches the server through a proxy or with its own certificates.
+These restrictions are lifted by `calls_from: caller`, and for nodes on the control node's host.
+
+A tool server with sessions is also called from the control node, unless it sets `calls_from: caller`. Some tool servers are
+always called from there: local programs, and servers with `effects`, a `login` or `sampling`. Special nodes, such as `gpu`, get
+no node cells.
 """
 
 from __future__ import annotations
@@ -33,7 +36,10 @@ Nodes = Mapping[str, Mapping[str, Any]]
 
 
 def portable_types(spec: PoolSpec, is_same_host: bool) -> set[str]:
-    """Return the pool's types whose outbound calls may be made from another node."""
+    """Return the agent types in `spec` that may call their model or tool server from outside the control node.
+
+    `is_same_host` means that the calling node runs on the same machine as the control node.
+    """
     from aip.orchestration.egress import (
         is_here,  # Imported late: this loads the plan parser, and single-node platforms never get here.
     )
@@ -71,7 +77,10 @@ def _has_own_route(url: str) -> bool:
 def follow_callers(
     pool: Pool, pools: Collection[Pool], living: Nodes, leaving: Collection[str], now: float
 ) -> None:
-    """Request a cell of `pool`, which serves models or tools, on each node that hosts their callers. Update `pool.local`."""
+    """Request a cell of `pool` on each node whose agents call the pool's models or tools.
+
+    This also updates `pool.local`, which routes each node's calls to that node's cell.
+    """
     nodes = {
         member.node
         for other in pools
@@ -96,7 +105,10 @@ def follow_callers(
 
 
 def may_read(name: str, reader: PoolSpec | None, specs: Collection[PoolSpec]) -> bool:
-    """Return whether a cell on another node may read a secret. A model's key goes only to AIP's own agents that use it."""
+    """Return whether a cell of the pool `reader`, outside the control node, may read the secret `name`.
+
+    A model's API key is restricted: only a pool of AIP's own agents that is configured with that key may read it.
+    """
     from aip.orchestration.parse.agents import MODEL_AGENTS
 
     def has(config: Mapping[str, Any]) -> bool:
