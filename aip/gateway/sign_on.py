@@ -1,12 +1,13 @@
 """Single sign-on for the console: the code flow of OpenID Connect Core 1.0 (3.1) with PKCE (RFC 7636).
 
     request                         response
-    GET  /v1/console/sign-on        the issuers that have `console` in gateway.yaml
+    GET  /v1/console/sign-on        the identity providers (issuers) with a `console` section in gateway.yaml
     POST /v1/console/sign-on        the URL of the issuer's login page, and a PKCE verifier for the browser tab to store
     POST /v1/console/sign-on/keys   a console access key, in exchange for the authorization code and that verifier
 
-The state and the nonce are hashes of the verifier. So only the tab that began a sign-on can finish it, at any replica and even
-after a restart, and the gateway stores nothing in between. The issuer's tokens are discarded once the key is issued.
+The OpenID parameters `state` and `nonce` are hashes of the PKCE verifier. So a sign-on can be finished only by the tab that
+began it. The gateway stores nothing between the requests, so any replica can answer, even after a restart. The issuer's tokens
+are discarded once the access key is issued.
 """
 
 from __future__ import annotations
@@ -41,8 +42,8 @@ from .requests import RequestBody, json_response, read_body, service_of
 from .settings import ConsoleClient, Issuer
 
 PATH = "/console/sign-on"
-# The paths that need no key, each with its limit in requests per second per client address. The limit allows for a whole office
-# behind one address.
+# These paths need no access key. Each maps to its rate limit, in requests per second per client address. The limit is high
+# enough for a whole office behind one address.
 PUBLIC = dict.fromkeys((f"/v1{PATH}", f"/v1{PATH}/keys"), 5.0)
 AGAIN = "sign in again"
 # If a person has several roles, the last one listed here wins.
@@ -167,8 +168,9 @@ async def _claims(request: Request, keys: KeySet, client: ConsoleClient, body: S
         try:
             more = await fetch_json("GET", provider.userinfo_endpoint, headers=bearer)
         except PlatformUnavailable as error:
-            # Microsoft AD FS answers 401 at UserInfo for tokens meant for another resource, and has no further claims there. So
-            # a 401 is ignored if the ID token names the person. Any other failure may mean that claims are missing.
+            # Microsoft AD FS answers 401 at its UserInfo endpoint if the access token is meant for another resource. That
+            # endpoint has no further claims anyway. So a 401 is ignored if the ID token names the person. Any other failure is
+            # raised, since claims may be missing.
             if error.details.get("status") != 401 or claim_in(claims, issuer.person) is None:
                 raise
             return claims

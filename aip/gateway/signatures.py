@@ -1,18 +1,21 @@
-"""Authenticates requests that other platforms' agents sign with their DID key (ANP-02), and issues them a short-lived key.
+"""Authenticates signed requests from other platforms' agents (ANP-02), and issues each signer a short-lived access key.
 
+An agent signs with the private key of its decentralised identifier (DID).
+
+    where              content
     request headers    Signature-Input, Signature and Content-Digest, made with the key of a DID listed in gateway.yaml
     response header    Authentication-Info: access_token="aip_…", an ordinary access key that is valid for `KEY_S` seconds
 
-The access key also authenticates the signed request itself. A signature can be used only once across all replicas, because the
-registry remembers it (`aip.actors.registry.seen_signatures`). Some clients sign every request, so a replica reuses a DID's
-access key while it is valid. Public paths are served regardless of the signature.
+The new access key also authenticates the signed request itself. A signature can be used only once across all replicas, because
+the registry remembers it (`aip.actors.registry.seen_signatures`). Some clients sign every request, so a replica reuses a DID's
+access key while that key is valid. Public paths are served regardless of the signature.
 
-**Finding the keys.** The DID is first looked up in gateway.yaml, so that an unknown client cannot make the gateway fetch
-anything. A `did:key` contains its key. The document of a `did:wba` or `did:web` is fetched from its host, which must have a
-public address or one in the ranges of its rule. Redirects are not followed.
+**Finding the public keys.** The DID is first looked up in gateway.yaml, so that an unknown client cannot make the gateway fetch
+anything. A `did:key` contains its public key. For a `did:wba` or `did:web`, the gateway fetches the DID document from the DID's
+host. That host needs a public address, unless gateway.yaml allows its private range for this DID. Redirects are not followed.
 
-**Relayed requests.** A signature covers the requested URL. It is accepted only if that URL belongs to this gateway, because
-another server could relay a request that it received.
+**Relayed requests.** Another server could receive a signed request and relay it here. So a signature covers the requested URL,
+and that URL must belong to this gateway.
 """
 
 from __future__ import annotations
@@ -218,7 +221,7 @@ class SignatureMiddleware:
             lasts_s=KEY_S,
             scopes=self._scopes,
             may=rule.may,
-            # This value is a dummy: an access key is deleted on expiry if its `presentation` field is set.
+            # Expired access keys are deleted only if their `presentation` field is set. So fill that field with a dummy value.
             presentation=secrets.token_hex(16),
         )
         await self._give(key)
@@ -237,7 +240,7 @@ class SignatureMiddleware:
         )
 
     def _url_of(self, scope: Scope, request: Request) -> str:
-        """Return the URL that the client requested. Raises `ProofRefused` if that may be the URL of another server."""
+        """Return the requested URL. Raises `ProofRefused` unless its host and port are known to belong to this gateway."""
         try:
             host = urlsplit(f"//{request.headers.get('host', '')}")
             port = host.port or _PORTS[scope["scheme"]]

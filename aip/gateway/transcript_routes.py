@@ -50,9 +50,10 @@ def _viewer(request: Request) -> Viewer:
 
 
 def _counts(caller: Caller, plan: str) -> bool:
-    """Return whether the caller may test new code for `plan` on recorded conversations that the caller may not read.
+    """Return whether the caller may test new code for `plan` on recorded conversations, even without the right to read them.
 
-    The tested code sees those conversations, so the caller needs a deploy key, and the project the permission `rehearse:PLAN`.
+    The tested code sees those conversations. So the caller needs a deploy key, which is an access key for trusted code. The
+    caller's project also needs the permission `rehearse:PLAN`.
     """
     return caller.deploys and caller.project.allows(f"rehearse:{plan}")
 

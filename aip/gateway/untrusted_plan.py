@@ -1,9 +1,9 @@
-"""The rules for plans submitted over HTTP, which keep a remote author from gaining access to this machine.
+"""The rules for plans submitted over HTTP. They keep a plan's remote author from gaining access to this machine.
 
     kind of agent                             rule
     agents with `isolation: container`        allowed, since their code runs in a sandbox from its first import on
     AIP's built-in agents (`LLMAgent`, …)     allowed, since they run none of the author's code
-    anything else                             allowed only if the platform's owner granted it to the project
+    anything else                             allowed only if the platform's owner has permitted the project to use it
 
 The rules also apply to nested plans. They are checked before any of the plan's code is imported. A plan submitted with a deploy
 key (an access key for trusted code) is exempt from them.
@@ -49,7 +49,8 @@ def violations(plan: Plan, project: Project, *, has_code: bool) -> list[Problem]
         place = agent.position
         for message, hint in _refused(agent, project, has_code):
             problems.append(Problem("plan.guest", place.file, place.line, place.column, message, hint))
-    # `place` is always set here, since a plan with schedules or triggers has at least one agent.
+    # The loop above has set `place` to an agent's position in the plan file. A plan with schedules or triggers always has an
+    # agent.
     if feature := ("schedules" if plan.schedules else plan.triggers and "triggers"):
         problems.append(
             Problem("plan.guest", place.file, 1, 1, f"{feature} need a deploy key", "leave them out")

@@ -1,23 +1,28 @@
-"""The audit log: one ordered record of refusals, effects, kill orders, decisions and admitted messages, which anybody can verify.
+"""The audit log: one ordered record of refusals, effects, kill orders, decisions and admitted messages. Anybody can verify it.
+
+A producer is a process that reports events to the log. A checkpoint is the log's signed statement of its size and Merkle root.
+A witness is an independent party that cosigns checkpoints.
 
 Guarantees
   - An entry cannot be changed, removed, added or moved unnoticed. Each entry names the one before it by its hash (`entry.py`),
     and all entries are leaves of one Merkle tree (RFC 6962, `merkle_tree.py`).
   - Anybody who holds an earlier signed checkpoint can detect that the log was truncated or rewritten (`signed_note.py`).
-  - All readers see the same log, as long as one witness is honest (`witness.py`): a witness cosigns only a checkpoint that
-    continues the last one it saw.
+  - All readers see the same log, as long as one witness is honest (`witness.py`). A witness cosigns a checkpoint only if
+    it extends the previous one.
   - Producers number their events. A missing number becomes an `audit.gap` entry: loss is recorded, never silent.
   - An effect waits until its entry is synced (`AuditFeed.record`), and fails if the log cannot be reached. Without an audit log
     there are no effects.
-  - Personal values can be erased (`erasure.py`) and old segments dropped (`segments.py`), without invalidating any proof. Each
+  - Personal values can be erased (`erasure.py`) and old files dropped (`segments.py`), without invalidating any proof. Each
     erasure and each drop is itself recorded as an entry.
 
-Limits: the log does not show that a producer told the truth, or reported everything. Where the log, its key and every witness
-belong to one person, that person can write another history; only a checkpoint kept elsewhere shows it.
+Limits: the log does not show that a producer told the truth, or reported everything. One person may control the log, its
+signing key and every witness. That person can rewrite the history, and only a checkpoint kept elsewhere reveals the change.
 
-Cells do not write an entry for each message that they admit. A cell periodically writes one `flush` entry with the number of
-admitted messages and the Merkle root of their records. The records are kept beside the log for a while (`message_records.py`).
+A cell does not write an entry for each message that it admits. It makes a small record of each message, and periodically writes
+one `flush` entry. That entry holds the number of records and their Merkle root. The records are kept beside the log for a while
+(`message_records.py`).
 
+    the log is    modules
     written by    feed.py (in each process) -> log_writer.py (in the log's process, or offline)
     stored as     segments.py (compressed.py, archive.py), merkle_tree.py, message_records.py
     read by       index.py (queries), lookup.py (traces, open effects), entry_fields.py (fields of an entry),

@@ -1,7 +1,9 @@
-"""Moves old segments of the audit log to the `archive` folder beside it, and records the move in the log.
+"""Moves old files (segments) of the audit log to the `archive` folder beside the log.
 
-Readers still treat an archived segment as part of the log. The `audit.archived` entry is durable before the move. It lets the
-log verify even after the owner removes archived files, oldest first, because their leaf hashes are kept, as with retention.
+Readers still treat an archived segment as part of the log. Before each move, an `audit.archived` entry is written durably.
+
+The owner may later delete archived files, oldest first, and the log still verifies. The `audit.archived` entry explains the
+missing entries, and the Merkle tree keeps their leaf hashes.
 """
 
 from __future__ import annotations
@@ -26,7 +28,10 @@ SEGMENTS_AT_ONCE_MAX = 4  # The maximum segments moved per call. Compressing one
 
 
 def due(path: Path, keep_days: float, now: float, signed: int) -> list[SealedRange]:
-    """Return the oldest unarchived segments that are older than `keep_days` and within the first `signed` entries."""
+    """Return the oldest unarchived segments that are older than `keep_days`.
+
+    `signed` is the number of entries that the log has signed. A segment with any later entry is left out.
+    """
     ranges = ranges_of(path, unarchived_segments(path))
     return list(
         takewhile(

@@ -1,8 +1,10 @@
-"""The index of sealed segments: maps each search term to the blocks of entries that contain it. `index.py` defines the terms.
+"""The search index for the audit log's finished files (sealed segments). It maps each search term to blocks of entries.
 
-A row per entry would take three times the space of the compressed log. A block holds the entries that start within the same 64
-KiB of a segment. A term is a 32-bit hash, so a block that is found may have no matching entry, and the reader checks each
-entry.
+A block holds the entries that start within the same 64 KiB of a segment. Indexing single entries would take three times the
+space of the compressed log.
+
+A term is a 32-bit hash of a field and its value (`index.py`). Hashes can collide, so a search may find a block without a
+matching entry. The reader therefore checks each entry.
 
     SQL table   content
     blocks      the location of each block, and the times of its entries
@@ -113,7 +115,8 @@ class BlockIndex:
             "SELECT blocks.* FROM postings CROSS JOIN blocks USING (n) WHERE term = ? AND postings.latest BETWEEN ? AND ?"
             " AND earliest < ? ORDER BY postings.latest DESC, postings.n DESC"
         )
-        # A block that starts before `until` ends before `until` plus the longest block's `span`. Doubling allows for rounding.
+        # The index sorts blocks by their newest entry, so the query needs an upper bound for that entry's time. A relevant
+        # block starts before `until`, and no block lasts longer than `span`. Doubling `span` allows for rounding.
         latest = until + 2 * (span or 0.0)
         streams = [map(Block._make, self._execute(statement, (key, since, latest, until))) for key in terms]
         merged = heapq.merge(*streams, key=lambda block: (block.latest, block.n), reverse=True)

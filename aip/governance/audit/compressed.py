@@ -1,11 +1,16 @@
-"""Stores a sealed log segment as a seekable gzip file (RFC 1952). `zcat` restores the segment byte for byte.
+"""Stores a finished file of the audit log (a sealed segment) as a seekable gzip file (RFC 1952).
 
+`zcat` restores the segment byte for byte. The segment is cut into blocks, and the gzip file is a series of members:
+
+    gzip member     content
     first member    empty; extra field `AI`: version u8 | size of the segment u64 | size of a block u32 | u32 for each member
-    members         one for each block of the segment; the first member lists their compressed sizes
+    other members   one for each block; the first member's last u32 values are their compressed sizes
 
-Offsets in a compressed segment are those of the plain one, so readers and the index treat both alike. A reader accepts no byte
-that the first member does not account for: `zcat` cannot show other entries than those that were verified. Source: BGZF, in
-section 4.1 of the SAM format specification.
+Offsets always refer to the uncompressed data, so readers and the index treat compressed and plain segments alike. The first
+member must account for every byte of the file, or the reader refuses the file. So `zcat` shows exactly the entries that AIP
+verified.
+
+Source: BGZF, in section 4.1 of the SAM format specification.
 """
 
 from __future__ import annotations

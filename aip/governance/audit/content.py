@@ -1,7 +1,8 @@
-"""Splits an audit entry into plain-text facts and content, which is encrypted with a person's key (`erasure.py`). No I/O.
+"""Splits an audit entry's fields into "facts", which stay readable, and "content", which is encrypted. It does no I/O.
 
-Facts are numbers and the fields in `FACTS`: names, ids and codes. Everything else is content, so a new field or kind is
-encrypted until it is listed here. A plain digest is content too, since a reader can test guesses against it.
+Facts are numbers and the fields listed in `FACTS`: names, ids and codes. Everything else is content, and is encrypted with a
+person's key (`erasure.py`). So a new field or kind of entry is encrypted by default. An unsalted digest is content too, since a
+reader could test guesses against it.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ FACTS = frozenset(
     fence from holder id key kind member person personal persons policy primary project revision role root rows rules run sender
     approvals rule opa_decision opa_policy spelled state step task tasks tenant to transaction work""".split()  # noqa: SIM905
 )
-# Entries whose kind has one of these prefixes are stored unencrypted. The platform's own contain no message data. The events
-# that agents write begin with `PREFIX`, and the agent's author is responsible for their content.
+# An entry is stored unencrypted if its kind has one of these prefixes. `PREFIX` marks the events that agents write; the agent's
+# author is responsible for their content. The other prefixes mark platform events, which contain no message data.
 WITHOUT_CONTENT = (
     PREFIX,
     *"""agent.announced agent.blocked_loop artifacts. audit. backup. cell.killed cell.not_adopted clock. code. consensus.
@@ -33,16 +34,18 @@ WITHOUT_CONTENT = (
     process.ended process.killed process.start project. retention. role. settings. site. slots. speaker.
     supervisor. upgrade.""".split(),  # noqa: SIM905
 )
-# The fields that hold an effect's idempotency key. Digests in it are hidden, since they could reveal a tool call's arguments.
+# These fields hold an effect's idempotency key. Such a key may contain a digest of a tool call's arguments. The digest is
+# masked, since it could reveal those arguments.
 KEYS = ("key", "asked")
 
 
 def split(
     kind: str, detail: Mapping[str, Any], mask: Callable[[str], str] = str
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Split an entry's `detail` into facts, which stay readable, and content, which is to be encrypted.
+    """Split an entry's `detail` into two dicts: the fields that stay readable, and the fields to encrypt.
 
-    `mask` hides the digests in an effect's idempotency key, so that the key can be listed among the facts.
+    An effect's idempotency key may contain digests of private data. `mask` hides those digests, so that the masked key can stay
+    readable.
     """
     if kind.startswith(WITHOUT_CONTENT):
         return dict(detail), {}
@@ -69,9 +72,11 @@ def split(
 
 
 def has_plain_content(kind: str, detail: Mapping[str, Any]) -> bool:
-    """Return whether an entry's `detail` has readable fields that `split` would encrypt, as older AIP versions wrote them.
+    """Return whether an entry's `detail` has plain-text fields that `split` would encrypt.
 
-    Values whose digests `split` has already hidden do not count.
+    Older AIP versions wrote such entries.
+
+    A value does not count if its digests are already masked.
     """
     return CONTENT not in detail and bool(split(kind, detail)[1])
 
@@ -82,9 +87,11 @@ def holder(person: str) -> str:
 
 
 def holder_of(kind: str, subject: str, facts: Mapping[str, Any], submitter: Callable[[str], str]) -> str:
-    """Return the name of the key that encrypts an entry's content. The key belongs to the person for whom the work was done.
+    """Return the name of the key that encrypts an entry's content.
 
-    `submitter` takes a run id and returns the person who submitted that run.
+    The key belongs to the person on whose behalf the logged action was taken. If that person is unknown, the name is `ANYBODY`.
+
+    `facts` holds the entry's unencrypted fields. `submitter` takes a run id and returns the person who submitted that run.
     """
     person = str(facts.get("person") or "")
     for address in () if person else (subject, *(str(facts.get(name, "")) for name in AGENT_FIELDS)):

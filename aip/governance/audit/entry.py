@@ -2,13 +2,15 @@
 
     {"at":1.5,"detail":{},"hash":"…","index":7,"kind":"effect.begun","number":3,"previous":"…","producer":"cell-1#2","subject":"…"}
 
-`hash` is SHA-256 over the line without its newline and without its `hash` member; `previous` is the hash of the entry before. The
-leaf of the Merkle tree is the RFC 6962 leaf hash of the whole line without its newline. Both hashes are over the stored bytes, so
-lines from before RFC 8785 was followed, which spell numbers differently, keep their hashes.
+`hash` is the SHA-256 of the line, without the newline and without the `hash` member. `previous` is the hash of the entry
+before. The entry's leaf in the Merkle tree is the RFC 6962 leaf hash of the whole line, without the newline. Older AIP versions
+did not follow RFC 8785, and spelled numbers differently. Their lines still verify, since both hashes cover the stored bytes.
 
-`number` counts the events of a producer; the log's own entries (`audit.…`) have -1. A missing number becomes an `audit.gap`
-entry, and a repeated number is skipped. An event that has no canonical form, or is too long for a line, is written in a shorter
-or plainer form, because refusing it would block every later event of its producer.
+`producer` is the process that reported the event, and `number` counts that producer's events. The log's own entries (`audit.…`)
+have the number -1. A missing number becomes an `audit.gap` entry, and an event with a repeated number is skipped.
+
+An event may be too long for a line, or have no canonical JSON form. It is then written in a shorter or plainer form. Refusing
+it would block every later event of its producer.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ OWN_NUMBER = -1  # The `number` field of entries that the log writes itself.
 
 _HASH_MEMBER = b',"hash":"'
 _HASH_MEMBER_BYTES = len(_HASH_MEMBER) + 64 + 1
-# The minimum number of bytes from an entry's hash value to the end of its line. The search for `"hash":` starts before them.
+# At least this many bytes follow `"hash":"` in an entry's line. A backward search for that text can skip them.
 _BEHIND_HASH_BYTES = len(
     f'{GENESIS}","index":0,"kind":"","number":0,"previous":"{GENESIS}","producer":"","subject":""}}'
 )
@@ -126,7 +128,8 @@ class AuditChain:
         """
         producers: dict[str, int] = {}
         room = PRODUCERS_BYTES_MAX
-        # The line may not have room for all producers' event numbers, so the most recently active producers come first.
+        # The segment's first line stores each producer's next event number, but may lack room for all producers. So start with
+        # the most recently active.
         for producer, expected in reversed(self._producers.items()):
             room -= len(producer.encode()) + 30
             if room > 0:
@@ -164,9 +167,10 @@ class AuditChain:
         return self._line("audit", OWN_NUMBER, at, kind, subject, detail)
 
     def mark(self, producer: str) -> tuple[int, str, str, int | None]:
-        """Return the chain's position for `back` to restore: (next index, last hash, `producer`, its next event number).
+        """Return a snapshot of the hash chain, which the method `back` can restore after a failed write.
 
-        The snapshot is valid only while no producer other than `producer` adds events.
+        The tuple holds the next index, the last hash, `producer`, and that producer's next event number. The snapshot becomes
+        invalid if another producer adds events.
         """
         return self.index, self.head, producer, self._producers.get(producer)
 

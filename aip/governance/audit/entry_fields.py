@@ -14,7 +14,7 @@ from ...runtime.turns.audit_note import PREFIX
 
 Entry = Mapping[str, Any]
 
-# If an entry's kind has one of these prefixes and its detail has no `run` field, its subject is the run that it belongs to.
+# Entries with these kind prefixes have a run's id as their subject. A `run` field in the detail takes precedence.
 RUN_KINDS = ("run.", "gate.", "messages")
 # Fields of a detail that hold addresses of agents.
 AGENT_FIELDS = ("sender", "recipient", "agent", "target")
@@ -169,10 +169,10 @@ class Selection:
 
 
 def effects_in_doubt(entries: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Return the effects that, according to the log, began but did not end, in the order in which they began.
+    """Return the effects whose start is in the log but whose end is not, oldest first.
 
-    An effect is logged before it begins, and again when it is done, failed or refused. A kill order may have interrupted it in
-    between, in which case a person has to check the external system (docs/reference/semantics.md, E3).
+    Each effect is logged before it begins, and again when it is done, failed or refused. A kill order may interrupt an effect
+    between the two entries. A person then has to check the outcome in the external system (docs/reference/semantics.md, E3).
     """
     return [
         {

@@ -1,23 +1,24 @@
 """Personal values in the audit log: encrypted with a key for each person, erased by destroying the key.
 
-An audit event may carry `personal(person, {...})` in its detail (`runtime/turns/audit_note.py`; agents write it with
-`ctx.note`). Before the entry is written, the person's name and the values are encrypted with that person's key (AES-256-GCM),
-so that the entry, its hash and every proof commit to the ciphertext:
+An audit event may carry `personal(person, {...})` in its detail (`runtime/turns/audit_note.py`). Agents write such events with
+`ctx.note`. Before the entry is written, the person's name and the values are encrypted with that person's key (AES-256-GCM). So
+the entry's hash and all proofs cover only the ciphertext:
 
     "personal": {"key": "9f2c…", "sealed": "base64 of nonce and ciphertext"}
 
-The content of the platform's own entries (`content.py`) is encrypted in the same way, as the member "content".
+The platform's own entries may have private fields too (`content.py`). Those are encrypted in the same way, and stored under
+"content".
 
-After the key is destroyed, nobody can read the values, in the log, in copies of it or in exports. The log does not change, and
-all proofs hold. The erasure is an entry (`audit.erased`), durable before the key is destroyed, that names the key and not the
+After the key is destroyed, nobody can read the values in the log, in copies or in exports. The log does not change, so all
+proofs stay valid. An `audit.erased` entry is written durably before the key is destroyed. That entry names the key, but not the
 person. The next event about the same person gets a new key.
 
-Guarantees: values under a destroyed key cannot be read, even with the log and all other keys. An encrypted value is bound to
-its kind of entry and its key, so it cannot be moved into an entry of another kind unnoticed.
+Guarantees: values encrypted with a destroyed key cannot be read, even with the log and all other keys. Each ciphertext is bound
+to its entry's kind and to its key. So nobody can move it into an entry of another kind unnoticed.
 
-Limits: copies of the key must be erased too, for example in backups of the key folder. The producer decides which values are
-personal, and may write them elsewhere in the entry. A disk may keep old blocks: a key file is overwritten before it is removed,
-which an SSD or a copy-on-write file system need not honour. Encrypt such a disk.
+Limits: copies of the key must be erased too, for example in backups of the key folder. An event's author decides which values
+are personal, and might also put them in unencrypted fields. A key file is overwritten before it is removed. But an SSD or a
+copy-on-write file system may keep the old blocks, so encrypt such a disk.
 
 Nonces are 96 random bits, so one key can safely encrypt 2^32 values (NIST SP 800-38D section 8.3). No log has that many values
 for one person.
@@ -54,7 +55,7 @@ from .segments import lines, log_path
 KEY_BYTES = 32
 NONCE_BYTES = 12
 KEY_ID_BYTES = 16
-# Content of this size still fits in one log line after Base64 encoding, together with the facts.
+# After Base64 encoding, this much encrypted content still fits in one log line with the entry's unencrypted fields.
 CONTENT_BYTES_MAX = 2**19
 _ERASED_KIND = f'"kind":"{ERASED}"'.encode()
 _SEALED = b'"sealed":'
@@ -236,11 +237,12 @@ class PersonKeyFolder:
 class Disclosure:
     """Decrypts the personal values of a log's entries for readers with the keys.
 
+        the result shows                                          when
         "personal": {"of": "ada@example.org", "values": {…}}      the key is available
-        "personal": "erased"                                      the log has an entry about the destruction of the key
+        "personal": "erased"                                      the log records that the key was destroyed
         "personal": {"key": …, "sealed": …}                       the key is stored elsewhere
 
-    Decrypted content is merged back into the detail's fields, or shown as "erased" in the same way.
+    The encrypted field "content" has the same three cases. But its decrypted fields are merged into the entry's detail.
 
     The result is a copy for people to read. Proofs need the entry itself, whose hash is over the encrypted values.
     """

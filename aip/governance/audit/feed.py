@@ -1,12 +1,14 @@
-"""The producer side of the audit log: collects the audit events of one process and sends them to the log.
+"""Collects the audit events of one process, and sends them to the audit log.
 
-`admitted` and `note` only append to lists, so they cost the message path almost nothing. A flush turns the messages admitted
-since the previous flush into one `flush` entry with their Merkle root. It then sends all numbered events, together with the
-records under that root (`message_records.py`). Unsent events are kept and sent again. Events beyond `NOTES_MAX` are dropped and
-counted, and appear in the log as a gap.
+`AuditFeed.admitted` reports an admitted message, and `AuditFeed.note` reports any other event. Both only append to a list, so
+they hardly slow messages down.
 
-`record` waits until its entry is synced. All waiting callers share one message and one fsync; later callers join the next
-batch.
+A periodic flush makes a record of each newly admitted message (`message_records.py`). It adds one `flush` event with the Merkle
+root of those records. It then sends all buffered events and the records to the log. If sending fails, the events are kept for
+the next flush. Events beyond `NOTES_MAX` are dropped and counted, and appear in the log as a gap.
+
+`AuditFeed.record` reports an event and waits until its entry is synced to disk. All waiting callers share one request to the
+log and one fsync. Later callers join the next batch.
 """
 
 from __future__ import annotations
@@ -29,7 +31,8 @@ FLUSH_EVERY_S = 0.2  # An admitted message is reported to the log within this ti
 # The maximum number of unsent events per process (about 15 MB). Further events are dropped while the log is down.
 NOTES_MAX = 50_000
 ADMISSIONS_MAX = 20_000  # The maximum number of admitted messages in one `flush` entry.
-# The size limit for per-message audit records not yet sent to the log (enough for about 40,000). Further ones are dropped.
+# Each admitted message gets an audit record. The unsent records may take this many bytes, enough for about 40,000. Further
+# records are dropped.
 RECORDS_BYTES_MAX = 12 * 2**20
 BATCH_MAX = 2_000
 # The maximum number of calls in one `messages` entry. A log line holds 1 MiB, and a row takes about 300 bytes.
@@ -58,7 +61,8 @@ class AuditFeed:
         self._admitted: list[Envelope] = []
         self._settled: list[tuple[Envelope, float, float, str]] = []
         self._notes: list[Note] = []
-        # For each unsent summary of admitted messages (`flush` event), by event number: (Merkle root, encoded message records).
+        # A `flush` event summarises a batch of admitted messages. This maps the number of each unsent `flush` event to the
+        # batch's Merkle root and encoded records.
         self._flushes: dict[int, tuple[bytes, bytes]] = {}
         self._flushes_bytes = 0
         self._sending = asyncio.Lock()
@@ -162,9 +166,10 @@ class AuditFeed:
             self._flushes_bytes += len(encoded)
 
     def _close_settled(self) -> None:
-        """Log the finished calls with their sender and cause, as one `messages` entry for each pair of run and person.
+        """Log the finished calls, each with its sender and the id of the message that caused it.
 
-        `aip run trace` reads these entries.
+        Calls share one `messages` entry if they belong to the same run and the same person. `aip run trace` reads these
+        entries.
         """
         settled, self._settled = self._settled, []
         rows: dict[tuple[str, str], list[list[Any]]] = {}

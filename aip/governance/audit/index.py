@@ -1,17 +1,18 @@
-"""Query the audit log through an SQLite index beside it, which can be deleted at any time.
+"""Queries the audit log through an SQLite index. The index is stored beside the log, and can be deleted at any time.
 
-For the active segment the index holds the position of each entry and the fields that queries use: time, kind, subject, run,
-tenant, producer, and whether it is a refusal. For sealed segments it only records which blocks of entries contain each value
-(`block_index.py`). Results are read from the log itself, and each is checked to be the entry that the index names. An index
-that is missing, damaged, of an older format or of another log is rebuilt from the log (about ten seconds for a million
-entries).
+The log consists of one growing file (the active segment) and finished files (sealed segments). For the active segment, the
+index holds each entry's position, time, kind, subject, run, tenant, producer and refusal flag. For sealed segments, the index
+records only which blocks of entries contain each value (`block_index.py`).
 
-Results come newest first, by the time that producers state. A query with one field, with or without a time range, uses one SQL
-index. With two fields, the one listed first in `_FIELDS` is looked up, and its matches are scanned for the other field. The
-scan stops after `EXAMINED_MAX` entries in the active segment, and as many in the sealed segments. The result is then not
-`complete`.
+Results are read from the log itself, and checked against the index. The index is rebuilt if it is missing, damaged, in an older
+format, or belongs to another log. Rebuilding takes about ten seconds for a million entries.
 
-`entry_fields.py` defines the run of an entry and whether it is refused.
+Results are sorted by their timestamps, newest first. A query on one field uses one SQL index, with or without a time range. A
+query on two fields looks up the field that comes first in `_FIELDS`. It then scans the matches for the other field. The scan
+examines up to `EXAMINED_MAX` entries in the active segment, and that many again in the sealed segments. If it reaches a limit,
+the result's `complete` is false.
+
+`entry_fields.py` defines which run an entry belongs to, and which entries are refusals.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ _FIELDS = {
     "tenant": "by_tenant",
     "refused": "by_refused",
 }
-# The SQL for filters without an index, which only narrow the rows that an indexed field finds.
+# The SQL conditions for the filters that have no index. They are applied to the rows found through an indexed field.
 _CONDITIONS = {
     "run_begins": "run >= :run_begins AND run < :run_below",
     "subject_has": "instr(subject, :subject_has) > 0",
@@ -230,11 +231,11 @@ class AuditIndex:
     def _with_sealed(
         self, query: Query, hits: list[_Hit], reader: _EntryReader, entries: dict[int, bytes]
     ) -> tuple[list[_Hit], bool]:
-        """Merge `hits` with the matches in sealed segments.
+        """Search the log's sealed segments, and merge the matches with the `hits` already found.
 
-        Return the newest `limit + 1` hits, and whether the search was cut short.
+        Return a pair: the newest `query.limit + 1` hits, and whether the search stopped at `EXAMINED_MAX`.
 
-        The lines of matches in sealed segments are stored in `entries`.
+        The log line of each new hit is added to `entries`, under its entry's index.
         """
         blocks, best, examined = self._blocks, sorted(hits), 0
         first, *others = self._terms(query)
@@ -297,7 +298,8 @@ class AuditIndex:
 
     def _rows_of(self, query: Query, kind: str | None) -> Iterator[tuple[int, float, int, int]]:
         index, inner, outer, values = _conditions(query, kind)
-        # The inner select reads a bounded number of entries in the order of its index; the outer one checks the other fields.
+        # The inner SELECT reads up to `EXAMINED_MAX` rows through the SQL index, newest first. The outer SELECT applies the
+        # remaining filters.
         statement = (
             f"SELECT n, at, segment, byte FROM (SELECT * FROM entries INDEXED BY {index} WHERE {inner} "  # noqa: S608
             f"ORDER BY at DESC, n DESC LIMIT {EXAMINED_MAX}) WHERE {outer} LIMIT :rows"
@@ -389,7 +391,8 @@ class AuditIndex:
     def _fits(self) -> bool:
         """Return whether the index still matches the log.
 
-        It does not if the last indexed entries have moved, or if a segment from before the first indexed one was restored.
+        The index is stale if the last indexed entries are no longer at their recorded positions. It is also stale if somebody
+        has restored a log file that precedes all indexed files.
         """
         row = self._database.execute(
             "SELECT n, segment, byte FROM entries ORDER BY n DESC LIMIT 1"
@@ -431,9 +434,9 @@ class AuditIndex:
         return len(rows) == ROWS_AT_ONCE
 
     def _index_sealed(self) -> bool:
-        """Index the next batch of entries from sealed segments as blocks, and delete their per-entry rows.
+        """Index the next batch of entries from the log's finished files (sealed segments).
 
-        Returns whether any entries were left to index.
+        These entries are indexed in blocks, so their individual rows are deleted. Returns whether there was anything to index.
         """
         blocks, end = self._blocks, active_first(self._log) or 0
         if blocks.end() >= end:
@@ -459,7 +462,8 @@ def _add_block(blocks: BlockIndex, found: list[tuple[_Row, _Indexed, bytes]]) ->
     values = {(field, getattr(row, field)) for row in rows for field in _FIELDS}
     names = [(field, value) for field, value in values if field in ("kind", "run") and value is not None]
     for row, entry, line in found:
-        # Index the entry under a run if its subject is that run's id (`r-…`) or an agent whose key begins with that id.
+        # The subject may be a run's id (`r-…`), or an agent's address such as `writer/r-….x`. In both cases, index the entry
+        # under that run too.
         for named in (row.subject, row.subject.partition("/")[2].partition(".")[0]):
             if named.startswith("r-"):
                 values.add(("run", named))
@@ -611,7 +615,7 @@ class _EntryReader:
         return io.BytesIO(file.read(block.size)).readlines()
 
     def rows(self, block: Block, part: bytes) -> Iterator[tuple[_Row, bytes]]:
-        """Yield the row and line of each entry in the block whose line contains `part`."""
+        """Yield (index row, log line) for the entries in `block`. Lines that do not contain the bytes `part` are skipped."""
         for line in [line for line in self.lines(block) if part in line]:
             try:
                 entry = _decode(line)
@@ -632,7 +636,8 @@ class _EntryReader:
         try:
             return open_sealed(self._path, segment)
         except FileNotFoundError:
-            # No sealed file exists, so try the active segment. If retention deleted the file, the caller finds no entry there.
+            # The segment may not be sealed yet, so open the file that is still being written. If the segment was deleted
+            # instead, the caller will not find its entry in this file.
             return self._path.open("rb")
 
 

@@ -1,25 +1,28 @@
-"""Writes the audit log: appends entries to the active segment, adds their hashes to the Merkle tree, and signs checkpoints.
+"""Writes the audit log: appends entries, adds their hashes to the Merkle tree, and signs checkpoints.
 
 Guarantees
   - `append` returns after one `write()` of the batch into the kernel, so the entries survive kill -9. `sync` returns after an
     fdatasync, so they survive a power cut.
   - A checkpoint covers durable entries only. A crash cannot lose a signed entry, so the log never contradicts itself.
-  - Opening resumes after the last complete line and truncates a torn one. Missing hashes of the tree are computed from the lines.
-  - Opening raises `Corrupt` for a log that does not match its last checkpoint: cut, changed, or restored from an old copy.
-    Continuing would sign the damage.
+  - Opening the log removes a partly written last line. Missing hashes of the tree are computed from the lines.
+  - Opening raises `Corrupt` if the log does not match its last checkpoint. Such a log was truncated, changed, or restored
+    from an old copy. The next checkpoint would put a signature on that damage.
   - A log has one writer: a second one gets `LogHeld`.
-  - A failed write is undone and may be repeated. A failed fdatasync ends the writer (`LogUnwritable` from then on), since the
-    kernel may have dropped the pages, and a second fdatasync would report success over lost entries.
+  - A failed write is undone and may be repeated. A failed fdatasync disables the writer (`LogUnwritable` from then on). The
+    kernel may have dropped the unwritten data, so a second fdatasync could succeed although entries were lost.
 
-Unsynced entries may be lost in a power cut, and a checkpoint follows its entries with a delay (`actors/audit/process.py`).
+Unsynced entries may be lost in a power cut. Entries are signed some time after they are written (`actors/audit/process.py`).
 
-Order of writes: lines, leaves; fdatasync, signature, checkpoint file. Sealing a segment: fdatasync of the lines and of the
-tree, rename, fsync of the folder, a new file whose first line describes the state of the chain.
+The writer first writes the lines, and then their leaf hashes. For a checkpoint, it calls fdatasync, signs, and then writes the
+checkpoint file.
 
-Threads: one thread appends, signs, seals and drops; `sync` and `publish` may run beside it in another.
+The log is split into files called segments. To finish (seal) a segment, the writer syncs the lines and the tree, renames the
+file, and syncs the folder. It then starts a new file, whose first line holds the state of the hash chain.
 
-While a platform runs, the audit log's process is the writer. Without one, `OfflineLog` makes the same changes from the command
-line.
+Threads: one thread appends, signs, and seals or drops segments. Another thread may call `sync` and `publish` meanwhile.
+
+While a platform runs, the audit log's process is the writer. While no platform runs, the command line writes through
+`OfflineLog`.
 """
 
 from __future__ import annotations
@@ -192,9 +195,10 @@ class LogWriter:
         write_private(witnessed_path(self._path), note, replace=True)
 
     def droppable(self, end: int) -> list[SealedRange]:
-        """Return the oldest sealed segments that end before entry `end` and are covered by a signed checkpoint.
+        """Return the oldest finished log files (sealed segments) that may be dropped.
 
-        Raises `Corrupt` if their entries do not match the Merkle tree.
+        All their entries must be signed, and must have an index below `end`. Raises `Corrupt` if those entries do not match the
+        Merkle tree.
         """
         covered = [segment for segment in sealed_ranges(self._path) if segment.end <= min(end, self._signed)]
         going = covered[:SEGMENTS_AT_ONCE_MAX]
@@ -249,7 +253,7 @@ class LogWriter:
         first = first_head(self._path)
         self._first = self._chain.index if first is None else first.index
         self._tree = Tree(self._levels)
-        # Discard the stored leaf hashes of the file still being written, so that they are recomputed from its lines.
+        # Discard the stored leaf hashes for the log's newest file. `_grow_tree` then recomputes them from that file's lines.
         self._tree.cut(min(self._tree.size, self._first))
         self._grow_tree()
         self._check_checkpoint()
@@ -399,12 +403,13 @@ def _leaves_at_once(found: Iterable[bytes]) -> Iterator[list[bytes]]:
 class OfflineLog:
     """Changes the audit log while no platform runs: logs an action, erases a person, archives or drops old segments.
 
-    This is a context manager, which signs a checkpoint when the block ends without an error. It is the log's only writer, so it
-    raises `LogHeld` while another process has the log open, and a platform that starts meanwhile waits. It checks the log
-    against its last checkpoint, as a starting platform does.
+    Use it as a context manager. It signs a checkpoint when the block ends without an error.
 
-    The entry about an erasure or a removal is durable before the key or the segments are destroyed. After a crash in between,
-    repeat the call.
+    A log has only one writer. So the constructor raises `LogHeld` if another process has the log open. Likewise, a starting
+    platform waits until the block ends. The constructor also checks the log against its last checkpoint.
+
+    An erasure destroys a person's key, and a drop deletes log files. Both first write a durable entry about the action. If the
+    process crashes after that entry, repeat the call.
     """
 
     def __init__(self, folder: Path, signer: Signer, vault: Vault) -> None:
@@ -458,8 +463,8 @@ def sign_rest(folder: Path, signer: Signer) -> None:
 
 def _sign_durable(writer: LogWriter, folder: Path) -> None:
     writer.sync()
-    # In a replicated data directory, sign nothing until the next start has replicated the entries. Otherwise a log restored
-    # from the replicas could lack entries that a checkpoint covers.
+    # If the data directory is replicated, leave these entries unsigned. They reach the replicas only when the platform next
+    # starts. If they were signed earlier, a log restored from the replicas could lack signed entries.
     if not Home(folder.parent).is_replicated and (statement := writer.statement()) is not None:
         writer.publish(*statement)
 

@@ -1,7 +1,7 @@
-"""Finds the log entries for a run, for given kinds or for unfinished effects, and skips the sealed segments that have none.
+"""Finds audit log entries by run, by kind, or for unfinished effects. It uses the log's index to skip files without a match.
 
-Each function finds everything that a full scan would find. It uses the index as far as that reaches, and scans the later
-entries. A log without a usable index, such as a copy, is scanned in full.
+Each function finds everything that a full scan would find. The newest entries may not be indexed yet, so they are scanned. A
+log without a usable index, such as a copy, is scanned in full.
 """
 
 from __future__ import annotations

@@ -13,13 +13,13 @@ Guarantees
 A proof does not identify the tree's owner; a signed checkpoint does (`signed_note.py`). Witnesses rule out a second,
 conflicting tree (`witness.py`).
 
-A `Tree` stores levels of hashes, as C2SP's tlog-tiles does with a tile height of 8: the leaf hashes, the root of each group
-(tile) of 256 leaves, the root of each 256 such roots, and so on. Each level is append-only, and its tile N, even a partial one,
-is at bytes [8192 N, 8192 (N + 1)). Hashes between two levels are computed on demand, at most 255 for each node. So a proof in a
-tree of a million leaves takes about a millisecond, and the tree needs hardly more disk than its leaves.
+A `Tree` stores only every eighth level of the binary tree, as C2SP's tlog-tiles does. Stored level 0 holds the leaf hashes.
+Each further level holds one root for every 256 hashes (a tile) of the level below. Levels are append-only, and tile N of a
+level starts at byte 8192 * N. The other nodes are computed on demand, with at most 255 hash operations each. So a proof takes
+about a millisecond with a million leaves. The tree needs hardly more disk space than its leaves.
 
-A consistency proof from size 0 is an error, as in transparency-dev/merkle, whose vectors the tests use. RFC 9162 calls it
-trivially true, which would let a forgotten size pass as a proof.
+A consistency proof from size 0 is an error. RFC 9162 calls such a proof trivially true, but then a caller who forgot the size
+would always pass. The project transparency-dev/merkle refuses it too, and the tests use that project's vectors.
 """
 
 from __future__ import annotations
@@ -210,7 +210,9 @@ class Tree:
         return self._size
 
     def cut(self, size: int) -> None:
-        """Truncate the tree to `size` leaves. Use this after a crash in which the log lost its later entries.
+        """Truncate the tree to `size` leaves.
+
+        Use this when a crash has left the tree with more leaves than the log has entries.
 
         `size` must not be less than the number of entries that the log still has.
         """
@@ -291,16 +293,19 @@ def gap_nodes(tree: Tree, first: int, end: int) -> list[bytes]:
 
 
 class Frontier:
-    """Computes a Merkle root from left to right in O(log n) memory, keeping only the roots of perfect subtrees, largest first.
+    """Computes a Merkle root from left to right in O(log n) memory.
 
-    Leaves may be missing. For each missing range the reader gets the fewest subtree roots that cover it (`gap_nodes`):
+    It keeps only the roots of complete subtrees, largest first.
+
+    The caller need not have every leaf. Each missing range (a gap) is replaced by the fewest subtree roots that cover it
+    (`gap_nodes`). For example:
 
         leaves of the tree       0 1 2 3 4 5 6 7 8
-        leaves the reader has    2, 3, 6
-        subtree roots it gets    [0,2), [4,6), [7,8), [8,9)
+        leaves the caller has    2, 3, 6
+        roots for the gaps       [0,2), [4,6), [7,8), [8,9)
 
-    If the root is the signed one, each leaf is at its place and none was changed, added, moved or removed, and a gap has exactly
-    as many leaves as stated. Nothing is known about the leaves in a gap.
+    If the computed root equals the signed root, no given leaf was changed, added, moved or removed. Each gap then has exactly
+    the stated number of leaves. Nothing is known about the content of those leaves.
     """
 
     def __init__(self) -> None:
@@ -326,7 +331,10 @@ class Frontier:
             self._append_node(TILE_HEIGHT, root)
 
     def append_gap(self, end: int, nodes: Sequence[bytes]) -> None:
-        """Append the leaves up to `end`, given as subtree roots. Raises `ValueError` if the number of roots is wrong."""
+        """Skip the missing leaves up to index `end`, by appending the subtree roots `nodes` in their place.
+
+        Raises `ValueError` if the number of roots is wrong.
+        """
         for (_, level), digest in zip(list(cover(self.size, end)), nodes, strict=True):
             if len(digest) != HASH_BYTES:
                 raise ValueError(f"a node is not {HASH_BYTES} bytes")
@@ -390,7 +398,8 @@ def consistency_proof(
         else:
             siblings.append(tree.range_root(first, middle))
             first, is_old_tree = middle, False
-    # Omit the root of the subtree [first, end) if that is the whole old tree, since the verifier already has that root.
+    # The loop ends at a subtree [first, end). If that subtree is the whole old tree, the verifier already has its root, so the
+    # proof omits it.
     return ([] if is_old_tree else [tree.range_root(first, end)]) + siblings[::-1]
 
 

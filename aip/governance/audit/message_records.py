@@ -1,18 +1,21 @@
-"""Stores the per-message records that `flush` entries summarise, in files beside the audit log, up to a size limit.
+"""Stores a record of each admitted message, in files beside the audit log, up to a size limit.
 
-    audit.messages/000000004711     a file of frames, one per flush, that belong to entries with index 4711 or later
+The log itself has only one `flush` entry for each batch of records, with their count and Merkle root. A file holds a series of
+batches. For example, `audit.messages/000000004711` holds batches for log entries from index 4711 on. Each batch has this
+layout:
 
-    frame     32 bytes      the Merkle root that the flush's entry states
-              4 bytes       length of the rest
-              …             the records in order (`runtime.envelope.record`), MessagePack
+    size          content
+    32 bytes      the Merkle root, as in the batch's `flush` entry
+    4 bytes       length of the rest
+    the rest      the records in order (`runtime.envelope.record`), as MessagePack
 
-`MessageRecords.of` returns the records of an entry only if they match its root (otherwise it raises `Corrupt`), so the log
-vouches for each of them. `path_of` proves one record to a reader who has the entry. A record holds a salted SHA-256 of a
-message's content, not the content.
+`MessageRecords.of` checks the records against their entry's root, and raises `Corrupt` on a mismatch. So the log vouches for
+each record. `path_of` builds the proof that one record belongs to an entry. A record holds a salted SHA-256 of a message's
+content, not the content.
 
-Records may be missing, but the `flush` entry with their count and root always stays. The oldest file is removed when the files
-exceed `keep_bytes`, or when the log drops the segments that it belongs to. Records are written without an fsync, and a disk
-error in writing them stops nothing else. A process that cannot reach the log drops records before it drops audit events.
+Records may be missing, but their `flush` entry always stays. The oldest file is removed when the files exceed `keep_bytes`. A
+file is also removed when the log drops the corresponding entries. Records are written without an fsync, and a failed write
+stops nothing else. If a process cannot reach the log, it discards records before it discards audit events.
 """
 
 from __future__ import annotations
@@ -72,14 +75,14 @@ class MessageRecordWriter:
         self._size += len(data)
 
     def drop(self, before: int) -> None:
-        """Remove the files whose records all belong to entries with an index below `before`."""
+        """Remove the record files that are not needed for log entries with index `before` or later."""
         files = _files(self._folder)
         for path, following in pairwise(files):
             if int(following.name) <= before:
                 path.unlink()
 
     def limit(self, keep_bytes: int) -> None:
-        """Change the size limit and remove the files beyond it. The next flush starts a new file."""
+        """Set the total size limit to `keep_bytes`, and remove the oldest files to fit it. Later records go to a new file."""
         self.close()
         self._keep_bytes = keep_bytes
         self.trim()
@@ -105,8 +108,8 @@ class MessageRecordWriter:
         self._folder.mkdir(mode=0o700, exist_ok=True)
         self.trim()
         path = self._folder / f"{first:0{INDEX_DIGITS}d}"
-        # The file exists already if the log gained no entry since a crash or a failed write. Any partly written batch of
-        # records at its end is then cut off.
+        # The file is named after a log entry's index. After a crash or a failed write, the same index may come again, so the
+        # file may exist. In that case, cut off any partly written batch of records at its end.
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         self._size = max((end for _, _, end in _frames(path)), default=0)
         cut_file(self._file, self._size)

@@ -1,24 +1,29 @@
 """Signs one Merkle root for many audit logs, using a root log whose entries are the checkpoints of the other logs.
 
-Where several audit logs are written (one for each node, or each tenant), each has a tree and a checkpoint of its own. A `RootLog`
-appends their checkpoints to one more tree. Its root commits to all of them, and its checkpoint is signed and witnessed like any
-other: one signature to keep elsewhere, for any number of logs (shards).
+A platform may write several audit logs, for example one for each node or tenant. These logs are called shards. Each shard has
+its own Merkle tree and signs its own checkpoints. A `RootLog` appends those checkpoints to one more Merkle tree, and signs a
+checkpoint of that tree. Witnesses can cosign it like any other checkpoint. So an auditor needs to keep only one signature for
+any number of shards. Two inclusion proofs link an entry to that signature:
 
     entry ──inclusion──► a shard's checkpoint ──inclusion──► the root log's checkpoint
 
-A checkpoint is accepted only if it continues the last one of its shard, by the rule of a witness, so all readers of the root see
-the same shards. Checking the whole path needs no log. The root says nothing about freshness: a shard that
-stopped reporting stays at its last checkpoint.
+A shard's new checkpoint is accepted only if it extends that shard's previous checkpoint. So all readers of the root log see the
+same history of each shard. Verifying the two proofs needs no access to any log. The root log says nothing about freshness: if a
+shard stops reporting, its last checkpoint simply stays.
 
-A leaf is the text of a shard's checkpoint without signatures, which are checked before it is accepted.
+Each leaf of the root log is the text of a shard's checkpoint, without signatures. The signatures are checked before the
+checkpoint is accepted.
 
 `RootFolder` keeps a root log on disk:
 
+    file              content
     root.logs         the accepted checkpoints with their signatures, a line of JSON each
-    root.checkpoint   the root's own checkpoint      root.vkey   its public key      root.key   its private key
+    root.checkpoint   the root's own checkpoint
+    root.vkey         the root log's public key
+    root.key          the root log's private key
 
-An accepted checkpoint is durable before the root log signs it, so after a crash the signed root may lag, but never has to be
-retracted.
+An accepted checkpoint is durable before the root log signs it. So after a crash the signed root may be out of date, but it
+never has to be retracted.
 """
 
 from __future__ import annotations

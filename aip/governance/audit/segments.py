@@ -1,21 +1,26 @@
 """The files of the audit log: an active segment, which grows, and the sealed segments before it.
 
+    file                         content
     audit.jsonl                  the active segment: new entries are appended to it
     audit-000000000000.jsonl     a sealed segment, named by the index of its first entry; it never changes
     audit-000000000000.jsonl.gz  the same, compressed by the platform (`compressed.py`); old ones are in archive/ (`archive.py`)
-    audit.checkpoint             the last signed checkpoint                    audit.vkey         the log's public keys
-    audit.witnessed              the last checkpoint that witnesses cosigned   audit.witnesses    their public keys
+    audit.checkpoint             the last signed checkpoint
+    audit.vkey                   the log's public keys
+    audit.witnessed              the last checkpoint that witnesses cosigned
+    audit.witnesses              the witnesses' public keys
     audit.tree/0, 1, …           hashes of the Merkle tree by level (`merkle_tree.py`)
     audit.messages/…             records of admitted messages (`message_records.py`)
 
-A log written before segments existed is an active segment that was never sealed. All names derive from the name of the active
-segment, so a copy under another name is a log too. Sealing is one rename, and a reader opens the active segment before it looks
-for sealed ones: it reads every entry that existed when it began exactly once, however often the log is sealed meanwhile.
+A log from an AIP version without segments counts as one active segment. All file names derive from the active segment's name,
+so a copy under another name is a log too.
 
-Retention drops the bodies of old entries, whole sealed segments at a time. Their leaf hashes are kept for good (32 bytes each),
-so every root, proof and checkpoint over the rest still holds, and an old entry from an export can still be proved. Dropping is
-an entry itself (`audit.dropped`), durable before the segments are removed; without it `verification.py` reports them as
-missing. The active segment is never dropped. `LogWriter.drop` does the work.
+Sealing a segment is one rename. A reader opens the active segment first, and only then lists the sealed segments. So the reader
+sees each existing entry exactly once, even if segments are sealed meanwhile.
+
+Retention deletes (drops) old sealed segments, but never the active segment (`LogWriter.drop`). The leaf hashes of dropped
+entries are kept forever, at 32 bytes each. So all roots, proofs and checkpoints stay valid, and an exported old entry can still
+be proved. An `audit.dropped` entry is written durably before segments are deleted. Without that entry, `verification.py`
+reports the segments as missing.
 """
 
 from __future__ import annotations
@@ -80,7 +85,10 @@ def archived_path(path: Path, first: int) -> Path:
 
 
 def places_of(path: Path, first: int) -> tuple[Path, ...]:
-    """Return the paths that a sealed segment can have, in the order that it moves through them. A crash may leave it at two."""
+    """Return the possible paths of the sealed segment that starts with entry `first`: plain, compressed and archived.
+
+    A segment moves through these paths in that order. After a crash it may exist at two of them.
+    """
     return sealed_path(path, first), compressed_path(path, first), archived_path(path, first)
 
 
@@ -120,7 +128,8 @@ def unarchived_segments(path: Path) -> list[Segment]:
 
 def _segments_in(folder: Path, path: Path, ending: str) -> list[Segment]:
     form = re.compile(re.escape(path.stem) + rf"-(\d{{{INDEX_DIGITS}}})" + re.escape(path.suffix) + ending)
-    # In reverse order `NAME` follows `NAME.gz`, so the plain file wins if a segment exists in both forms.
+    # A segment may exist both as `NAME` and as `NAME.gz`. Reverse order puts `NAME` last, so the plain file wins in the dict
+    # below.
     names = sorted(os.listdir(folder), reverse=True) if folder.is_dir() else []
     by_first = {int(match[1]): name for name in names if (match := form.fullmatch(name))}
     return [Segment(folder / by_first[first], first) for first in sorted(by_first)]
@@ -261,7 +270,8 @@ def seek(file: BinaryIO, index: int) -> None:
     if index <= 0 or _index_behind(file, 0) >= index:
         file.seek(0)
         return
-    # Invariant: the first line after byte `low` precedes entry `index`, and the first line after byte `high` does not.
+    # Find the lowest byte offset at which the next line has `index` or a later one. That offset always lies between `low` and
+    # `high`.
     while low < high:
         middle = (low + high) // 2
         if _index_behind(file, middle) < index:
@@ -334,7 +344,10 @@ def _read_into(chain: AuditChain, path: Path) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """How long audit entries are kept after they are written. `keep_days` may be below six months only if `short` is set."""
+    """How long audit entries are kept after they are written.
+
+    The EU AI Act requires six months. A smaller `keep_days` is refused unless the flag `short` waives that minimum.
+    """
 
     keep_days: float
     short: bool = False

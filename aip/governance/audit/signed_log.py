@@ -65,7 +65,8 @@ class SignedLog:
             following = index + 1
             yield line[:-1]
         if following < end:
-            # Retention only drops the oldest entries, so missing entries at the end mean that the log was truncated.
+            # Entries are missing at the end, so the log was truncated. Retention cannot be the cause, since it drops only the
+            # oldest entries.
             raise NotVerified(
                 f"the log {self.path} ends with entry {following - 1}, but its checkpoint signs {self.size} entries: it was cut",
                 hint="see `aip audit verify`",

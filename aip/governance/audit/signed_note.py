@@ -1,4 +1,6 @@
-"""Signed notes, checkpoints and keys: how a log states its size and content (C2SP signed-note, tlog-checkpoint).
+"""Reads and writes checkpoints, in which a log signs its size and Merkle root (C2SP signed-note, tlog-checkpoint).
+
+A checkpoint with its signatures is called a signed note. For example:
 
     aip.example/audit                                          origin: which log
     42                                                         size: how many entries
@@ -6,13 +8,15 @@
 
     — aip.example/audit Az3grlgtzPICa5OS8npVmf1Myq/5...        the log's signature, then any witnesses' cosignatures
 
-A key is identified by its name and a key id, the first four bytes of SHA-256(name, newline, type, public key). Logs use type 0x01
-(Ed25519); witnesses use type 0x04 (Ed25519 cosignature/v1, C2SP tlog-cosignature), which signs the time too.
+A key is identified by its name and a key id. The id is the first four bytes of SHA-256(name, newline, type, public key). Logs
+use type 0x01 (Ed25519). Witnesses are independent parties that cosign checkpoints. They use type 0x04 (Ed25519 cosignature/v1,
+C2SP tlog-cosignature), which signs the time too.
 
-`verify` guarantees that the log named as the origin signed the text with a key out of `verifiers`, that every signature by a
-known key holds (a bad one invalidates the note, as the specification advises), and that at least `witnesses_min` witnesses
-cosigned it. Signatures by unknown keys are ignored. A log may still have signed another checkpoint of the same size; witnesses
-prevent that.
+`verify` takes a list of trusted keys, and guarantees three things. First, the log named as the origin signed the text with a
+trusted key. Second, every signature by a trusted key is valid, as the specification advises. Third, at least `witnesses_min`
+trusted witnesses cosigned the text. Signatures by unknown keys are ignored.
+
+A log's signature alone does not rule out a conflicting checkpoint of the same size. Only witnesses prevent that.
 """
 
 from __future__ import annotations
@@ -198,7 +202,11 @@ def parse(note: str) -> Checkpoint:
 
 
 def verify(note: str, verifiers: Iterable[Verifier], witnesses_min: int = 0) -> Checkpoint:
-    """Return a signed note's checkpoint. Raises `Unverified` unless its log and `witnesses_min` trusted witnesses signed it."""
+    """Verify a signed note against the trusted keys `verifiers`, and return its checkpoint.
+
+    The note needs signatures from the log that it names, and from `witnesses_min` witnesses. Otherwise this raises
+    `Unverified`.
+    """
     opened = open_note(note, verifiers)
     checkpoint = opened.checkpoint
     if checkpoint.origin not in opened.log_keys:
@@ -306,8 +314,9 @@ def _is_name(name: str) -> bool:
 def signer_of(path: Path, prefix: str, entropy: Callable[[int], bytes], kind: int = ED25519) -> Signer:
     """Load the signing key from a file, creating the file on first use.
 
-    The file holds C2SP's text form of the key. The key's name, `prefix/` and eight random bytes in hex, is the log's origin or
-    the witness's name, and never changes. A file that others can read is refused: anybody could sign with it.
+    The file holds C2SP's text form of the key. A new key is named `prefix`, a slash, and eight random bytes in hex. That name
+    identifies the log or the witness, and never changes. The file is refused if other users can read it, since they could then
+    sign with the key.
     """
     try:
         return _read(path)

@@ -12,24 +12,27 @@ Each problem begins with one of these words:
     rewritten      the entries do not have the root that a checkpoint states for them
     rollback       an earlier checkpoint covers more entries than the log now signs: an older tree was signed again
     split view     two signed checkpoints contradict each other: they have the same size but different roots, or the entries
-                   match the log's own checkpoint but not an earlier one (as also after a rollback followed by new entries)
+                   match the log's own checkpoint but not an earlier one (a rollback followed by new entries looks the same)
     tree           the stored leaf hashes do not match the entries
     signature      the log's checkpoint is not signed with the key beside it
 
-A last line without its newline is reported as `torn`, which is not a problem: its writer died before it confirmed the entry. If
-a checkpoint covers that entry, the tail was cut.
+A last line without a newline is reported as `torn`. This is not a problem, since the writer died before confirming that entry.
+But if a checkpoint covers the entry, the problem is `cut tail`.
 
-`trusted` holds checkpoints from elsewhere, such as a witness's or last month's print-out. Without them the log is compared with
-its own last checkpoint only, which a person with the files and the key can rewrite too.
+The argument `trusted` of `verify` holds checkpoints kept elsewhere, for example by a witness or on paper. Without them, the log
+is compared only with its own last checkpoint. A person with the files and the signing key can rewrite that checkpoint too.
 
-Speed: the log is read in ranges of about 1 MiB. `check_range` checks all lines of a range at once: each line must be an entry,
-match its hash, follow the previous line in index and hash, and match the stored leaf hash. If any check fails, the same bytes
-are checked line by line to name the problem, with the same decoder and hashes. Ranges are independent, so several processes can
-check them; the parent checks indexes, chain and roots between ranges. The processes are forked, so that they read the open file
-even if it is renamed. A process with threads does not fork. If a forked process dies, the parent checks its ranges.
+Speed: the log is read in ranges of about 1 MiB, and all lines of a range are checked at once (`check_range`). Each line must be
+an entry, and must match its own hash and its stored leaf hash. It must also continue the index and hash chain of the previous
+line. If any check fails, the range is checked again line by line to name the problem. Both passes use the same decoder and
+hashes.
 
-Lines need not be canonical JSON. Hashes and leaves are over the stored bytes, so another spelling of the same values is another
-entry, and logs from before RFC 8785 was followed can be verified.
+Ranges are independent, so child processes can check them in parallel. The parent checks the Merkle roots and the links between
+ranges. The children are forked, so they can read the open file even if it is renamed. A parent with threads does not fork. If a
+child dies, the parent checks that child's ranges.
+
+Lines need not be canonical JSON (RFC 8785), so logs from older AIP versions verify too. All hashes cover the stored bytes. So
+spelling the same values differently counts as changing the entry.
 """
 
 from __future__ import annotations
@@ -121,8 +124,8 @@ class Report:
 def verify(path: Path, trusted: Iterable[Checkpoint] = (), *, processes: int = 1) -> Report:
     """Verify the log whose active segment is `path`. Raises OSError if it cannot be read."""
     report = Report()
-    # A running writer stores entries, then its own checkpoint, then the one that witnesses cosigned. Read these in the opposite
-    # order, or a checkpoint could cover entries that were not read, and the log would look truncated.
+    # A running writer stores the entries first, then its signed checkpoint, and last the checkpoint cosigned by witnesses. Read
+    # the three in reverse order. Otherwise a checkpoint could be newer than the entries read, and the log would look truncated.
     witnessed = _read_checkpoint(witnessed_checkpoint, path, report)
     signed = _read_checkpoint(own_checkpoint, path, report)
     report.checkpoint = signed.size if signed else None
@@ -168,7 +171,11 @@ def _known(own: Checkpoint | None, trusted: list[Checkpoint], report: Report) ->
 
 
 def _report_roots(report: Report, own: Checkpoint | None, check: _LogCheck) -> None:
-    """Report mismatched roots. A log that matches its own checkpoint but not an older trusted one is reported as a split view."""
+    """Report each checkpoint whose Merkle root does not match the log's entries.
+
+    `own` is the log's latest checkpoint. If the log is intact and matches `own`, it has signed two histories, and the problem
+    is "split view". Otherwise the problem is "rewritten".
+    """
     self_consistent = (
         report.ok and own is not None and own.size <= check.size and own not in check.contradicted
     )
@@ -219,7 +226,10 @@ class _LogCheck:
         return self._frontier.size
 
     def append_range(self, file: BinaryIO, span: Span, checked: Checked) -> bool:
-        """Process the next range of lines. Returns False if the rest of the log cannot be checked."""
+        """Add the lines in the byte range `span` to the verification. Returns False if the rest of the log cannot be checked.
+
+        `checked` is the result of the fast bulk check of those lines. If it is None, the lines are checked one by one.
+        """
         if checked is None:
             return self._check_lines(file, span)
         entries, parts = checked
@@ -368,9 +378,10 @@ class EntryRange:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Consecutive hashes to append to the Merkle tree at once: leaf hashes or, if `tiles`, roots of 256 leaves each.
+    """A series of hashes to append to the Merkle tree in one call.
 
-    No checkpoint ends inside a part.
+    If `tiles` is true, each hash is the root of 256 leaves. Otherwise each is a leaf hash. A checkpoint's last leaf is always
+    at the end of a series, so its root can be checked between calls.
     """
 
     tiles: bool
@@ -379,7 +390,11 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class RangeCheck:
-    """Checks a chunk of log lines against the stored leaf hashes, and splits its hashes into `Part`s where checkpoints end."""
+    """Checks a chunk of log lines against the stored leaf hashes, and returns the chunk's hashes in groups (`Part`).
+
+    `sizes` holds each checkpoint's number of entries. A group ends at each of these sizes, so that the caller can check the
+    root there.
+    """
 
     kept: Levels
     kept_size: int

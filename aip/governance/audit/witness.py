@@ -1,11 +1,13 @@
-"""A witness for audit logs, which cosigns a checkpoint only if it extends the last one the witness saw (C2SP tlog-witness).
+"""A witness: an independent party that cosigns the checkpoints of audit logs (C2SP tlog-witness).
 
-A hash chain and a signature cannot reveal that a log shows two readers different histories, or was rolled back and grew again
-from there. A witness can: it keeps the last checkpoint of each log, and cosigns a new one only with a proof that it extends the
-stored one. All readers who require a witness's cosignature see the same log.
+A log could show different histories to two readers, or be rolled back and then grow again. A hash chain and a signature reveal
+neither, but a witness does. The witness stores each log's last checkpoint. It cosigns a new checkpoint only with a proof that
+the new one extends the stored one. So all readers see the same log if they require the witness's cosignature.
+
+A request holds the new checkpoint, the proof, and the log size at which the proof starts (the old size).
 
     request                                                result
-    an unknown origin                                      UnknownLog          (404 in the HTTP form of the protocol)
+    an unknown log name                                    UnknownLog          (404 in the HTTP form of the protocol)
     no signature by the log's key, or a wrong one          NotTheLog           (403)
     an old size above the checkpoint's                     BadRequest          (400)
     an old size other than the stored one                  Conflict            (409), which gives the size to retry with
@@ -13,12 +15,13 @@ stored one. All readers who require a witness's cosignature see the same log.
     a proof that does not hold: history was changed        Inconsistent        (422)
     a checkpoint that extends the stored one               a cosignature, after the new checkpoint is stored
 
-`Witness` is pure: storage (`WitnessStore`) and the time are arguments. `WitnessStore.keep` must be durable when it returns, and a
-store has one `Witness` at a time: nothing else may be stored between the check and `keep`. A checkpoint refused as inconsistent
-goes to `WitnessStore.evidence`: two notes signed by one key that cannot both be true.
+`Witness` does no I/O itself: storage (`WitnessStore`) and the time are arguments. `WitnessStore.keep` must store a checkpoint
+durably before it returns. Only one `Witness` may use a store at a time, since nothing may be stored between checking and
+`keep`. An inconsistent checkpoint is passed to `WitnessStore.evidence`, together with the stored one. The pair proves that one
+key signed two contradicting statements.
 
-A witness does not read, judge or store entries. After losing its store it trusts the first checkpoint that it sees. A witness
-that runs under the same user account as the log does not protect against that user.
+A witness does not read, judge or store entries. After losing its store it trusts the first checkpoint that it sees. If the
+witness and the log run under one user account, the witness does not protect against that user.
 """
 
 from __future__ import annotations
@@ -59,7 +62,10 @@ class BadRequest(WitnessRefused):
 
 
 class Conflict(WitnessRefused):
-    """The proof does not start at the witness's last stored checkpoint. `details["size"]` is that checkpoint's size."""
+    """The log's consistency proof does not start at the checkpoint that the witness last stored.
+
+    `details["size"]` is the number of entries in the stored checkpoint.
+    """
 
     code = "witness.conflict"
     retryable = True

@@ -1,7 +1,10 @@
-"""The clauses of the compliance reports, paraphrased, each with its evidence in the log and what the log does not show.
+"""The clauses of laws and standards that compliance reports cover, in paraphrase.
 
-ai-act     Regulation (EU) 2024/1689, Articles 12, 14, 19 and 26(6). By the Digital Omnibus of 2026 the duties for systems of
-           Annex III apply from 2 December 2027, those of Annex I from 2 August 2028.
+Each clause names its evidence in the audit log, and says what the log cannot show.
+
+report     source
+ai-act     Regulation (EU) 2024/1689, Articles 12, 14, 19 and 26(6). As amended by the Digital Omnibus of 2026, the duties
+           apply from 2 December 2027 for Annex III systems, and from 2 August 2028 for Annex I systems.
 soc2       AICPA Trust Services Criteria 2017 (points of focus 2022), CC7.1 to CC7.4
 iso42001   ISO/IEC 42001:2023, Annex A, A.6.2.8
 """

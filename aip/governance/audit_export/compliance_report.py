@@ -1,13 +1,19 @@
-"""Compliance reports: what the log shows for each clause of a law or a standard, how to check it, and what the log does not show.
+"""Builds compliance reports from the audit log.
 
-A log is evidence of events. It does not show intent, a complete risk analysis, or what people understood, and no report says
-"compliant". Clauses are paraphrased and name their source (`compliance_clauses.py`); the original text decides.
+For each clause of a law or standard, a report gives the log's evidence and how to check it. The report also says what the log
+does not show.
+
+A log is evidence of events. It does not show intent, a complete risk analysis, or what people understood. So no report says
+"compliant". Clauses are paraphrased and name their source (`compliance_clauses.py`), but only the original text is
+authoritative. A report is built in these steps:
 
     entries -> log_facts -> report -> render_markdown | render_html
 
-`log_facts` counts in one pass. Counts are exact; lists are bounded and say what they omit. Reports escape every text from the
-log, since agents choose some of it. An HTML report is one file without scripts that loads nothing: its content security policy
-permits only its own style sheet, by hash, and text from the log is never part of an attribute, a style or a URL.
+`log_facts` counts the entries in one pass. Counts are exact. Lists have a length limit, and say what they omit. Reports escape
+all text from the log, since agents choose some of that text.
+
+An HTML report is a single file. It has no scripts and loads nothing. Its content security policy permits only its own style
+sheet, identified by a hash. Text from the log is never part of an attribute, a style or a URL.
 """
 
 from __future__ import annotations
@@ -114,8 +120,8 @@ class LogFacts:
         elif kind in ("effect.done", "effect.failed", "effect.kept") or (kind == "effect.refused" and key[1]):
             self._effects.discard(key)
         elif kind == "effect.refused":
-            # This refusal has no idempotency key, only the effect's name. So count all of the agent's unfinished effects of
-            # that name as ended.
+            # This `effect.refused` entry names the effect, but lacks the idempotency key that would identify its start. So
+            # treat all of the agent's unfinished effects with that name as ended.
             name = entry_fields.text_of(entry, "effect")
             self._effects -= {
                 begun for begun in self._effects if begun[0] == key[0] and begun[1].startswith(f"{name}:")
@@ -152,7 +158,10 @@ class LogFacts:
 
 
 def log_facts(entries: Iterable[Entry], selection: Selection = ANY_TIME) -> LogFacts:
-    """Count the entries in the period of `selection`, and find the policy revision that was in force when the period began."""
+    """Count the entries in the time range of `selection`.
+
+    Also find which policy revision was in force at the start of that range.
+    """
     facts = LogFacts()
     for entry in entries:
         if selection.in_time(entry):

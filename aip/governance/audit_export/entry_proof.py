@@ -1,18 +1,19 @@
 """Prove that a signed log holds an entry, with a small text file: a C2SP tlog-proof (c2sp.org/tlog-proof@v1).
 
     c2sp.org/tlog-proof@v1
-    extra eyJhdCI6…                            the entry's own line; opaque to other tools, and not trusted before the proof holds
+    extra eyJhdCI6…                            the entry's log line; other tools ignore it, and AIP trusts it only once verified
     index 73894
     gSKyXoYZUgZ6jduWYrkDOARinOMGJveXjgMkBTcdPlQ=        the inclusion proof, from the leaf's sibling up
 
     aip.example/audit                          the checkpoint, verbatim
     …
 
-For a `flush` entry, which summarises a batch of messages, `extra` may have a second line. That line holds the record of one
-message, with its inclusion proof under the Merkle root in the entry.
+A `flush` entry summarises a batch of messages by the Merkle root of their records. For such an entry, `extra` may have a second
+line. That line holds one message's record, and the proof that the batch includes it.
 
-If the log's checkpoints are collected in a root log (`root_log.py`), a second proof in the same format follows. It has the
-log's checkpoint as its `extra`, and ends with the root log's checkpoint. Then only the root log's public key is needed.
+A root log collects the checkpoints of several logs (`root_log.py`). If this log belongs to a root log, a second proof in the
+same format follows. The second proof has this log's checkpoint as its `extra`, and ends with the root log's checkpoint. Then
+only the root log's public key is needed.
 
 Any tool that reads the format can check the tree and the signatures. Verification costs O(log n) and needs two public keys at
 most.
@@ -39,7 +40,8 @@ from ..audit.signed_log import NotVerified, SignedLog
 
 MAGIC = "c2sp.org/tlog-proof@v1"
 SUFFIX = ".tlog-proof"
-# A proof has room for an entry and a record in Base64, about 160 hashes and three checkpoints.
+# A proof may hold a log entry and a message's record, both in Base64. It also needs room for about 160 hashes and three
+# checkpoints.
 PROOF_CHARS_MAX = 3 * LINE_BYTES_MAX + 4 * signed_note.NOTE_BYTES_MAX
 
 
@@ -55,7 +57,11 @@ class Proved:
 
 
 class _Message(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One message record of a flush, with its index and its inclusion proof under the `flush` entry's root."""
+    """The audit record of one message, with the proof that it belongs to a batch of records.
+
+    `index` is the record's position in the batch. `path` leads to the batch's Merkle root, which a `flush` entry in the log
+    states.
+    """
 
     record: bytes
     index: int
@@ -81,9 +87,10 @@ def prove(log: SignedLog, index: int, message: str = "") -> str:
 
 
 def prove_under(log: SignedLog, index: int, message: str, shard: ShardProof, root_note: str) -> str:
-    """Return the proof of entry `index` (see `prove`), followed by `shard`, which proves the log's checkpoint in a root log.
+    """Return the proof that `log` holds entry `index` (see `prove`), followed by a proof that a root log covers `log`.
 
-    A root log collects several logs' checkpoints (`root_log.py`). `root_note` is its signed checkpoint.
+    A root log collects several logs' checkpoints (`root_log.py`). `shard` has the data for the second proof, and `root_note` is
+    the root log's signed checkpoint.
     """
     return f"{prove(log, index, message)}\n{_text(shard.checkpoint.text.encode(), shard.index, shard.path, root_note)}"
 
@@ -129,9 +136,10 @@ def verify_proof(text: str, trusted: Sequence[signed_note.Verifier], witnesses_m
 def _under_root(
     stated: str, outer: str, trusted: Sequence[signed_note.Verifier], witnesses_min: int
 ) -> tuple[signed_note.Checkpoint, dict[str, int]]:
-    """Verify `outer`, the proof that a root log holds the checkpoint `stated`.
+    """Verify that a root log, which collects other logs' checkpoints, holds the checkpoint `stated`. `outer` is the proof.
 
-    Return that checkpoint, and the time at which each witness cosigned the root log's checkpoint, by witness name.
+    Return a pair: the parsed `stated`, and a dict of the witnesses who cosigned the root log's checkpoint. The dict maps each
+    witness's name to the time of its signature.
     """
     leaf, index, path, root_text = _parts(outer)
     root = signed_note.verify(root_text, trusted, witnesses_min)

@@ -1,28 +1,30 @@
-"""Write an export: the selected entries in one of the formats, and beside it a proof (`verify_export.py` verifies both).
+"""Writes selected audit log entries to an export file, and a proof to a second file. `verify_export.py` verifies both.
 
 Guarantees
-  - Every record was made from an entry of the log that the checkpoint signs.
+  - Every exported record was made from a log entry, and the log's signed checkpoint covers that entry.
   - The records are in the log's order. If the export is *complete*, no entry of its range is missing.
-  - The proof names the policy revision in force at the beginning, and those activated since, with their entries.
+  - The proof names the policy revision in force at the range's start, and each later revision, with their log entries.
 Limits
   - Omitted entries (gaps) appear only as hashes, so nobody can check that they did not match the filter. If that matters,
     export a range without filters.
-  - The proof cannot rule out that a gap hides a later policy revision than the one that it names for the start of the range.
-  - Producers may not have reported everything. Events that they numbered and lost are counted (`lost`).
+  - The policy revision named for the range's start may be outdated, since a gap could hide a newer activation.
+  - Processes may not have reported every event. Events lost on their way to the log are counted (`lost`).
 
-An export covers a range of entry indexes, from the first to the last entry in the selected period. Entries between those two
-are in the range whatever their time, since producers interleave. Entries that retention dropped are a gap. The export is
-streamed, so its memory use does not grow with the number of entries.
+An export covers a range of entry indexes. The range starts at the selected period's first entry, and ends at its last entry.
+Many processes report to the log, so entries are not strictly in time order. The range may therefore include entries from
+outside the period. Entries deleted for their age form a gap. The export is streamed, so its memory use does not grow with the
+number of entries.
 
 The proof is a file beside the export, `FILE.proof.jsonl`:
 
+    line                   content
     {"is":"header", …}     the request, the signed checkpoint, the format of the export
     {"is":"gap", …}        the Merkle subtree roots that replace the omitted entries (`merkle_tree.Frontier`)
     {"is":"context", …}    the earlier entry that activated the policy revision in force at the start of the range
     {"is":"end", …}        the number of entries, times, policy revisions, and the digest of the export file
 
-Gaps and contexts are in the order of the log, and every index between them is an entry of the export. `verify_export` computes
-the values of the header and the end again, and reports each difference.
+The `gap` and `context` lines are in log order. Every index that they do not cover is an entry of the export. `verify_export`
+checks the values in the `header` and `end` lines against the export, and stops at the first difference.
 """
 
 from __future__ import annotations
@@ -197,7 +199,11 @@ class Tally:
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """The range [first, end) of an export, and the index of the entry that activated the policy in force at its start."""
+    """The range [first, end) of log entries that an export covers.
+
+    One policy revision was in force when the range began. `revision_before` is the index of the entry that activated it, if
+    known.
+    """
 
     first: int
     end: int

@@ -1,8 +1,9 @@
-"""Export formats: JSON lines and CSV (`ocsf.py` has the third).
+"""The JSON Lines and CSV formats for exports of the audit log. The third format, OCSF, is in `ocsf.py`.
 
-Every record carries the entry's own line from the log, and the rest of the record is computed from that line. So one check serves
-all formats: extract the line, prove it against the tree, encode the record again, and compare. A column that was changed in a
-spreadsheet then differs.
+Every exported record embeds its entry's original log line, and the rest of the record is computed from that line. So all
+formats are verified in the same way. The verifier extracts the line and checks it against the log's Merkle tree. It then
+encodes the record again and compares the result with the file. This reveals any edit, such as a column changed in a
+spreadsheet.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ AGENTS_MAX = 20  # The maximum number of agents in one CSV cell. The `entry` col
 
 
 class Format(Protocol):
-    """Encodes one export. It may keep state between records; a new instance encodes the same entries to the same bytes."""
+    """Encodes the log entries of one export.
+
+    An instance may keep state between entries. But two new instances must produce the same bytes for the same entries.
+    """
 
     name: str
     version: int

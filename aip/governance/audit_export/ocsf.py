@@ -13,13 +13,16 @@
       if the entry reports a failure           Application Error 6008                  1 General Error
     anything else                              Base Event 0                            99, named after the entry's kind
 
-The first event of an entry carries the entry's own line in `raw_data`, so that it can be proved (`formats.py`). With the profile
-`record_integrity`, each event has a fingerprint (SHA-256 over its RFC 8785 form without `attestation_list`) and names the event
-before it, so lost or added events show. The last event carries the signed checkpoint in `raw_data`: the checkpoint signs the tree
-of entries, not OCSF events, and `digital_signature` has no attribute for the bytes of a signature.
+An entry's first event carries the original log line in `raw_data`, so that the entry can be proved (`formats.py`).
 
-The table uses 3007, since 3005 User Access Management is deprecated since 1.9.0. The tests validate events against the schema's
-repository (1.9.0-dev of 2026-07-22).
+Events follow the OCSF profile `record_integrity`. Each event has a fingerprint: the SHA-256 of its RFC 8785 form, without
+`attestation_list`. Each event also names the previous event, so lost or added events can be detected.
+
+The export's last event carries the log's signed checkpoint in `raw_data`. OCSF's `digital_signature` object is not used, for
+two reasons. The checkpoint signs log entries rather than OCSF events, and that object has no attribute for a signature's bytes.
+
+The table uses class 3007, because OCSF 1.9.0 deprecates class 3005 (User Access Management). The tests validate events against
+the schema's repository (1.9.0-dev of 2026-07-22).
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Creates and verifies the receipt for an action: the log entries of its approvals and outcome, each with a proof.
 
-The file is a JSON list of these proofs (`entry_proof.py`) and nothing else, so everything in a receipt comes from signed
-entries. Entries belong to the same action if their `approvals` fields share a salted approval id
-(`runtime.guard.approval.audit_name`). An effect's outcome is matched by the effect's key. A receipt cannot prove that the log
-has no later entry.
+A receipt is a JSON list of these proofs (`entry_proof.py`) and nothing else. So everything in a receipt comes from signed
+entries. Entries belong to the same action if their `approvals` fields name the same approval. Those names are salted hashes
+(`runtime.guard.approval.audit_name`). The entries for an effect's start and outcome are matched by the effect's idempotency
+key. A receipt cannot prove that the log has no later entry about the action.
 """
 
 from __future__ import annotations
@@ -29,11 +29,15 @@ Entry = dict[str, Any]
 
 
 def make(log: SignedLog, id: str, disclosed: Callable[[Entry], Any]) -> bytes:
-    """Build the receipt for the approval `id`. A message or run id works too, if only one of its actions needed approval."""
+    """Build the receipt for an approved action: its audit log entries, each with a proof.
+
+    `id` is the approval's id. It may also be the id of a message or run that had just one approved action. `disclosed` decrypts
+    an entry.
+    """
     work, _, name = id.partition("/")
     written = list(_entries(log, (DECIDED, VOID, USED, EFFECT_BEGUN), work))
     entries = [entry for entry in written if entry["index"] < log.size]
-    # After a crash an approval may have been decided a second time. Only the last decision counts.
+    # After a crash, the same approval request may have been answered twice. Only the last decision counts.
     last = {
         min(_names(entry)): entry for entry in entries if entry["kind"] in (DECIDED, VOID) and _names(entry)
     }
@@ -93,9 +97,10 @@ def _names(entry: Entry) -> set[str]:
 
 
 def _end_of(log: SignedLog, use: Entry) -> list[Entry]:
-    """Return a list of the signed entry that ends the effect begun by the entry `use`, or an empty list.
+    """Find the signed log entry with an effect's outcome. `use` is the entry that logged the effect's start.
 
-    If the effect was in doubt or queued at first, the later entry that settled it is preferred.
+    Returns a list with that one entry, or an empty list. A first outcome may be "unknown" or "queued". A later entry with the
+    final outcome then replaces it.
     """
     outcome: list[Entry] = []
     for entry in _entries(log, ENDS, use["subject"]) if use["kind"] == EFFECT_BEGUN else ():

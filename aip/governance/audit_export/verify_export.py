@@ -1,13 +1,15 @@
-"""Verify an export with its proof file and a public key, without a platform or a network. The checks are:
+"""Verifies an export of the audit log with its proof file and a public key. No platform or network is needed.
+
+The checks are:
 
     1  the checkpoint in the proof is signed by a trusted key (C2SP signed note)
-    2  every record holds its entry's line; the line matches its hash, and follows the entry before if that is present
+    2  every record embeds a log line with a correct hash; consecutive entries are linked by their hashes
     3  every record is, byte for byte, the encoding of its entry
     4  the exported entries and the hashes of the omitted ones together give the checkpoint's Merkle root
     5  the statements of the proof (range, counts, times, policy revisions, digest) match the content
 
-Verification stops at the first problem, which it names with its line. Memory is bounded by the longest record, whatever the
-length of the export.
+Verification stops at the first problem, and reports the problem with its line number. Memory use depends on the longest record,
+not on the length of the export.
 """
 
 from __future__ import annotations

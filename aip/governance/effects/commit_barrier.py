@@ -1,19 +1,21 @@
-"""The commit barrier, which lets a new kill order wait for effect commits that began before the order was visible.
+"""The commit barrier, which lets the issuer of a kill order wait for effects that are already being committed.
 
-An effect gateway checks the kill orders and commits an effect in one step. It owns a counter in shared memory, which is odd
-during that step and even otherwise (the writer's half of a seqlock). The process that issues an order always publishes the
-order first, and then acts on each gateway's counter:
+To commit an effect is to make its irreversible call. An effect gateway checks the kill orders and commits an effect in one
+step. Each gateway owns a counter in shared memory. The counter is odd during that step and even otherwise, as in a seqlock. The
+issuer always publishes its order first, and then reads each gateway's counter:
 
+    counter           meaning for the issuer
     even              no commit step is in progress, and any later step sees the new order
     odd               wait until the counter changes, `WAIT_S_MAX` at most
-    still odd         the process is stuck in its step (SIGSTOP, a hung file system); it is reported, and may commit once more
+    still odd         the gateway is stuck (SIGSTOP, a hung file system); it is reported, and may commit once more
 
-So issuing an order never waits for a gateway. If `wait_for_commits` returns no names, every commit that missed the order
-finished before it returned. The barrier costs the gateway two memory writes.
+So a gateway can never delay the order itself. `wait_for_commits` returns the names of the stuck gateways. An empty list means
+that all commits that missed the order have finished. The barrier costs the gateway two memory writes.
 
-Memory order: the gateway writes its counter and then reads the orders' revision; the issuer writes the revision and then reads
-the counter. On a machine that lets a load pass an earlier store (x86 does), both could miss each other until a store buffer
-drains, which takes nanoseconds. The issuer therefore reads only after `DRAIN_S`, which is ten thousand times longer.
+Memory order: the gateway writes its counter, and then reads the revision number of the kill orders. The issuer writes that
+revision number, and then reads the counter. Some processors, including x86, let a load overtake an earlier store. Each side
+could then miss the other's write until a store buffer drains, which takes nanoseconds. So the issuer waits `DRAIN_S` before
+reading, which is ten thousand times longer.
 """
 
 from __future__ import annotations
@@ -56,7 +58,10 @@ def wait_for_commits(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> list[str]:
-    """Wait for the commits in progress, after a kill order was issued. Returns the gateways still in the same commit step."""
+    """Wait until no effect gateway is still committing an effect that missed a new kill order.
+
+    Call this after issuing the order. Returns the names of the gateways that did not finish within `wait_s`.
+    """
     # Skip empty files. Their gateways have not set up the shared memory yet (perhaps the disk is full), so they cannot be
     # committing.
     paths = [path for path in folder.glob(f"*{SUFFIX}") if path.stat().st_size]

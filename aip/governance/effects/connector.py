@@ -1,7 +1,9 @@
 """The interface of a connector, its limits and its errors.
 
-A connector is a named channel to an external system. It holds the secret or the socket, and acts in two phases:
+A connector is a named channel to an external system, and holds the secret or socket for that system. It performs an effect in
+two phases: `prepare` is reversible, and `commit` is not.
 
+    method                      purpose
     check(request)              pure: returns the validated request (`wish` below), or raises an error that names the field
     describe(wish)              returns one line that tells people what will be done, without secrets or bodies
     prepare(wish, key, …)       does all reversible work: resolve, connect, log in, write a draft, start a waiting child process
@@ -9,15 +11,16 @@ A connector is a named channel to an external system. It holds the secret or the
     prepared.result()           returns the outcome
     prepared.discard()          always called once at the end, committed or not: releases what is still held
 
-The split lets the gateway check for kill orders and commit in one step, with no `await` in between.
+The two phases let the gateway check for kill orders and commit in one step, with no `await` in between.
 
-After `commit` was called, the kind of an error matters:
+Once `commit` has been called, the type of any exception tells the gateway what happened:
 
+    exception                   meaning
     EffectFailed                it is certain that nothing happened; the same key may be tried again
     anything else               the outcome is unknown: the effect is in doubt
 
-A connector that is unsure raises the second kind. An error response from the external system (an HTTP 500, exit code 3) is a
-known outcome and therefore a result, not a failure.
+A connector must raise `EffectFailed` only if it is sure that nothing happened. The external system may answer with an error,
+such as HTTP 500 or exit code 3. That is a known outcome, so the connector returns it as a result.
 """
 
 from __future__ import annotations
@@ -76,7 +79,8 @@ class ConnectorConfig(BaseModel):
     rate_per_s: float = Field(default=100.0, gt=0, le=RATE_PER_S_MAX)
     # The maximum number of effects admitted at once after an idle period.
     burst: int = Field(default=100, ge=1, le=100_000)
-    # Whether an effect in doubt is retried under the same key. This is safe only if the receiver deduplicates by that key.
+    # Whether an effect with an unknown outcome is retried under the same idempotency key. This is safe only if the receiver
+    # deduplicates by that key.
     repeat_in_doubt: bool = False
 
     @property
@@ -108,7 +112,7 @@ class Connector(Protocol):
 
 @runtime_checkable
 class Personal(Protocol):
-    """A connector that proves to the external system on whose behalf it acts."""
+    """A connector that tells the external system, with proof, which person an agent is acting for."""
 
     def on_behalf(self, cause: Envelope) -> Connector:
         """Return this connector bound to one effect, which an agent requested while handling the message `cause`."""
@@ -195,8 +199,8 @@ class ConnectorLimits:
 class KeyedSemaphore:
     """A semaphore for each name, so that requests to one connector do not hold up those to another.
 
-    Each cell has one for its agents' effects. While effects wait here, their messages and those messages' senders wait too.
-    Without this backpressure an overloaded gateway would spend its time refusing requests.
+    Each cell has one instance for its agents' effects. An agent that waits here cannot finish its current message, so that
+    message's sender waits too. Without this backpressure, an overloaded gateway would spend its time refusing requests.
     """
 
     def __init__(self, of_each: int) -> None:

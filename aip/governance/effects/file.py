@@ -5,12 +5,14 @@
     {"mode": "create"} is refused if the file exists; {"mode": "remove"} takes no text
     → {"path": "2026/q3.md", "bytes": 120}
 
-The path is opened one component at a time from the root with O_NOFOLLOW, so a symbolic link below the root is refused, even one
-that appears meanwhile. `replace` writes and syncs a temporary file, and renames it at the commit. `create` hard-links the
-temporary file instead, which fails if the name exists. `append` is one `write` to a regular file; a pipe, a device or a file
-with several hard links is refused. The outcome is known once the file and its folder are synced.
+The path is opened one component at a time with O_NOFOLLOW, starting at the configured root folder. So a symbolic link below the
+root is refused, even if it is created during the effect.
 
-Not guaranteed: that an append survives a power cut intact. The root's own parent folders are the operator's responsibility.
+The mode `replace` writes and syncs a temporary file, and renames that file when the gateway commits the effect. `create`
+hard-links the temporary file instead, which fails if the name exists. `append` is one `write` to a regular file. It refuses a
+pipe, a device, or a file with several hard links. The effect counts as done once the file and its folder are synced.
+
+A power cut may leave an append incomplete. The folders above the root are not checked, and are the operator's responsibility.
 """
 
 from __future__ import annotations

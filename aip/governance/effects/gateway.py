@@ -1,38 +1,41 @@
 """The effect gateway, which performs each effect in a fixed order of steps. Its dependencies are passed in as arguments.
 
-    step      action                                                                 an effect that ends here is
-    stamp     verify the requesting cell's MAC, which must be fresh and unused       refused; only the refusal is recorded
-    request   validate against the connector's model and allow-lists; describe it    refused
+    step      action                                                                 outcome if the effect stops here
+    stamp     verify the cell's MAC on the request, which must be fresh and unused   refused; only the refusal is recorded
+    request   validate the request for its connector, and describe it for people     refused
     fence     check the kill orders a first time                                     refused
     grant     check that the plan grants this agent the connector                    refused
     policy    ask for a decision on the described request                            refused, also if there is no decision
     room      check the connector's rate limit, and wait for a slot                  refused, retryable
-    intent    fsync the intent to the ledger, the durable record of effects          refused, given its old result, or in doubt
+    intent    fsync "about to begin" to the ledger, the durable record of effects    refused, the earlier result, or in doubt
     audit     fsync `effect.begun` to the audit log; nothing happens without it      failed
     prepare   do all reversible work, which the receiver may notice                  failed
-    commit    check the kill orders and make the irreversible call, in ONE STEP      failed, if a kill order applies
+    commit    check the kill orders and make the irreversible call, in one step      failed, if a kill order applies
     outcome   wait for the result                                                    done, failed, or in doubt
     record    fsync the outcome to the ledger, and write its audit entry             in doubt if it could not be recorded
 
-"Failed" means that nothing happened and the same key may be tried again. `intent` passes only if the key is new and the agent's
-incarnation is the current one. Steps before it leave no trace in the ledger. An effect that its receiver cannot accept yet is
-queued for retries, if the connector is configured so (`store_and_forward.py`).
+"Failed" means that nothing happened, so the same idempotency key may be tried again. "In doubt" means that the outcome is
+unknown. The step `intent` passes only if the key is new and the request comes from the agent's current instance (incarnation).
+Earlier steps leave no trace in the ledger. A connector can be configured to queue effects while their receiver is unavailable
+(`store_and_forward.py`).
 
-**The one step.** `commit` never waits or yields. It reads the revision counter of the kill orders, checks the orders, reads the
-counter again, and starts over if it changed. That second read is the last thing before the connector's call. If a kill order
-was issued:
+**The commit step** never waits or yields. It reads the revision counter of the kill orders, checks the orders, and reads the
+counter again. If the counter changed, the step starts over. Otherwise the connector's call follows immediately. A new kill
+order may arrive at any point:
 
-    before that read            nothing is committed
-    between read and return     the effect happens, and its audit entry has the flag `raced`
-    after the return            the effect came before the order
+    the order is issued         result
+    before the second read      nothing is committed
+    before the call returns     the effect happens, and its audit entry has the flag `raced`
+    after the call returns      the effect came before the order
 
-The window for a race is a few microseconds, or as long as the kernel suspends this process. The process that issues an order
-can wait for that window to close (`commit_barrier.py`). `aip kill` does, so that nothing is committed after it returns.
+The second case has a window of a few microseconds, or longer if the kernel suspends this process. The issuer of an order can
+wait for that window to close (`commit_barrier.py`). `aip kill` waits in this way, so nothing is committed after that command
+returns.
 
-**At most once** for each key of an agent. A repeated key with a known outcome gets that outcome, without a call to the
-connector. The same key with another request is refused. A key with an unknown outcome raises `EffectInDoubt`, unless its
-connector declares that the receiver deduplicates (`repeat_in_doubt`). A person can record its outcome
-(`runtime/state/doubt.py`).
+**At most once.** An effect is performed at most once for each agent and idempotency key. If a key is repeated, the gateway
+returns the recorded outcome without calling the connector. The same key with another request is refused. If the outcome is
+unknown, the gateway raises `EffectInDoubt`, and a person can record the outcome (`runtime/state/doubt.py`). But if the receiver
+deduplicates (`repeat_in_doubt`), the gateway performs the effect again.
 
 Nothing is guaranteed for a process that bypasses this gateway.
 
@@ -86,7 +89,8 @@ from .vault import Vault
 # The size limit of an effect's request, the same as for any message (`payload_bytes_max`). Larger data belongs in an artifact.
 REQUEST_BYTES_MAX = 8 * 2**20
 RESULT_BYTES_MAX = 8 * 2**20  # The size limit of a result, which is journaled and returned in one piece.
-# If an effect waited this long for a concurrency slot, the gateway checks again whether its receiver is known to be down.
+# An effect's receiver may go down while the effect waits for a concurrency slot. After a wait this long, the gateway asks the
+# broker again whether the receiver is down.
 ASK_AGAIN_S = 0.5
 NO_ANSWER = "no answer in time"
 # A commit rereads the kill orders if they change during its check. After this many rereads in a row, the effect is refused.
@@ -130,14 +134,19 @@ class Proposal:
 
 @dataclass(frozen=True, slots=True)
 class Ruling:
-    """The policy's decision on an effect. The gateway cannot fulfil obligations, so it refuses the effect if any remain."""
+    """The policy's decision on an effect.
+
+    `obligations` are conditions that the policy attached and that are still unmet. The gateway cannot meet them, so it refuses
+    an effect that has any.
+    """
 
     allow: bool
     reasons: tuple[str, ...] = ()
     revision: str = ""
     id: str = ""
     obligations: tuple[Mapping[str, Any], ...] = ()
-    # If an external Open Policy Agent server took part, its policy revision and decision id, as audit log fields.
+    # Audit log fields with the policy revision and decision id from an external Open Policy Agent server. It is empty if no
+    # such server took part.
     elsewhere: Mapping[str, str] = field(default_factory=dict)
     approved: tuple[str, ...] = ()  # The persons who have approved the effect.
     # The audit log fields that identify the approvals used.
@@ -209,16 +218,17 @@ class _Effect:
         return f"{self.stamp.connector}:{self.stamp.key}"
 
     def person(self) -> dict[str, str]:
-        """Return the audit field that names the principal.
+        """Return the audit log field `person`, which names the person for whom the agent acts.
 
-        The result is empty before the stamp is verified, and if the principal is the platform's owner.
+        The dict is empty if that person is the platform's owner. It is also empty until the request's signature (stamp) is
+        verified.
         """
         person = person_of(self.stamp.credential) if self.step is not Step.STAMP else ""
         return {"person": person} if person else {}
 
 
 class _Done(msgspec.Struct, frozen=True, array_like=True):
-    """The ledger's record of a known outcome: the digest of the request (if it is known), and the result."""
+    """The stored outcome of a finished effect. `request` is the digest of the effect's request, or empty if that is unknown."""
 
     request: bytes
     result: Any
@@ -248,10 +258,12 @@ class Gateway:
         keeper: Keeper | None = None,
         ledger_of_kept: Ledger | None = None,
     ) -> None:
-        """Create a gateway. `keeper` queues undeliverable effects for retries; without it, none are queued.
+        """Create a gateway.
 
-        `ledger_of_kept` writes to the same ledger as `ledger`, but does not wait for the disk. It is used for effects that may
-        be queued, since the broker stores a queued effect durably.
+        `keeper` queues undeliverable effects at the broker for retries. Without a `keeper`, no effect is queued.
+
+        `ledger` durably records the start and outcome of each effect. `ledger_of_kept` writes to the same store, but does not
+        wait for the disk. It is used for effects that may be queued, since the broker already stores a queued effect durably.
         """
         self._stamps = stamps
         self._grants = grants
@@ -290,7 +302,7 @@ class Gateway:
         }
 
     async def perform(self, stamp: Stamp, request: bytes) -> Any:
-        """Perform an effect and return its result as a plain value. The module's table lists the errors of each step."""
+        """Perform an effect and return its result as a plain value. The module docstring lists how each step can fail."""
         effect = _Effect(stamp, request, stamp.as_envelope())
         try:
             return await self._counted(self._perform(effect))
@@ -337,8 +349,8 @@ class Gateway:
                 await self._grants.check(effect.stamp)
                 await self._rule(effect, connector)
                 effect.step = Step.ROOM
-                # An effect that may be queued for retries skips `_slot` here. It counts against the concurrency limit only
-                # while it is being sent.
+                # If the connector can queue effects for retries, do not take a concurrency slot yet. Such an effect needs a
+                # slot only while it is being sent.
                 if effect.keep_s:
                     return await self._once(effect, connector)
                 async with self._slot(effect):
@@ -356,7 +368,7 @@ class Gateway:
             ) from None
 
     def _admit(self, effect: _Effect) -> Connector:
-        """Run the steps that need no other process: verify the stamp, validate the request and check the kill orders."""
+        """Run the checks that need no other process: the request's signature (stamp), its content, and the kill orders."""
         stamp = effect.stamp
         if len(effect.request) > REQUEST_BYTES_MAX:
             raise InvalidPayload(f"a request of {len(effect.request)} bytes exceeds {REQUEST_BYTES_MAX}")
@@ -442,10 +454,10 @@ class Gateway:
         return await self._record_result(effect, result)
 
     async def _intend(self, effect: _Effect, connector: Connector) -> EffectGrant:
-        """Record in the ledger that the effect is about to begin.
+        """Record that the effect is about to begin, in the durable record of effects (the ledger).
 
-        If the effect times out during the write, the record is closed without a result. Left open, it would make an effect that
-        never began look as if its outcome were unknown.
+        If the effect times out during this write, it is also recorded as ended without a result. Otherwise its outcome would
+        look unknown, although it never began.
         """
         ledger, repeat = self._ledger, connector.config.repeat_in_doubt
         if effect.keep_s:
@@ -465,7 +477,10 @@ class Gateway:
         return ledger.begin_effect(stamp.agent, stamp.incarnation, key, repeat, stamp.cell)
 
     async def _commit_recorded(self, effect: _Effect, connector: Connector) -> Any:
-        """Run the steps after the intent is recorded: audit, prepare, commit, and wait for the outcome."""
+        """Log the effect's start, prepare and commit the effect, and return its result.
+
+        The ledger must already show it as begun.
+        """
         if not effect.kept:
             await self._record_begun(effect)
         effect.step = Step.PREPARE
@@ -475,8 +490,8 @@ class Gateway:
             connector = connector.asked_at(effect.stamp.at)
         prepared = await connector.prepare(effect.wish, self._outer_key(effect), self._clock())
         try:
-            # An effect from the retry queue is logged as begun only once it has a connection. Otherwise a day of failed retries
-            # would flood the log.
+            # A retry of a queued effect logs `effect.begun` only after it has connected to the receiver. Otherwise a day of
+            # failed connection attempts would flood the audit log.
             if effect.kept:
                 await self._record_begun(effect)
             self._commit(effect, prepared)
@@ -488,7 +503,8 @@ class Gateway:
     async def _record_begun(self, effect: _Effect) -> None:
         effect.step = Step.AUDIT
         begun = self._audit.record("effect.begun", effect.stamp.agent, self._detail(effect))
-        # An effect that may be queued was entered in the ledger without waiting for the disk. Sync that record before sending.
+        # If the connector can queue effects, the effect's start was stored without waiting for the disk. The effect is now
+        # being sent instead of queued, so store its start durably first.
         if effect.keep_s and not effect.kept:
             await asyncio.gather(begun, self._begin(effect, self._ledger, repeat=True))
         else:
@@ -533,7 +549,8 @@ class Gateway:
             left_s = min(effect.stamp.deadline - began, connector.config.timeout_s)
             try:
                 async with asyncio.timeout(ATTEMPT_SHARE * left_s), self._slot(effect):
-                    # After a long wait for a concurrency slot, the receiver may be known to be down. Then queue without trying.
+                    # The receiver may have gone down during a long wait for a concurrency slot. So ask the broker again, which
+                    # then queues the effect without a delivery attempt.
                     if self._clock() - began < ASK_AGAIN_S or not await self._keeper.keep_behind(*queued):
                         return await self._deliver(effect, connector)
             except NotTaken as error:
@@ -556,8 +573,8 @@ class Gateway:
         except (TimeoutError, NotTaken):
             raise
         except Exception as error:
-            # An error is final unless it is retryable or occurs in `prepare`. Even a disallowed address is retried then,
-            # since some routers answer all DNS queries with their own private address while the network is down.
+            # A non-retryable `AIPError` is final, except in the step `prepare`. There, even the refusal of a private address
+            # leads to a retry. While the network is down, some routers answer all DNS queries with their own private address.
             is_final = isinstance(error, AIPError) and not (
                 isinstance(error, EffectFailed) and error.retryable
             )
@@ -595,7 +612,10 @@ class Gateway:
         self._note(effect, "effect.done", raced=effect.raced)
 
     def _note_kept(self, effect: _Effect, error: AIPError) -> None:
-        """Audit a failed retry of a queued effect, but only if the retry got as far as sending or the error is permanent."""
+        """Write an audit entry for a failed retry of a queued effect.
+
+        Nothing is written if the error is temporary and occurred before sending began.
+        """
         if effect.step in (Step.COMMIT, Step.OUTCOME) or not error.retryable:
             kind = "effect.refused" if isinstance(error, Refused) else "effect.failed"
             self._note(effect, kind, why=error.message, code=error.code)
@@ -616,7 +636,8 @@ class Gateway:
                     f"the result of {len(data)} bytes exceeds {RESULT_BYTES_MAX} bytes, the limit for an effect"
                 )
             ended = self._end(effect, data)
-            # The broker has stored this effect durably, and would recognise a repeat. So do not wait for the ledger's write.
+            # The broker has stored a queued effect durably, and would recognise a repeat. So there is no need to wait until the
+            # gateway's own record reaches the disk.
             if effect.kept:
                 ended.add_done_callback(self._recorded)
                 return result
@@ -643,7 +664,8 @@ class Gateway:
         try:
             await asyncio.shield(self._end(effect, None))
         except AIPError as lost:
-            # The effect did not happen, but the ledger still shows it as begun. It stays in doubt, which is the safe side.
+            # The effect did not happen, but that could not be stored. Its record still says "begun", so its outcome counts as
+            # unknown, which is the safe assumption.
             self._note(effect, "effect.unrecorded", why=lost.message)
         if isinstance(error, AIPError) or not isinstance(error, Exception):
             return error

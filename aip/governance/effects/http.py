@@ -3,19 +3,21 @@
     ctx.effect("tickets", {"method": "POST", "url": "https://api.example.com/v1/tickets", "json": {"title": "…"}})
     → {"status": 201, "headers": {…}, "body": "…", "encoding": "text", "complete": true}
 
-Rules restrict the method, host, port and path, and the IP address is checked too (`destination.py`). The connector uses TLS
-with the system's or the operator's certificate authorities, adds headers that an agent may not set, and limits sizes and times.
-Every attempt carries the same `Idempotency-Key`, the effect's key. The value is not quoted, although
-draft-ietf-httpapi-idempotency-key-header quotes it.
+The configuration restricts the method, host, port and path, and the IP address is checked too (`destination.py`). The connector
+uses TLS with the system's or the operator's certificate authorities. It adds the configured headers, which an agent may not
+set. It also limits sizes and times. Every attempt sends the effect's key as the header `Idempotency-Key`. That value has no
+quotation marks, although draft-ietf-httpapi-idempotency-key-header asks for them.
 
-    failure before the first byte is sent    nothing happened
-    failure after the response's headers     the outcome is known, even if the body is lost
-    failure in between                       the effect is in doubt
+    a failure occurs                 meaning
+    before the first byte is sent    nothing happened
+    after the response's headers     the outcome is known, even if the body is lost
+    in between                       the outcome is unknown (the effect is in doubt)
 
-A connection is closed after its exchange, because a server that closes an idle connection just as we write would needlessly put
-an effect in doubt. An operator who knows the server's idle timeout may set a shorter `keep_alive_s`. Redirects are returned
-like any other response and never followed. A body that is too long or too slow is dropped, and the result has `complete:
-false`. Compressed bodies are not unpacked (a few kilobytes may become gigabytes).
+By default, each connection is closed after one request. A server might close an idle connection just as the next request is
+written, leaving that effect's outcome unknown. To reuse connections, set `keep_alive_s` below the server's idle timeout.
+
+Redirects are returned like any other response, and never followed. A response body is dropped if it is too long or too slow.
+The result's `complete` is then false. Compressed bodies are not unpacked, since a few kilobytes may become gigabytes.
 """
 
 from __future__ import annotations
@@ -119,8 +121,8 @@ class WebConfig(ConnectorConfig):
     ca_file: str = ""  # A CA bundle to trust instead of the system's certificate authorities.
     response_bytes_max: int = Field(default=2**20, ge=0, le=BODY_BYTES_MAX)
     body_s: float = Field(default=10.0, gt=0, le=600)  # The time limit for reading a response's body.
-    # How long an idle connection is kept for the next effect, or 0 to close it. This must be below the server's idle timeout,
-    # since a connection that the server closes just as we write puts the effect in doubt.
+    # How long an idle connection is kept for the next effect; 0 closes it at once. This must be below the server's idle
+    # timeout. Otherwise the server may close the connection just as a request is written, leaving the effect's outcome unknown.
     keep_alive_s: float = Field(default=0.0, ge=0, le=KEEP_ALIVE_S_MAX)
     # How long an undeliverable effect is kept for retries. The receiver must deduplicate by the effect's key.
     keep: str = ""

@@ -1,9 +1,11 @@
-"""Tokens that prove an agent's identity to external systems, in place of a stored secret (a connector's `identity: AUDIENCE`).
+"""Issues tokens that prove an agent's identity to external systems. A connector uses them if it has `identity: AUDIENCE`.
 
-A token is a JSON Web Token that is valid for five minutes, with the claims of RFC 8693, 4.1: `sub` is the person for whom the
-agent acts, `act.sub` the agent, and `jti` the effect's key, the same for every attempt. Receivers verify it with the key set
-that the gateway serves, as with any OpenID Connect issuer. Its algorithm is ES256, which cloud providers accept for workload
-identities.
+A token replaces a stored secret. It is a JSON Web Token, valid for five minutes, with the claims of RFC 8693, 4.1. `sub` is the
+person for whom the agent acts, and `act.sub` is the agent. `jti` is the effect's idempotency key, which is the same for every
+attempt.
+
+AIP's HTTP gateway publishes the public key, like any OpenID Connect issuer, so that receivers can verify tokens. Tokens are
+signed with ES256, which cloud providers accept for workload identities.
 """
 
 from __future__ import annotations

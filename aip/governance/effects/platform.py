@@ -3,16 +3,16 @@
     ctx.effect("hq", {"target": "stock/berlin", "capability": "sold", "arguments": {"tea": 2}})
     → {"answer": …}
 
-Every attempt has the effect's key as `Idempotency-Key`, which the remote agent finds in `ctx.idempotency_key`. An agent that
-deduplicates by this key acts only once, so a call whose outcome is unknown may be repeated.
+Every attempt sends the effect's key as the header `Idempotency-Key`. The remote agent finds the key in `ctx.idempotency_key`.
+If that agent deduplicates by the key, it acts only once. So a call with an unknown outcome may be repeated.
 
     the remote gateway returns                the effect ends with
     an answer                                 that answer as its result
-    a retryable error, or no answer           `NotTaken`: retry under the same key; with `keep`, the broker retries
+    a retryable error, or no answer           `NotTaken`; the agent may retry, or the broker does if the connector sets `keep`
     any other error                           `CallRefused`, with that error's code
 
-Policies see this connector as the kind `webhook`, since it too writes to one fixed external receiver. So policies that were
-written for webhooks also cover it.
+Policies see this connector as the kind `webhook`, since both write to one fixed external receiver. So existing policies for
+webhooks cover this connector too.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class PlatformConfig(WebConfig):
     key: str  # An API key of the remote platform, as secret:NAME.
     # Each entry is TYPE.CAPABILITY or TYPE.*.
     allow: tuple[str, ...] = Field(min_length=1, max_length=ALLOWED_MAX)
-    # Repeating a call with an unknown outcome is allowed, since remote agents deduplicate.
+    # A call with an unknown outcome may be repeated, since the remote agent can recognise the repeat by its idempotency key.
     repeat_in_doubt: bool = True
     request_bytes_max: int = Field(default=2**20, ge=1, le=BODY_BYTES_MAX)
 

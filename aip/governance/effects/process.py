@@ -1,4 +1,4 @@
-"""The process connector: programs that the operator listed, with arguments that match their patterns, and no shell.
+"""The process connector, which runs programs from the operator's list without a shell. Each argument must match a pattern.
 
     deploy:
       connector: process
@@ -10,13 +10,16 @@
     ctx.effect("deploy", {"command": "release", "arguments": {"env": "staging", "version": "1.4"}})
     → {"exit": 0, "stdout": "…", "stderr": "…", "complete": true}
 
-An argument must match its whole pattern or is refused. An argument at the start of a word may not begin with a dash, so no
-value becomes an option. The program runs in a session of its own under resource limits, with the configured environment and
-nothing else. Its whole process group is killed when it ends, at the deadline at the latest. A launcher (`process_gate.py`)
-waits for the commit, which is one byte on a pipe, so no instruction of the program runs before it.
+An argument is refused unless the whole value matches its pattern. If a value starts an item of `argv`, it may not begin with a
+dash. So no value becomes an option.
 
-Any exit code is a known outcome. A program that had to be killed is in doubt. Output beyond the limit is read and dropped. This
-is no sandbox: the program has the files and the network of the gateway's user.
+The program runs in its own session under resource limits, and sees only the configured environment variables. Its whole process
+group is killed when the program ends or the effect's deadline passes. A launcher (`process_gate.py`) starts first, and waits
+for one byte on a pipe. The gateway sends that byte to commit the effect, so the program cannot run any earlier.
+
+Any exit code is a known outcome. If the program had to be killed, the effect's outcome is unknown. Output beyond
+`output_bytes_max` is read and dropped. This is not a sandbox: the program can use the same files and network as the gateway's
+user.
 """
 
 from __future__ import annotations
@@ -172,7 +175,7 @@ class ProcessConnector:
 async def _start(
     config: ProcessConfig, words: list[str], environment: dict[str, str], vault: Vault
 ) -> _GatedProcess:
-    """Start the launcher process, which waits for the commit before it executes the program."""
+    """Start a launcher process, which runs the program only once the gateway commits the effect."""
     if config.memory_bytes != MEMORY_BYTES and not is_linux():
         raise NotAllowed("only Linux enforces `memory_bytes`", hint="remove it from this connector")
     gate_read, gate = os.pipe()

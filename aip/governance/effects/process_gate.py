@@ -1,9 +1,14 @@
-"""A launcher that executes a program once the effect gateway commits: `process_gate.py PARENT GATE FAULT LIMITS PROGRAM ARGS…`.
+"""A launcher that waits for the effect gateway's signal, and then executes a program.
 
-The script arranges to die with its parent, sets its resource limits, writes `r` to the fault pipe and reads one byte from the
-gate pipe. That byte is the effect's commit. If the pipe is closed instead, because the gateway cancelled or died, the script
-exits and nothing was run. Otherwise it calls `exec`. If that fails, it writes the error number to the fault pipe; on success
-the kernel closes the pipe, which means that the program runs.
+Usage: `process_gate.py PARENT GATE FAULT LIMITS PROGRAM ARGS…`. PARENT is the gateway's process id. GATE is a pipe from the
+gateway, and FAULT is a pipe to the gateway.
+
+The script arranges to die with its parent, and sets the resource limits LIMITS. It writes `r` (ready) to FAULT, and waits for
+one byte from GATE. The gateway sends that byte to commit the effect. If the gateway cancels or dies, GATE closes, and the
+script exits without running anything.
+
+After the byte, the script calls `exec`. If `exec` fails, the script writes the error number to FAULT. If `exec` succeeds, the
+kernel closes FAULT, which tells the gateway that the program is running.
 """
 
 import ctypes

@@ -11,12 +11,15 @@ lookup cannot lead elsewhere:
     the destination is                  the connection goes
     a public address                    through a tunnel to that very address
     an allowed private address          directly, since the proxy would reach another machine at 127.0.0.1 or 10.0.0.7
-    in a range of `direct`              directly
+    in a range listed in `direct`       directly
     an https host listed in `by_name`   through a tunnel to the name, which the proxy resolves
 
-A name in `by_name` may resolve to any address. So the operator must list it in full, and it applies only to https, where the
-server shows a certificate for the name before it gets any of the request. TLS always ends at the destination, not at the proxy.
-The tunnel is opened before the request is committed, so a proxy that refuses or fails puts no effect in doubt.
+AIP cannot check the address of a host in `by_name`. So the operator must list each such host by its full name. The setting
+applies only to https, where the server must show a certificate for that name before it gets the request. TLS always ends at the
+destination, not at the proxy.
+
+The tunnel is opened before any of the request is sent. So if the proxy refuses or fails to open it, the effect has certainly
+not happened.
 
 The variables HTTPS_PROXY and NO_PROXY are not read, since they would come from whichever shell started the platform.
 

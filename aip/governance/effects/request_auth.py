@@ -1,9 +1,11 @@
-"""Authenticates effect requests by the cell's stamp (a MAC over the request), and authorises them by the plan's grants.
+"""Authenticates effect requests by the requesting cell's signature, and checks that the plan allows the connector.
 
-**Authentication.** A cell has a stamp key of its own, derived from the platform's stamp key, the cell's name and its generation
-(HKDF's expand step, RFC 5869, with one block). It stamps requests of the agents that it hosts. The MAC covers every field and the
-digest of the request. `StampVerifier` refuses a stamp that is
+**Authentication.** A cell signs each effect request of its agents with a stamp: a set of fields with a MAC. The MAC covers
+every field and the digest of the request. Each cell has its own stamp key. That key is derived from the platform's stamp key,
+the cell's name and its generation (start count). The derivation is HKDF's expand step with one block (RFC 5869).
+`StampVerifier` refuses these stamps:
 
+    reason      meaning
     forged      its MAC does not verify, or was made with another cell's key
     altered     its request, agent, incarnation or key was changed, so the MAC does not verify
     stale       older than `AGE_S_MAX`, or from a generation of the cell that a newer one has replaced
@@ -11,24 +13,25 @@ digest of the request. `StampVerifier` refuses a stamp that is
     void        made with a key that a kill order has revoked, even if that order was lowered since
     ahead       made by a cell that has seen a newer kill order than the gateway; refused until the gateway catches up
 
-This module does not check that the cell hosts the agent, or that the agent's incarnation is current. The agent's state store
-checks both (semantics A3). A process that can read the platform's stamp key can stamp as any cell, so a sandboxed child must
-not be able to read the key's file.
+This module does not check that the cell hosts the agent, or that the agent's instance (incarnation) is the current one. The
+agent's state store checks both (semantics A3). Any process can sign as any cell if it can read the platform's stamp key. So a
+sandboxed child process must not be able to read the key's file.
 
-**Authorisation.** An agent may use the connectors that the plan of its run grants to agents of its type, and no others:
+**Authorisation.** A plan lists the connectors for each of its agents. An agent may use only the connectors listed for its type:
 
     agents:
       clerk: {use: "agents:Clerk", effects: [tickets]}       # only clerks may use `tickets`
 
-The gateway does not rely on the cell for this. An agent's address contains its type, which ends in the digest of its code
-(`clerk@0123456789ab`). A cell's name contains such a digest too, and the cell may stamp only for agents with that digest. The
-gateway looks the run up among the submitted runs.
+The gateway does not rely on the cell for this check. It looks up the run's plan among the submitted runs, and reads the agent's
+type from the agent's address. A type ends in the digest of its code (`clerk@0123456789ab`). A cell's name contains such a
+digest too, and the cell may sign only for agents with that digest.
 
     case                                              connectors allowed
     no run, or a type that is not in the plan         none
     a plan uses one type under several names          those granted to all these names, since a stamp shows only the type
 
-Grants only restrict. Whether the connector exists, and whether the policy allows the effect, is decided elsewhere.
+Passing this check is not enough to perform an effect. Other modules check that the connector exists, and that the policy allows
+the effect.
 """
 
 from __future__ import annotations
@@ -50,8 +53,8 @@ AGE_S_MAX = 15.0
 # How far in the future a request's timestamp may be. Node clocks agree to within one slow round trip.
 AHEAD_S_MAX = 2.0
 KEYS_KEPT_MAX = 4_096  # The size of the cache of cell keys. No platform has this many cells at once.
-# The maximum number of stamps remembered for replay detection, enough for 13,000 effects a second. Beyond this, new stamps are
-# refused; the check is never skipped.
+# The maximum number of request signatures (stamps) remembered to detect replays. It is enough for 13,000 effects a second. When
+# the limit is reached, new requests are refused rather than left unchecked.
 SEEN_MAX = 200_000
 
 # Maps an agent type, as `type@digest`, to the names of the connectors that it may use.
@@ -86,8 +89,8 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
     connector: str
     key: str
     deadline: float
-    # `sender` sent the message being handled, and `chain` lists the agents that wait for the answer. A kill order on the sender
-    # or on any agent in `chain` also stops this effect.
+    # The agent requested the effect while handling a message. `sender` sent that message, and `chain` lists the agents that
+    # wait for its answer. A kill order on any of them also stops the effect.
     sender: str = ""
     chain: tuple[str, ...] = ()
     run: str = ""
@@ -97,18 +100,21 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
     names: tuple[str, ...] = ()  # The agent's class and its name in the plan, for policies.
     # The remaining budget as (unit, amount) pairs, rounded down. Policies get it as input.
     left: tuple[tuple[str, int], ...] = ()
-    # The sequence number of the newest kill order at the time when the cell got its signing key.
+    # The cell's signing key was issued when the newest kill order had this sequence number. Later orders can revoke the key.
     issued: int = 0
     credential: str = ""  # The credential of the person on whose behalf the message was sent.
     # The agent's reputation with the person for whom it acts. Policies get it as input.
     reputation: float = 1.0
     mac: bytes = b""
-    # The conversation's id, by which policies get its data labels (such as `pii`). This field must come last, so that values
-    # stored without it still decode.
+    # The conversation's id. It is used to look up the conversation's data labels (such as `pii`) for policies. This field must
+    # come last, so that older stored values without it still decode.
     conversation: str = ""
 
     def as_envelope(self) -> Envelope:
-        """Rebuild the message that caused this effect, so that it can be checked against kill orders and policies."""
+        """Rebuild the message that the agent was handling when it requested this effect.
+
+        Kill orders and policies check that message.
+        """
         return Envelope(
             id=self.envelope,
             kind=Kind.CALL,
@@ -146,7 +152,7 @@ def stamp_of(
     left: tuple[tuple[str, int], ...] = (),
     reputation: float = 1.0,
 ) -> Stamp:
-    """Build an unsigned stamp for an effect that an agent requests while handling the message `cause`."""
+    """Build the `Stamp` that authenticates an effect request, still without its MAC. `cause` is the message being handled."""
     return Stamp(
         cell=cell,
         generation=generation,
@@ -174,9 +180,9 @@ def stamp_of(
 
 
 def cell_key(platform_key: bytes, cell: str, generation: int, issued: int = 0) -> bytes:
-    """Derive the key with which one generation of a cell signs its effect requests.
+    """Derive the key with which a cell signs its effect requests. `generation` distinguishes restarts of the same cell.
 
-    `issued` is the sequence number of the newest kill order, so that a later order can revoke the key.
+    `issued` is the sequence number of the newest kill order so far. An order with a higher number can revoke the key.
 
     The inputs are joined with `#`. Cell names contain no `#`, so no two cells share a key.
     """
@@ -199,7 +205,10 @@ def _mac(stamp: Stamp, key: bytes, request: bytes) -> bytes:
 
 
 class StampVerifier:
-    """Verifies the stamps of effect requests, and remembers recent ones to detect replays. Each gateway has one."""
+    """Verifies the signatures (stamps) that cells put on effect requests.
+
+    It remembers recent stamps to detect replays. Each gateway has one verifier.
+    """
 
     def __init__(
         self,
@@ -207,9 +216,10 @@ class StampVerifier:
         revision: Callable[[], int],
         void: Callable[[Envelope, int], Refused | None] = lambda envelope, issued: None,
     ) -> None:
-        """Create a verifier. `revision` returns how far this gateway has read the history of kill orders.
+        """Create a verifier. `revision` returns the sequence number of the newest kill order that this gateway has read.
 
-        `void` returns a refusal if a kill order has revoked the signing key of the requesting cell, or else None.
+        `void` checks whether a kill order has revoked the requesting cell's signing key. It returns a refusal if so, and
+        otherwise None.
         """
         if len(platform_key) < KEY_BYTES:
             raise ValueError(f"a stamp key must have at least {KEY_BYTES} bytes")
@@ -254,7 +264,7 @@ class StampVerifier:
         self._generations[stamp.cell] = stamp.generation
 
     def refuse_void(self, stamp: Stamp) -> None:
-        """Raise `Refused` if a kill order has revoked the key with which a cell signed this effect request (`stamp`)."""
+        """Raise `Refused` if a kill order has revoked the key that signed `stamp`, a cell's signature on an effect request."""
         if (refusal := self._void(stamp.as_envelope(), stamp.issued)) is not None:
             raise refusal
 

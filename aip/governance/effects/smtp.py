@@ -3,13 +3,14 @@
     ctx.effect("mail", {"to": ["ada@example.com"], "subject": "Release 1.4", "text": "…"})
     → {"accepted": ["ada@example.com"], "id": "<…@example.com>"}
 
-A server takes responsibility for a message at the end of its data (RFC 5321, 4.1.1.4 and 6.1), so everything before that is
-preparation: connection, STARTTLS with the certificate checked, log-in, sender, recipients, the whole text. The commit is the
-final line with the dot. If one recipient is refused, the whole message is. `Message-ID` is derived from the effect's key, so a
-repeat is recognisable.
+An SMTP message ends with a line that holds only a dot. The server takes responsibility for the message only after that line
+(RFC 5321, 4.1.1.4 and 6.1). So sending the dot is the effect's irreversible step (its commit). Everything earlier is
+preparation: connecting, STARTTLS with a certificate check, logging in, and sending the addresses and text. If the server
+refuses one recipient, nobody gets the message. `Message-ID` is derived from the effect's idempotency key, so receivers can
+recognise a repeat.
 
-An effect is in doubt between the final dot and the server's reply: a server that disconnects then may have the message (RFC
-1047).
+The server may disconnect after the final dot, without a reply. The effect's outcome is then unknown, since the server may have
+accepted the message (RFC 1047).
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ from .vault import Vault, check_reference
 RECIPIENTS_MAX = 100  # Every server must accept this many (RFC 5321, 4.5.3.1.8).
 TEXT_CHARS_MAX = 1_000_000
 SUBJECT_CHARS_MAX = 500
-# The timeout for sending the "." line that ends an SMTP message. If even that blocks, the server has not read the message.
+# The timeout for sending the "." line that ends an SMTP message. So short a write blocks only if the server has not read the
+# text before it.
 COMMIT_S = 0.2
 _DOT = b".\r\n"
 # A subset of RFC 5321's mailbox: no quotes, comments or groups. None of these characters can end a header or a command.

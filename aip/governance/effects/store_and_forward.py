@@ -6,20 +6,21 @@
     the agent has earlier effects in the queue     the effect is queued behind them, without an attempt
     the receiver is already known to be down       the effect is queued without an attempt
 
-The broker resends queued effects, in order for each agent and connector. It retries an effect until the receiver accepts it,
-`keep` expires, or a kill order, the policy or the connector refuses it. An attempt whose answer is lost counts as not accepted.
-Every attempt has the same idempotency key, so a receiver that deduplicates applies each effect once.
+The broker resends queued effects in order, separately for each agent and connector. It retries an effect until the receiver
+accepts it or the `keep` time expires. Retries also end if a kill order, the policy or the connector refuses the effect. If an
+answer is lost, the attempt counts as not accepted. Every attempt has the same idempotency key, so a receiver that deduplicates
+applies each effect once.
 
-Recovery from a crash:
+The gateway records each effect's start and outcome in its ledger. After a crash, an effect continues as follows:
 
     last step before the crash          what happens next
-    the ledger recorded the intent      the agent's next attempt starts over under the same key
+    the ledger recorded the start       the agent's next attempt starts over under the same key
     the broker stored the effect        the agent starts over too, and the broker recognises the key
     the ledger recorded the outcome     the agent gets `KEPT` again
     the receiver accepted the effect    the broker sends it once more, and the receiver recognises the key
 
-The gateway waits only for the broker's record to reach the disk. The ledger's records follow soon, and no answer depends on
-them.
+When it queues an effect, the gateway waits only for the broker's copy to reach the disk. The ledger's records reach the disk
+soon afterwards, and the agent's answer does not depend on them.
 """
 
 from __future__ import annotations
@@ -36,16 +37,17 @@ from .request_auth import Stamp
 
 KEPT = {"kept": True}  # The result that an agent gets for an effect that was queued for later delivery.
 KEEP_S_MAX = 7 * 86_400.0  # The broker keeps no message for longer than this.
-# The share of the remaining time that a delivery attempt may use, which leaves time to queue the effect if it fails.
+# A delivery attempt may use this share of the effect's remaining time. The rest is reserved for queueing the effect after a
+# failed attempt.
 ATTEMPT_SHARE = 0.8
 ID_BITS = 90  # The number of bits in a message id.
 
 
 class NotTaken(EffectFailed):
-    """The receiver does not accept the effect at this moment.
+    """The effect's receiver cannot accept the effect at this moment.
 
-    `details["away"]` is true if the receiver is unreachable, so other effects need not try. `details["retry_after_s"]` is the
-    delay that the receiver requested.
+    `details["away"]` is true if the receiver is unreachable. Other effects for that receiver can then be queued without an
+    attempt. `details["retry_after_s"]` is the delay that the receiver requested.
     """
 
     code = "effect.not_taken"
@@ -59,24 +61,31 @@ class Keeping(Protocol):
         """Return whether this request may be queued for retries, provided that `ConnectorConfig.keep_s` enables it."""
 
     def takes(self, result: Any) -> bool:
-        """Return whether this answer is final: the receiver has accepted the effect, or never will."""
+        """Return whether the receiver's response `result` is final, so that a retry is pointless.
+
+        It may be a success or a refusal.
+        """
 
 
 class KeptEffect(msgspec.Struct, frozen=True):
-    """An effect queued at the broker for later delivery, after it passed the stamp, grant and policy checks."""
+    """An effect queued at the broker for later delivery.
+
+    Its request was already authenticated, and both the plan and the policy allowed it.
+    """
 
     says: str  # The effect's description for people.
     request: msgspec.Raw
     key: str  # The idempotency key for the receiver.
     keep_s: float
     approved: tuple[str, ...]  # The persons whose approval the policy needed.
-    stamp: Stamp  # The stamp without its MAC, and without its credential, which the broker stores separately.
-    # The earliest time for a retry, if the receiver requested a delay at the first attempt.
+    # The fields that identify the request. The MAC is removed, and the broker stores the credential separately.
+    stamp: Stamp
+    # The receiver may request a delay when it declines the first attempt. This is the time at which that delay ends.
     not_before: float = 0.0
 
     @property
     def id(self) -> str:
-        """The id of the effect's message at the broker. It is the same each time the agent retries the effect."""
+        """The id under which the broker stores this effect. It stays the same if the agent requests the effect again."""
         return id_of_number("e", int(self.key, 16) >> (4 * len(self.key) - ID_BITS))
 
 

@@ -1,13 +1,13 @@
 """The webhook connector: signed messages to one fixed receiver.
 
-The signature follows Standard Webhooks 1.0 (standardwebhooks.com): HMAC-SHA256 over `id.timestamp.body` under a shared secret,
-in the headers `webhook-id`, `webhook-timestamp` and `webhook-signature: v1,<base64>`. The id is the effect's key, so a receiver
-can recognise a repeat by its id, and a replay by its timestamp. The header has the time of the attempt. The body has the time
-of the event, so the body stays the same when a queued effect is resent.
+The signature follows Standard Webhooks 1.0 (standardwebhooks.com). It is an HMAC-SHA256 over `id.timestamp.body` under a shared
+secret. The headers are `webhook-id`, `webhook-timestamp` and `webhook-signature: v1,<base64>`. The id is the effect's
+idempotency key. So a receiver can recognise a retry by its id, and a replay attack by its timestamp. `webhook-timestamp` holds
+the time of the delivery attempt. The body holds the time when the agent requested the effect, so a resent body stays the same.
 
-The specification writes a secret as `whsec_` and base64. A secret without that prefix is read in two ways: the specification's
-libraries still decode it as base64, while hand-written receivers use the text itself. So the header lists a signature for each
-reading.
+The specification writes a secret as `whsec_` followed by base64. Receivers disagree about a secret without that prefix. The
+specification's libraries still decode it as base64, while hand-written receivers use the text itself. So `webhook-signature`
+then lists a signature for each interpretation.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ from .vault import Vault, check_reference
 
 SECRET_PREFIX = "whsec_"  # noqa: S105 - the specification's mark of a secret, and none itself
 KEY_BYTES_MIN = 24  # The minimum key size of the Standard Webhooks specification.
-# A secret's base64 decoding is also used as a key, if it has this many bytes. A secret of 24 characters decodes to at most 18.
+# A secret without the prefix `whsec_` is also decoded as base64, to get a second signing key. That key is used only if it has
+# at least this many bytes. The limit is below `KEY_BYTES_MIN`, since 24 characters decode to at most 18 bytes.
 DECODED_BYTES_MIN = 16
 
 

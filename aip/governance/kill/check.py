@@ -1,19 +1,21 @@
 """The guard's checks against kill orders.
 
-    method         called when                                           refuses with
+    method         called when                                           result if refused
     enters         a new message is sent, or a waiting one begins        Killed
-    waits          a mailbox asks whether to hold a message back
-    begin          a message begins, to count it against its throttles
+    waits          a mailbox asks whether to hold a message back         True
+    begin          a message begins, to count it against its throttles   never refuses
     peek           running work asks whether it must end                 Killed
     effect         an effect is about to begin                           Killed, LeaseLapsed or SiteAlone
     credential     a credential is used on behalf of a message           Killed
-    record_spawn   an agent is about to spawn another
+    record_spawn   an agent is about to spawn another                    never refuses
     stop           an agent ends itself or one of its descendants        Denied (raised, not returned)
 
-On a node that needs a lease (`lease.py`) and has none, messages wait and effects are refused.
+In a cluster, a node needs a lease to show that it has all kill orders (`lease.py`). While the lease has lapsed, messages wait
+and effects are refused.
 
-The orders are read again when their revision counter in shared memory changes (`fence.py`). With no order in force, a check is
-one call and two comparisons (about 100 ns). With any number of orders, its cost grows only with the message's call chain.
+A revision counter in shared memory changes with each new order, and the orders are then read again (`fence.py`). With no order
+in force, a check is one call and two comparisons (about 100 ns). Otherwise a check's cost grows with the length of the
+message's call chain, but not with the number of orders.
 """
 
 from __future__ import annotations
@@ -46,8 +48,8 @@ if TYPE_CHECKING:
 NO_MESSAGES = frozenset(level for level, rules in LEVEL_RULES.items() if rules.messages >= Treatment.REFUSED)
 NO_TURNS = frozenset(level for level, rules in LEVEL_RULES.items() if rules.turns >= Treatment.STOPPED)
 NO_EFFECTS = frozenset(level for level, rules in LEVEL_RULES.items() if rules.effects >= Treatment.REFUSED)
-# The number of 64-bit words in the node's shared memory page that throttles may use. The page's other three words hold the
-# revision counter and two expiry times (`lease.py`).
+# The node's kill switch state includes one page of shared memory. Throttles may use this many of its 64-bit integers. The other
+# three hold the revision counter and two expiry times (`lease.py`).
 RATE_WORDS = ALONE_WORD - 1
 EARLY_S = 0.25  # A turn that a throttle delays may begin this long before its scheduled time.
 _MICRO = 1_000_000
@@ -88,7 +90,10 @@ class KillCheck:
 
     @classmethod
     def at(cls, fence: Fence, places: tuple[str, ...] = ()) -> KillCheck:
-        """Create a check that reads the node's kill orders from `fence`. `places` are this process's node and pool targets."""
+        """Create a check that reads this node's kill orders from their store, `fence`.
+
+        `places` names where this process runs, as `node:NAME` and `pool:NAME`. Orders on those targets apply too.
+        """
         return cls(
             fence.revision,
             fence.orders,
@@ -126,9 +131,10 @@ class KillCheck:
         return None
 
     def credential(self, envelope: Envelope, issued: int) -> Killed | None:
-        """Return a refusal if a kill order with a sequence number above `issued` has revoked credentials for this message.
+        """Return a refusal if a kill order has revoked the credential used for this message, or else None.
 
-        `issued` was the newest order's number when the credential was issued. Lowering an order does not restore a credential.
+        `issued` dates the credential: it was the newest kill order's sequence number when the credential was issued. Only later
+        orders can revoke the credential. Lowering an order does not restore a credential.
         """
         void_since = self.orders.void_since(envelope, self._places)
         if issued >= void_since:
@@ -248,14 +254,14 @@ def refusal(order: KillOrder) -> Killed:
 
 
 class ThrottleRate:
-    """Enforces a throttle's rate across a node's processes, using the generic cell rate algorithm (ITU-T I.371) in shared
-    memory.
+    """Enforces the rate of a throttling kill order across all processes of a node.
 
-    A shared word holds the time, in microseconds, at which the next turn is due. A turn may begin up to `EARLY_S` before that,
-    because cells check waiting messages only ten times a second and could not reach a higher rate otherwise.
+    It uses the leaky-bucket algorithm GCRA (ITU-T I.371). An integer in shared memory holds the time at which the next turn is
+    due, in microseconds. Cells check waiting messages only ten times a second. To allow higher rates than that, a turn may
+    begin up to `EARLY_S` before it is due.
 
-    The word is read and written, not compared and swapped. Two turns that begin in the same microsecond count as one, so the rate
-    may be exceeded a little. (`runtime/token_bucket.py` limits rates within one process.)
+    The integer is updated without compare-and-swap. So two turns in the same microsecond may count as one, and the rate may be
+    exceeded a little. To limit a rate within one process, see `runtime/token_bucket.py`.
     """
 
     def __init__(self, words: MutableSequence[int]) -> None:
@@ -264,8 +270,8 @@ class ThrottleRate:
     def due(self, order: KillOrder, now: float) -> float:
         """Return the earliest time at which the next turn under this throttle may begin."""
         due = self._words[order.epoch % len(self._words)] / _MICRO
-        # Ignore a stored time that is further ahead than this throttle's rate can explain. Either another throttle that shares
-        # this memory slot wrote it, or the clock was set back.
+        # `due` may lie further ahead than this throttle's rate allows. Then another throttle shares the same memory slot, or
+        # the clock was set back. In both cases, ignore `due`.
         return due - EARLY_S if due - now <= EARLY_S + 1 / order.rate + 1e-3 else now
 
     def count(self, order: KillOrder, now: float) -> None:

@@ -1,9 +1,11 @@
-"""The kill drill, which measures how long after a kill order is issued the last effect is still committed on this machine.
+"""The kill drill, which measures how quickly a kill order stops effects on this machine.
 
-Child processes commit governed effects at a steady rate, and check the kill orders before each one, as an agent's process does.
-Each round issues an order against them, compares the last commit with the time at which the issuing call returned, and lifts
-the order. The target is reserved (`aip-drill`), so a drill on a running platform stops no work. Its orders appear in the
-history, the audit log and the notifications like any other.
+Child processes commit mock effects at a steady rate. Like an agent's process, they check the kill orders before each effect.
+Each round issues a kill order against the children, and notes when the issuing call returns. It measures the delay from then to
+the last commit, and lifts the order.
+
+The orders use the reserved target `aip-drill`, so a drill on a running platform stops no real agents. They still appear in the
+history of kill orders, the audit log and the notifications.
 
 A child checks and commits in two separate steps, whereas an effect gateway does both in one. So on an overloaded machine the
 measured time includes scheduling delays between the two steps.
@@ -29,7 +31,9 @@ from .check import KillCheck
 from .fence import Fence
 from .orders import DRILL, KillOrder
 
-QUIET_S = 0.05  # How long effects flow before each order, and how long late effects are awaited after it.
+# The drill lets effects run for this long before each kill order. It also waits this long afterwards, to catch effects that
+# slip through.
+QUIET_S = 0.05
 START_TIMEOUT_S = 30.0  # A child process has to import AIP, which takes seconds on a busy machine.
 _WORDS = 2  # Each child has two shared words: the time of its last commit, and its number of commits.
 
@@ -42,7 +46,8 @@ class Report:
     effects: int
     late: int  # The number of effects committed after a kill order was issued.
     raise_ms: tuple[float, float, float]  # The time to issue an order: median, 99th percentile, maximum.
-    # The delay from an order to the last late effect (0 if none): median, 99th percentile, maximum.
+    # The time from issuing a kill order to the last effect committed after it: median, 99th percentile, maximum. A round
+    # without such an effect counts as 0.
     stop_ms: tuple[float, float, float]
 
 

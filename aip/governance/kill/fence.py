@@ -1,27 +1,33 @@
-"""The kill fence: a node's kill orders on disk, with a revision counter in shared memory that guards read (semantics K1, K4).
+"""The kill fence, which is a node's store of kill orders (semantics K1, K4).
+
+The orders are in a file. A revision counter in shared memory tells guards when to read that file again.
 
 An order is written in three steps:
 
     1  It is appended to the orders file. From then on it is in force, even if a process dies.
-    2  The 64-bit revision is increased in the fence page, a memory-mapped file. The page also holds the state of throttles, and
+    2  The 64-bit revision counter is increased in a memory-mapped file. That file also holds the state of throttles, and
        two expiry times (`lease.py`).
     3  The orders file is synced. This comes last, since a busy disk may take seconds. `write` returns once the order would
        survive a power cut, but processes obey it long before that.
 
-A reader compares the revision with the last one it saw (about 60 ns), and reads the orders file again only when it changed. The
-process that issues an order writes the page under a file lock, so `aip kill` works without any actor. The node agent keeps disk
-blocks allocated past the end of the orders file, so `aip kill` works on a full disk too.
+A reader compares the revision with its last known value, which takes about 60 ns. It reads the orders file only if the revision
+has changed. The issuing process does all three steps itself under a file lock, so `aip kill` works without any actor. The
+node's supervising process reserves disk blocks for the orders file, so `aip kill` works on a full disk too.
 
-The kill switch runs on the control node. On every other node the fence replicates the switch's fence, using these files:
+In a cluster, the kill switch runs on the control node, whose fence is authoritative. Every other node replicates that fence,
+using these files:
 
+    file           content
     orders.jsonl   orders raised on this node
     shared.jsonl   a copy of the switch's history, in the same order; only appended to
     follows        the unique id of the switch's fence
 
-For each target, the stricter order of the two histories applies. Once an order from this node is in the switch's history, only
-that copy counts, so that lifting it on the switch's node also lifts it here. On a replicating node, `lower` raises an error.
+If both order files have an order on a target, the stricter order applies. An order issued on this node later also appears in
+`shared.jsonl`. From then on only that copy counts, so lifting the order on the control node also lifts it here. On any other
+node than the control node, `lower` raises an error.
 
-Processes that may write the folder can change it. Untrusted code runs without access to it (`isolation: container`).
+Any process with write access to the fence's folder can change the orders. Untrusted code runs without that access (`isolation:
+container`).
 """
 
 from __future__ import annotations
@@ -62,8 +68,8 @@ class Fence:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._own = History(folder / "orders.jsonl")
         self._shared = History(folder / "shared.jsonl")
-        # An array of 64-bit integers in shared memory, each written atomically. `struct.pack_into` is not atomic: it zeroes the
-        # bytes first, and readers could see that.
+        # An array of 64-bit integers in shared memory, each written atomically. Do not use `struct.pack_into` instead: it
+        # zeroes the bytes first, so a reader could see a zero.
         self._words = shared_words(folder / "fence")
         self._lineage = Lineage(folder / "lineage", writer)
         self.lease = LeaseWord(self._words)  # type: ignore[arg-type]  # As below.
@@ -73,7 +79,10 @@ class Fence:
 
     @property
     def pace(self) -> MutableSequence[int]:
-        """The shared-memory integers in which each throttling kill order stores when the next turn may begin."""
+        """The shared-memory integers for kill orders that throttle.
+
+        Each holds the time at which a throttle allows the next turn.
+        """
         return self._words[1:ALONE_WORD]  # type: ignore[return-value]  # A memoryview has this interface.
 
     def identity(self) -> str:
@@ -171,9 +180,9 @@ class Fence:
         return sum(1 for _ in self._shared.read())
 
     def merge(self, orders: Iterable[KillOrder]) -> int:
-        """Append `orders` to this node's copy of the kill switch's history, and return the copy's length.
+        """Append `orders` to this node's copy of the kill switch's order history, and return the copy's new length.
 
-        Orders that the copy already has, or that would leave a gap in it, are skipped.
+        Each order must have the next sequence number. Duplicates and orders after a gap are skipped.
         """
         with self._locked():
             epoch, fresh = self.merged(), []
@@ -215,7 +224,10 @@ class Fence:
         return self._lineage.children()
 
     def invalidate(self) -> None:
-        """Make every process reload the kill orders, after a new child has inherited an order from its parent."""
+        """Make every process reload the kill orders.
+
+        Call this when a newly spawned agent or run inherits its parent's kill order.
+        """
         with self._locked():
             self._changed()
 
@@ -245,7 +257,8 @@ class History:
                 order = _decoder.decode(line)
             except msgspec.DecodeError as error:
                 if number == len(lines):
-                    # The last line is incomplete: its writer died before it reported the order as issued.
+                    # The last line is incomplete, because its writer died while appending. Nobody was told that this order was
+                    # issued, so ignore it.
                     return
                 raise Corrupt(f"{self.path}:{number}: {error}") from None
             epoch += 1
@@ -261,9 +274,10 @@ class History:
                 os.close(fd)
 
     def append(self, orders: Iterable[KillOrder], written: Callable[[], None]) -> None:
-        """Append orders, which are durable when this returns. The caller holds the lock.
+        """Append `orders` to the file, and sync it before returning. The caller must hold the lock on the node's kill orders.
 
-        `written` is called when other processes can read them, before the fsync, which can take seconds.
+        The fsync can take seconds. So the callback `written` runs before the fsync, as soon as other processes can read the
+        orders.
         """
         fd = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
         try:
@@ -279,16 +293,20 @@ class History:
 
 
 class Lineage:
-    """Records which agent or run spawned which, so that an order reaches descendants on every node.
+    """Records the parent of each spawned agent or run, so that a kill order reaches descendants on every node.
 
-    An agent is a child of the agent that spawned it. A run is a child of its plan (`plan:NAME`), and of the run that started it
-    for a task. A process records a spawn before its last check of the kill orders. So either that check sees an order and
-    refuses the child, or the order comes later and its readers find the record.
+    An agent is a child of the agent that spawned it. A run is a child of its plan (`plan:NAME`). If one run starts another for
+    a task, the new run is also a child of the first.
 
-    Each process appends to a file of its own, without fsync. The file survives kill -9, as spawns do (semantics A2). At
-    `LINEAGE_BYTES_MAX` a process begins a new file and keeps only one old file. An agent whose record was discarded is still
-    covered by orders on its run, which its messages name. A run whose record was discarded escapes orders on its plan until the
-    run's process restarts. An agent whose process dies during its first activation has no known parent.
+    A process first records a spawn, and then checks the kill orders a last time. So that check sees any earlier order, and
+    refuses the child. A later order finds the child through the record.
+
+    Each process appends to its own file, without fsync. The file survives kill -9, as spawned agents do (semantics A2). When
+    the file reaches `LINEAGE_BYTES_MAX`, the process starts a new one and keeps only one old file.
+
+    So old records are lost. An agent without a record still obeys orders on its run, because its messages name the run. A run
+    without a record escapes orders on its plan until the run's process restarts. An agent also has no known parent if its
+    process dies during the agent's first activation.
     """
 
     def __init__(self, folder: Path, writer: str = "") -> None:

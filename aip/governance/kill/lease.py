@@ -1,29 +1,36 @@
-"""Leases, which make a kill order take effect even on nodes that it cannot reach. This module does no I/O.
+"""Leases, which let a kill order stop effects even on unreachable nodes. This module does no I/O.
 
-    one node        its kill fence (its store of orders) is authoritative: it needs no lease, and killing needs no running process
-    several nodes   each node has its own fence, which replicates the fence on the kill switch's node (`fence.py`, `shared.jsonl`)
+    platform        how kill orders are stored
+    one node        the node's own store is authoritative; no lease is needed, and an order needs no running process
+    several nodes   each node copies the store on the kill switch's node (`fence.py`), and needs a lease for its effects
 
-Each node's supervising process (the node agent) renews the lease: it reports orders issued on its node, and receives the orders
-that it lacks and a new lease term. It stores the orders durably, then writes the term's end into shared memory, where guards
-and the effect gateway read it. For an order in force on the switch's node from time t, whatever the network does:
+Each node's supervising process (the node agent) keeps renewing the lease with the kill switch. The request reports the orders
+issued on that node. The response holds the orders that the node lacks, and a new lease term. The node agent first stores the
+orders durably. It then writes the term's end into shared memory, for guards and the effect gateway to read.
 
-    a term requested before t    ends at t + LIFE_S - MARGIN_S at the latest, since it counts from the request
-    a term requested after t     came with the order, which was in force on the node before that term began
+Suppose that the kill switch has an order from time t on. Whatever the network does, one of two cases applies:
 
-So no effect begins on any node later than t + LIFE_S. After the end of a term, effects are refused (`LeaseLapsed`, retryable)
-and messages wait up to their deadline; running turns go on. Merging histories never makes an order milder. An entry that lifts
-an order applies at its position in the switch's history, so it affects only orders that its signers saw. Later orders of this
-node stay in force until the switch's history has them.
+    case                         result
+    a term requested before t    ends at t + LIFE_S - MARGIN_S at the latest, since a term starts at its request
+    a term requested after t     arrives together with the order, so the node obeys the order before it uses the term
+
+So no effect begins against the order on any node later than t + LIFE_S. When a term ends without renewal, effects are refused
+(`LeaseLapsed`, retryable). Messages then wait up to their deadline, but running turns continue.
+
+Merging two nodes' histories of orders never makes an order milder. An entry that lifts an order affects only earlier orders in
+the kill switch's history. So operators lift only orders that they could see. An order issued on another node cannot be lifted
+before it reaches that history.
 
     expiry time in shared memory     meaning
     0                                no lease is needed here
     at most one term ahead           effects may begin until then
     anything else                    the lease has lapsed, or the value is from before the last boot
 
-The clock also counts while a machine sleeps (`BOOT_CLOCK`), and is only compared with itself. Two cases are not covered: a
-virtual machine that is stopped from outside together with its clock, and a process that gets no processor for more than
-`MARGIN_S` between its last check and the commit. An order raised on a disconnected node holds there at once, and elsewhere
-after it reconnects.
+Leases use `BOOT_CLOCK`, which keeps counting while a machine sleeps. Its readings are never compared between machines. The
+guarantee has two exceptions. A virtual machine may be paused together with its clock. Or a process may stall for more than
+`MARGIN_S` between checking the lease and committing an effect.
+
+An order issued on a disconnected node applies there at once. It applies elsewhere after that node reconnects.
 
 Source: Gray, Cheriton, "Leases" (SOSP 1989).
 """
@@ -48,8 +55,8 @@ ASK_TIMEOUT_S = 0.9  # The timeout of a request to renew the lease. Two attempts
 # The maximum kill orders per response. A node gets no lease until it has received every order that it lacks.
 ORDERS_MAX = 1_000
 WORD = 511  # The index of the lease's expiry time among the node's 64-bit integers in shared memory.
-# The index in shared memory of the time at which this platform stops its effects, unless it reaches the platform whose kill
-# orders it follows (`site.py`).
+# A platform may follow the kill orders of a headquarters platform (`site.py`). Without contact to headquarters, its effects
+# stop at a set time. This is the index of that time in shared memory.
 ALONE_WORD = 510
 NANO = 1_000_000_000
 _NEEDED = 1  # An expiry time long past. Unlike 0, it means that the node needs a lease and has none.
@@ -68,9 +75,9 @@ class LeaseLapsed(Refused):
 
 
 class SiteAlone(Refused):
-    """This platform refuses effects, since it has been cut off for too long from the platform whose kill orders it follows.
+    """This platform refuses effects, because it has not reached its headquarters platform for too long.
 
-    See guarantee K11, and `site.py`.
+    It follows the kill orders of headquarters, and may have missed one. See guarantee K11, and `site.py`.
     """
 
     code = "refused.alone"
@@ -79,9 +86,9 @@ class SiteAlone(Refused):
 
 
 class FenceChanged(UsageError):
-    """The kill switch has lost orders that it already sent this node, or is not the kill switch that this node has followed.
+    """The kill switch no longer matches this node's copy of the kill orders. Either it has lost orders, or it was replaced.
 
-    The node accepts no orders from it and gets no lease.
+    The node accepts no orders from this kill switch. The node also gets no lease, so it refuses effects.
     """
 
     code = "user.fence_changed"
@@ -121,12 +128,16 @@ class Grant(msgspec.Struct, frozen=True, array_like=True):
     # The lease duration, counted from the node's request. It is 0 if the missing kill orders did not all fit in this response.
     life_s: float
     waited_s: float = 0.0  # How long the switch waited for a new order before it answered.
-    # The Unix time at which effects stop, unless the platform whose kill orders this one follows answers again; 0 for never.
+    # The Unix time at which effects stop if the headquarters platform stays unreachable (`site.py`). 0 means never.
     alone_until: int = 0
 
 
 class LeaseWord:
-    """Accesses two times in shared memory after which effects stop: the lease's expiry, and `alone_until`."""
+    """Reads and writes two deadlines in shared memory. Effects stop when either deadline passes.
+
+    One is the expiry of the node's lease. The other, `alone_until`, limits how long this platform may work without reaching its
+    headquarters platform (`site.py`).
+    """
 
     def __init__(self, words: MutableSequence[int], now_ns: Callable[[], int] = boot_ns) -> None:
         self._words = words
@@ -138,7 +149,7 @@ class LeaseWord:
 
     @property
     def alone_until(self) -> int:
-        """The Unix time at which effects stop, unless the platform whose kill orders this one follows answers; 0 for never."""
+        """The Unix time at which effects stop if the headquarters platform stays unreachable (`site.py`). 0 means never."""
         return self._words[ALONE_WORD]
 
     @alone_until.setter

@@ -1,8 +1,9 @@
 """Stores each node's latest status report in a small file, which can be read without any actor.
 
-A node's agent reports with each renewal of its lease, twice a second; the control node, which needs no lease, reports as often.
-A node without a report for longer than a lease is silent: it may still run, but its effects have stopped (`lease.py`). A node
-whose last cell has ended signs off, and its file is removed.
+Each node's supervising process renews the node's lease with the kill switch twice a second, and reports each time. The control
+node needs no lease, but reports just as often. A node counts as silent if its last report is older than the lease duration. A
+silent node may still be running, but its effects have stopped (`lease.py`). When a node's last cell ends, the node signs off
+and its file is removed.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class Node:
 
 
 class NodeReports:
-    """The nodes' latest status reports, stored in the kill fence's folder. `clock` returns the platform's time."""
+    """Stores the nodes' latest status reports beside the kill orders. `clock` returns the platform's time."""
 
     def __init__(self, folder: Path, clock: Callable[[], float] = time.time) -> None:
         self._folder = folder / "nodes"

@@ -1,7 +1,8 @@
-"""Issues and lowers kill orders directly in the data directory's files, without any actor, for programs and the command line.
+"""Issues and lowers kill orders for programs and the command line. It writes the data directory's files without any actor.
 
-An order is durable and in force when `raise_order` returns. Lowering it takes signatures (`reset.py`); where one is enough, as
-on a laptop, `lift_alone` makes, signs and submits the reset in one step, with a key that is made on first use.
+An order is durable and in force when `raise_order` returns. To lower an order, operators sign a document called a reset
+(`reset.py`). On a single machine, one signature is usually enough. `lift_alone` then creates, signs and submits the reset in
+one step. It creates the operator's key on first use.
 """
 
 from __future__ import annotations
@@ -94,7 +95,7 @@ def reset_of(
 
 
 def submit(home: Home, signed: SignedReset, by: str, now: float) -> KillOrder:
-    """Lower a kill order as the document `signed` by the operators requests. Raises `ResetRefused`."""
+    """Lower a kill order. `signed` is the operators' signed request to do so. Raises `ResetRefused`."""
     fence = fence_of(home)
     keys, needed = operators.operator_keys(home), _needed(home)
     identity = fence.identity()

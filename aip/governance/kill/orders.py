@@ -1,36 +1,39 @@
 """Kill orders: their levels, their targets, and which of them are in force. This module does no I/O.
 
-`LEVEL_RULES` defines what each level does; the guard, the cells and docs/reference/semantics.md use it. No rule is milder at a
-higher level (`Treatment` is ordered from mild to strict, and a test checks the table), so of several orders that cover a
-message only the strictest matters. No level undoes what was done. A thread or process that acts outside AIP is stopped only
-when its process is ended, at level terminate and above (`actors/nodes/agent.py`).
+`LEVEL_RULES` defines what each level does. The guard, the cells and docs/reference/semantics.md use that table. A higher level
+is never milder in any respect, which a test checks. So if several orders cover a message, only the strictest matters. No level
+undoes what was already done. Code may act outside AIP, in its own thread or process. Such code stops only when its process is
+ended, at level `terminate` and above (`actors/nodes/agent.py`).
 
 An order names a target:
 
+    target               what the order covers
     platform             the whole platform
     node:NAME            everything that runs on one node
     pool:NAME            the agents of one pool of cells
     tenant:NAME          all work done for one tenant
     capability:NAME      messages that call the capability NAME, however it is spelled, or any capability NAME.*
-    plan:NAME            every run of the plans of that name, active or submitted later, with all that they start
-    run/ID               one run of a plan, with what it started
+    plan:NAME            every current or future run of a plan with that name, and everything that those runs start
+    run/ID               one run of a plan, and everything that it started
     NAME                 all agents of a type, whatever their code and configuration; or the agents, models or tools that a
                          plan calls NAME (such as `models.writer`)
-    TYPE.CONFIG          all agents of a type with one configuration
+    TYPE.CONFIG          all agents of a type with one configuration, given by its digest
     TYPE@DIGEST          all agents of a type with one version of the code; TYPE.CONFIG@DIGEST also fixes the configuration
     TYPE/KEY             one agent, in any version unless TYPE includes the digests
 
-`names` returns every name that covers a message. A check looks each of them up, so its cost depends on the length of the
-message's chain, not on the number of orders. An order on an agent, a run or a plan also covers its descendants
-(`KillOrders.inherit`).
+The function `names` returns every target that covers a message, and a check looks up each of them. So a check's cost depends on
+the length of the message's call chain, not on the number of orders. An order on an agent, a run or a plan also covers the
+target's descendants (`KillOrders.inherit`).
 
-A new order can only make things stricter: of two orders for one target the stricter level applies, and of two throttles the
-slower one, whichever came first. Only a lift (`lifted`) makes an order milder, and it may leave a milder level in force
-(`remains`). Each order has an epoch, its position in the history. Issuing an order again gives it a new epoch, even at the same
-level, so that signatures to lower the old order do not lower the new one (`reset.py`).
+A new order can only make things stricter. If two orders have the same target, the stricter level applies, whichever came first.
+Of two throttles, the slower one applies.
 
-`revoke` and above void credentials permanently: credentials issued before the order stay void after it is lifted
-(`void_since`).
+Orders are stored as entries of a history. Only an entry marked `lifted` makes an order milder. Such an entry may leave a milder
+level in force (`remains`). An order's position in the history is its epoch. Issuing an order again gives it a new epoch, even
+at the same level. So operators' signatures to lower the old order cannot lower the new one (`reset.py`).
+
+The level `revoke` and higher levels invalidate credentials permanently. Credentials issued before such an order stay invalid
+after the order is lifted (`void_since`).
 """
 
 from __future__ import annotations
@@ -121,7 +124,10 @@ _WORDS = {
 
 @dataclass(frozen=True, slots=True)
 class LevelRules:
-    """What a kill level does to its target. A held message waits until the order is lowered or the message expires."""
+    """What a level of kill order does to its target.
+
+    A level may make messages wait. A message then waits until it expires or the order is lowered.
+    """
 
     messages: Treatment  # What happens to new messages to, from and on behalf of the target.
     waiting: Treatment  # The treatment of messages that are already in a mailbox.
@@ -170,7 +176,7 @@ def check_target(target: str) -> str:
 
 @lru_cache(_KNOWN_ADDRESSES)
 def names_of(address: str) -> tuple[str, ...]:
-    """Return all kill targets that cover the agent at `address`. A run is covered only by its own address."""
+    """Return all kill targets that cover the agent at `address`. For a run's address (`run/ID`), return only that address."""
     kind, slash, key = address.partition("/")
     if kind == "run":
         return (address,)
@@ -197,7 +203,7 @@ def capability_targets(kind: str, capability: str) -> tuple[str, ...]:
 
     NAME is the capability's name, a dotted prefix of it, or a tool name under which `aip mcp` may publish it.
     """
-    # Match the name as written too, since a stored kill order may name a capability such as `from_` without normalising it.
+    # Try both the normalised name and the name as written. A stored kill order may use an unnormalised name, such as `from_`.
     spellings = (normal_name(capability).split("."), capability.split("."))
     targets = [".".join(parts[:count]) for parts in spellings for count in range(len(parts), 0, -1)]
     for published in (capability, f"{plain_type(kind)}_{capability}"):
@@ -216,7 +222,8 @@ class KillOrder(msgspec.Struct, frozen=True):
     level: Level = Level.TERMINATE  # An order stored without a level is a terminate order.
     rate: float = 0.0  # For a throttle, the turns allowed per second on each node.
     remains: Level | None = None  # If this entry lowers an order (`lifted`), the level that stays in force.
-    # If this entry lowers an order, the nonce of the operators' signed request, stored so that the request cannot be replayed.
+    # Operators lower an order with a signed request. If this entry lowers an order, it stores that request's nonce to prevent a
+    # replay.
     nonce: str = ""
     signers: tuple[str, ...] = ()  # If this entry lowers an order, the operators who signed the request.
     epoch: int = 0  # The order's position in the history, set when it is read.
@@ -313,8 +320,8 @@ class KillOrders:
     def join(self, others: KillOrders) -> None:
         """Merge in the orders of another history. If both have an order on a target, the stricter one applies."""
         for target, epoch in others.revoked.items():
-            # The revoking order from `others` has no sequence number in this history yet. It will come after all current
-            # orders, so use the next number.
+            # An order in `others` revoked this target's credentials. That order has no sequence number in this history yet. It
+            # will come after all current orders, so use the next number.
             self.revoked[target] = self.epoch + 1 if self.epoch else epoch
         self.epoch = self.epoch or others.epoch
         self.spent |= others.spent
@@ -326,7 +333,7 @@ class KillOrders:
 
     @property
     def inheritable(self) -> bool:
-        """Whether any order targets an agent, a type, a run or a plan, so that descendants inherit it."""
+        """Whether any kill order can pass to descendants. That is true of orders on an agent, an agent type, a run or a plan."""
         targets = (target for target in (*self.standing, *self.revoked) if target != PLATFORM)
         return any(":" not in target or target.startswith(PLAN) for target in targets)
 
@@ -402,7 +409,10 @@ class KillOrders:
         return strictest(self.covering((*names(envelope), *places)))
 
     def throttles(self, envelope: Envelope, places: Iterable[str] = ()) -> list[KillOrder]:
-        """Return all throttles that cover this message. The message counts against each of them."""
+        """Return all throttling kill orders that cover this message. The message counts against the rate of each.
+
+        `places` are further targets to check, such as `node:NAME`.
+        """
         by_target = {order.target: order for order in self.covering((*names(envelope), *places))}
         return [order for order in by_target.values() if order.level is Level.THROTTLE]
 

@@ -40,7 +40,7 @@ class LeaseIssuer:
 
     @property
     def epoch(self) -> int:
-        """The number of entries in the history of kill orders, as of the last answered renewal."""
+        """The number of entries in the history of kill orders. It is updated whenever a node's lease renewal is answered."""
         return len(self._history)
 
 
@@ -67,9 +67,10 @@ class LeaseHolder:
         return Renewal(self._node, fence.identity(), self._after, self._unreported, wait_s)
 
     def accept(self, grant: Grant, renewal: Renewal, asked_ns: int) -> bool:
-        """Store the kill orders in the kill switch's response `grant`, and return whether the node's lease was extended.
+        """Apply the kill switch's response (`grant`) to a lease request (`renewal`), and return whether the lease was extended.
 
-        Raises `FenceChanged`.
+        The response's kill orders are stored first. The lease counts from `asked_ns`, the time of the request. Raises
+        `FenceChanged` if the kill switch has lost orders or was replaced.
         """
         self._fence.follow(grant.fence)
         self._word.alone_until = grant.alone_until

@@ -1,9 +1,11 @@
 """Resets: the documents that operators sign in order to lower a kill order.
 
-One authorised person can issue an order alone and at once. Making it milder takes a reset, a small JSON document that people
-pass on as a file. It needs `signers` Ed25519 signatures (RFC 8032), by different registered keys, over its canonical JSON (RFC
-8785). A reset names the platform (`fence`), the target (`scope`), the level that stays in force (`level`, null for none), the
-order's sequence number (`epoch`), a reason, an expiry time and a nonce.
+One authorised person can issue an order alone and at once. But lowering an order takes a reset, which is a small JSON file that
+operators pass around. A reset needs a configured number of Ed25519 signatures (RFC 8032), each by a different registered key.
+The signatures cover its canonical JSON (RFC 8785).
+
+A reset names the platform (`fence`), the order's target (`scope`) and the order's sequence number (`epoch`). It gives the level
+that stays in force (`level`, null for none). It also has a reason, an expiry time and a nonce.
 
     a reset is refused if                  this prevents
     it names another platform              using a test platform's reset in production
@@ -14,9 +16,9 @@ order's sequence number (`epoch`), a reason, an expiry time and a nonce.
     a signature is invalid                 changing a signed reset, or signing with an unregistered key
     it has too few signers                 one person acting alone, even with one key under two names
 
-Operators' keys are files: `AIP_HOME/operators/NAME.pub` registers an operator, and `NAME.key` is the private key. Whoever can
-write that folder decides whose keys count. Where two operators must sign, each should keep their private key elsewhere and pass
-it with `--key`.
+Operators' keys are files: `AIP_HOME/operators/NAME.pub` registers an operator, and `NAME.key` is the private key. Anybody with
+write access to that folder can register keys. So if two operators must sign, each should keep their private key elsewhere and
+pass it with `--key`.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ from ...storage.crypto.key_pair import PRIVATE_HEAD
 from ...storage.settings import Home
 from .orders import KillOrder, KillOrders, Level
 
-# This tag is signed too, so that a signature on another kind of document is not valid here.
+# This tag is part of the signed bytes. So a signature on another kind of document can never lower a kill order.
 KIND = "aip.kill.reset/1"
 LIFE_DEFAULT_S = 3_600  # A reset is valid for an hour by default, long enough to reach a second signer.
 LIFE_MAX_S = 86_400  # After a day, operators should reassess the situation and sign a new reset.
@@ -65,7 +67,8 @@ class Reset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     expires_at: int  # Seconds since the Unix epoch.
     nonce: str
     level: Level | None = None
-    # The turns per second allowed if `level` is a throttle. It is an integer, since JSON encoders format floats differently.
+    # The turns per second allowed if `level` is a throttle. It is an integer, because JSON encoders format floats differently,
+    # which would break the signatures.
     rate: int = 0
 
     def payload(self) -> bytes:

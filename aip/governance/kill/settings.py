@@ -1,13 +1,16 @@
-"""The `kill:` section of aip.yaml: how many operators must sign to lower a kill order, and what issues orders automatically.
+"""The `kill:` section of aip.yaml.
 
-By default, only the triggers that no plan can set off by mistake are enabled. Without `reset_signers` the number of signatures
+It sets how many operators must sign to lower a kill order. It also sets the triggers, which are conditions that issue an order
+automatically.
+
+A trigger is on by default only if no plan can set it off by mistake. If `reset_signers` is not set, the number of signatures
 depends on the platform:
 
     platform                                       signatures   reason
     a single machine that started its own Ray      1            there is only one operator
     joined to a Ray cluster (`aip up --address`)   2            one stolen key must not lower an order
 
-A data directory that was once part of a cluster always needs two signatures by default. Otherwise an operator could stop the
+Once a data directory has been part of a cluster, its default stays at two signatures. Otherwise an operator could stop the
 cluster and then lower an order alone.
 """
 
@@ -58,9 +61,9 @@ class SpendRate(Section):
 
 
 class AuditFailure(Section):
-    """Triggers when the audit log does not answer.
+    """Issues a kill order when the audit log does not answer.
 
-    Effects cannot start without the log, so the kill order keeps waiting effects from piling up.
+    Effects cannot start without the log. Without the kill order, more and more effects would pile up while they wait.
     """
 
     enabled: Annotated[bool, Field(description="Whether this trigger is on.")] = True
@@ -78,7 +81,8 @@ class LostQuorum(Section):
     restored.
     """
 
-    # This default applies only if aip.yaml has a `lost_quorum` section. Without one, the trigger is off (`Triggers`).
+    # This default applies only if aip.yaml has a `lost_quorum` section. Without that section, `Triggers` sets `enabled` to
+    # false.
     enabled: Annotated[
         bool, Field(description="Whether this trigger is on; it needs several replicas.", examples=[False])
     ] = True
