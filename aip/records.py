@@ -105,7 +105,10 @@ def _fitting(rows: list[T], room_bytes: int) -> list[T]:
 
 
 def _entries(home: Home, run: str, until: float | None) -> tuple[list[dict[str, Any]], bool]:
-    """Return a run's audit entries, newest first, and whether they are complete. Entries of single calls are omitted."""
+    """Return a run's audit entries, newest first, and whether the list is complete.
+
+    Entries of the kind `messages`, which list the run's individual calls, are omitted.
+    """
     spec = read_spec(home, run)
     pools = {use.spec.pool for use in spec.pools}
     subjects = {f"run-{run}", *(f"pool-{pool}" for pool in pools)}

@@ -1,4 +1,4 @@
-"""Evaluates the conditions of policy rules, and fails where the recipient might interpret an argument differently.
+"""Evaluates the CEL conditions of policy rules strictly, so that a rule and the called tool read an argument the same way.
 
 In CEL, `"true" == true` is false, while many tools treat that string as true. So comparing values of different types is an
 error here, except that null may be compared with anything. CEL's other operators already fail on a wrong type.

@@ -117,7 +117,8 @@ def task_values(run: Run, load: Load, task: TaskRun, unit: int) -> TaskValues:
     if task.spec.gate is not None:
         values.input = task.gate and {"question": task.gate.question}
     elif units is not None and units.count and (units.attempts[unit] or unit in units.delays):
-        # Find the latest attempt's number. `units.attempts` omits an interrupted attempt (in `run.repeats`), so add 1 for it.
+        # Find the latest attempt's number. An attempt is listed in `run.repeats` if it was interrupted and must be repeated.
+        # `units.attempts` does not count that attempt, so add 1.
         number = units.attempts[unit] + ((task.number, unit) in run.repeats) or 1
         values.input = _value(lambda: task.spec.arguments.evaluate(scopes.unit(task, unit, number)))
     if task.spec.for_each is None:

@@ -1,9 +1,11 @@
 """The queue that decides which unit of a run starts next. A unit is one call of a task, such as one item of a `for_each`.
 
-Tasks are ordered as in `ready_queue.py`. Within a task, a unit whose retry is due comes first, then the next unit that has
-never started. A task is passed over while it has `max_parallel` units running, while one of its labels has reached
-`concurrency_by_label`, and while it waits for budget that other tasks have reserved. A task also starts no new unit while too
-many of its units wait for people.
+Tasks are ordered as in `ready_queue.py`. Within a task, due retries come before units that have never started.
+
+A task is skipped in three cases. It already has `max_parallel` running units. One of its labels is at the plan's
+`concurrency_by_label` limit. Or it needs budget that other tasks have reserved.
+
+A task also starts no new unit while too many of its units wait for people.
 """
 
 from __future__ import annotations
@@ -23,7 +25,8 @@ class UnitQueue:
     def __init__(self, run: Run, weights: Mapping[str, float] | None = None) -> None:
         """`weights` holds the expected duration of each task in seconds."""
         order, ranks = run.order, upward_ranks(run.plan, weights)
-        # Each auctioned task has an extra task that collects its bids. That task is not in the plan, and must rank higher.
+        # An auctioned task has a helper task that collects the bids. The helper is not in the plan, so it has no rank yet. Rank
+        # it above the auctioned task, which waits for it.
         if len(order) > len(ranks):
             ranks |= {task.bids.name: 1.0 + ranks[task.name] for task in order if task.bids is not None}
         self._run = run
@@ -43,7 +46,8 @@ class UnitQueue:
         """
         new = self._run.order[self._tasks.task_count :]
         for task in new:
-            # A task that another task added inherits that task's rank, since the same dependent tasks wait for both.
+            # A running task (`adder`) can add new tasks to the run. Its dependents wait for the new tasks too, so the new tasks
+            # inherit its rank.
             rank = 0.0 if task.adder is None else self._tasks.rank(task.adder.number)
             self._tasks.add_task(rank, task.spec.priority)
         return new

@@ -1,12 +1,14 @@
-"""Votes and auctions: how the answers of several agents become one decision. Pure: answers in, tally out.
+"""Votes and auctions, which turn the answers of several agents into one decision. Does no I/O.
 
-A *valid* vote is an object with a `vote` of the form that the method asks for; the rest of the object is the voter's evidence and
-is kept. Everything else (a voter that failed, an answer of another form) is not counted, but the output still shows it, marked as
-invalid. `true` and `"true"` are the same answer, since the keys of a JSON object cannot be booleans.
+A *valid* vote is an object whose `vote` field has the form shown below. The object's other fields are kept as the voter's
+evidence. Failed voters and answers of any other form are not counted. The output still shows them, marked as invalid.
+
+`true` and `"true"` count as the same answer. The counts are stored in a JSON object by answer, and JSON keys cannot be
+booleans.
 
     method      a valid vote                        what is counted
     majority    a string or a boolean               votes
-    weighted    a string or a boolean               the weights of the voters who gave it (from the plan, or by reputation)
+    weighted    a string or a boolean               each voter's weight (from the plan, or by reputation)
     ranked      a list of strings, the best first   votes in the last round of an instant run-off
     auction     a price                             bids: the lowest bid wins
 
@@ -18,24 +20,30 @@ invalid. `true` and `"true"` are the same answer, since the keys of a JSON objec
 
 The order of the answers never matters. The methods assume honest voters: they give no protection against voters that collude.
 
-Ranked votes use an instant run-off (Hare's rule for one seat; Robert's Rules of Order, 45:62). While no answer has enough
-votes, the answer with the fewest is eliminated, and each of its votes passes to that voter's next choice. A vote with no choice
-left no longer counts. If answers tie for last place, the latest round in which their counts differed decides which is
-eliminated. If there is no such round, the answer that sorts last is eliminated. An answer that more than half of the voters
-rank first always wins. Like every such rule (Arrow, 1951), run-off has a flaw: it may pass over an answer that would beat every
-other answer in a direct comparison.
+Ranked votes use an instant run-off (Hare's rule for one seat; Robert's Rules of Order, 45:62). Until an answer has enough
+votes, each round eliminates the answer with the fewest votes. Each of those votes passes to its voter's next choice. A vote
+with no choice left no longer counts.
 
-Auctions are sealed-bid, at the second price: the winner is paid what the next bidder asked, or the highest price that the plan
-allows (Vickrey, "Counterspeculation, auctions, and competitive sealed tenders", Journal of Finance 16(1), 1961). A bidder's
-payment does not depend on its own bid, so its best bid is its true cost: a higher one can only lose the work, a lower one can
-only win it below cost. This holds for bidders that do not collude, and for one piece of work at a time.
+If answers tie for last place, their counts in earlier rounds break the tie, latest round first. If they tied in every round,
+the answer that sorts last is eliminated.
+
+An answer always wins if more than half of the voters rank it first. Like every ranking rule (Arrow, 1951), run-off has a flaw.
+An answer can lose although it would beat every other answer one-on-one.
+
+Auctions are sealed-bid, at the second price (Vickrey, "Counterspeculation, auctions, and competitive sealed tenders", Journal
+of Finance 16(1), 1961). The winner is paid the second-lowest bid. A sole bidder is paid the plan's `max_price`.
+
+The payment does not depend on the winner's own bid, so a bidder does best by bidding its true cost. A higher bid risks losing
+profitable work, and a lower bid risks winning work below cost. This assumes that bidders do not collude, and that each auction
+is considered alone.
 
 With `weight: reputation`, the bidder with the lowest price ÷ reputation wins. It is paid the highest price at which it would
 still have won: the runner-up's price ÷ reputation, times the winner's reputation. The payment still does not depend on the
 winner's bid, so the best bid is the true cost.
 
 In an auction in dollars (`max_price: {usd: …}`), the bidders are sellers with fixed prices (`aip/offers.py`). The lowest price
-wins and is the cost of the work. The winner charges that cost to the budget, as any agent does, and earns no credits.
+wins, and the work costs that price. The winner charges it to the run's budget like any other cost. The winner earns no credits,
+the currency of other auctions.
 """
 
 from __future__ import annotations

@@ -1,10 +1,12 @@
-"""Verifies signed webhooks and parses their events. Does no I/O. All four kinds sign with HMAC-SHA256:
+"""Verifies signed webhooks and parses their events. Does no I/O.
+
+Four kinds of webhook are supported, and all sign with HMAC-SHA256:
 
     kind        signed                 the event's id
     standard    id.timestamp.body      `webhook-id`, or Svix's `svix-id`
     stripe      timestamp.body         `id` in the body
-    slack       v0:timestamp:body      `event_id`; for a message, its channel and time, since a mention comes as two events
-    github      body                   the body's digest: `X-GitHub-Delivery` is not signed, so a replay could change it
+    slack       v0:timestamp:body      `event_id`; for a post, its channel and time (Slack sends two events for one mention)
+    github      body                   the body's digest, since an attacker could change the unsigned `X-GitHub-Delivery`
 
 Slack and GitHub also notify an app of its own actions. An agent that answered such an *echo* would loop forever.
 
@@ -29,8 +31,8 @@ from ..orchestration.event_filters import NEVER_DELIVERED, SLACK_REVISIONS
 
 TOLERANCE_S = 300  # The allowed clock difference, the same as in the vendors' packages.
 REMEMBERED_S = 7 * 86_400  # The broker remembers an event's id for at least this long.
-# These events never count as an app's own actions: Slack names the app as their user, but the app wants to know that it joined
-# or left a channel.
+# Slack reports these events with the app itself as the user, so they look like the app's own actions. They are delivered
+# anyway, since the app needs to know when it joins or leaves a channel.
 SLACK_MEMBERSHIP = ("member_joined_channel", "member_left_channel")
 
 
@@ -53,7 +55,8 @@ def verified_event(
         id = named.get("id", "")
     elif kind == "slack" and isinstance(inner := named.get("event"), dict):
         id, type = named.get("event_id", ""), inner.get("type")
-        # Identify a post by channel and timestamp. An edit or deletion may share that timestamp, so it uses `event_id`.
+        # Identify a Slack post by its channel and timestamp. Edits and deletions keep their `event_id`, since they may carry
+        # the timestamp of the original post.
         if (
             type in ("message", "app_mention")
             and inner.get("ts")

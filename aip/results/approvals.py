@@ -30,13 +30,16 @@ class Asked(TypedDict):
 
 
 class TotalRow(TypedDict):
-    """The running sum that a `rule` limits, including this call's `amount`.
+    """A running sum that the policy rule `rule` limits. The sum includes the `amount` of the call that awaits approval.
 
-    `total` is the current sum, and `asked_total` is the sum at the time when the call requested approval.
+    `key` and `period` identify the sum. `total` is its current value, and `asked_total` is its value when the call requested
+    approval.
 
     `waiting_calls` is the number of other calls that await approval, and `waiting_amount` is the amount that they would add.
-    Both are None if the current sum was not looked up, as in the view of a run. `key` and `period` identify the sum. If
-    `is_binding` is true, an approval is valid only up to `asked_total`, unless the approver states the totals that they accept.
+    Both are None if the current sum was not looked up, as in the view of a run.
+
+    If `is_binding` is true, an approval is valid only while the sum is at most `asked_total`. The approver can override this by
+    stating another accepted total.
     """
 
     rule: str
@@ -51,17 +54,20 @@ class TotalRow(TypedDict):
 
 
 class ApprovalRow(Asked):
-    """One item of waiting work.
+    """An approval, a question or another item of work that waits for a person.
 
-    `mine` is true if the reader may decide it. `name` names an event or a restored repeating timer.
+    `mine` is true if the person who requested the list may decide this item. `name` is the name of an awaited event, or of a
+    repeating timer that was restored from backup.
 
-    For a waiting message, `worker` is the agent that received it, and `sender` is the agent that sent it, if any. `is_private`
-    is true in a person's conversation.
+    If the item is a message, `worker` is the agent that received it. `sender` is the agent that sent it, if any. `is_private`
+    is true if the message belongs to a person's conversation.
 
-    For the approval of a call, `rule` is the rule that requires it, `description` describes the tool, and `files` lists the
-    file links in the arguments. If the arguments are `correctable`, `takes` is their JSON Schema. `is_unlabelled` is true if
-    the work has seen no labelled data. `generation` increases each time a person retries the task. `totals` holds the sums of
-    the rules that apply to the call.
+    If the item is the approval of a call, `rule` is the policy rule that requires approval. `description` describes the tool,
+    and `files` lists the file links in the arguments. `correctable` is true if the approver may edit the arguments; `takes` is
+    then their JSON Schema.
+
+    `is_unlabelled` is true if the work has seen no data with a label such as `secret` or `pii`. `generation` increases each
+    time a person retries the task. Some rules limit a sum over many calls; `totals` lists the sums that this call adds to.
     """
 
     project: str
@@ -96,7 +102,8 @@ class BudgetStatus(TypedDict):
 
     `state` is `ok`, `low` or `spent`. It is `spent` if the budget refused the last call.
 
-    A per-person budget has no overall amount. Instead, `people` counts the people whose budget is in the given `state`.
+    A per-person budget has no overall amount. For such a budget, `people` is the number of people whose own budget has this
+    row's `state`.
     """
 
     project: str

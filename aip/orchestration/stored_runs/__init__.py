@@ -5,8 +5,8 @@
     runs/<run>/view.json      the last view, of a run that has ended or waits for a person
     runs/<run>/log.jsonl      the output of its agents; in a long run, older output moves to log.old.jsonl
 
-The journal is read only where there is no last view. This needs the parser of plans and the state machine of runs, which are
-imported then. `aip.orchestration.stored_runs.index` lists all runs.
+The journal is read only if a run has no `view.json`. Computing a view from the journal needs the plan parser and the run state
+machine. Those modules are imported only in that case. `aip.orchestration.stored_runs.index` lists all runs.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ OLD_LOG_FILE = "log.old.jsonl"
 USD = "usd_micro"
 ERROR_CHARS_MAX = 300  # The maximum length of the error line in a list of runs.
 
-# The size limit for all of a run's files, which are returned together. Each result has at most 8 MiB, but a run has many.
+# The limit on the total size of a run's output files, which are returned in one response. Each task's result is limited to 8
+# MiB, but a run can have many results.
 FILES_CHARS_MAX = 64 * 2**20
 
 
@@ -164,7 +165,8 @@ def stored_run(home: Home, run: str) -> RunView:
 def with_warnings(home: Home, view: RunView) -> RunView:
     """Adjust an unfinished run's view after a restore from backup.
 
-    If the restore put the run on hold, show the state `held`. Otherwise add a warning to the question of each approval.
+    If the restore paused the run, show the state `held`. Otherwise warn in each approval request that the action may already
+    have been done since the backup.
     """
     if view.get("finished_at_s") is not None or not stores.RESTORED.at(home).exists():
         return view
@@ -266,7 +268,8 @@ def last_logs(home: Home, run: str, task: str | None, most: int) -> list[LogLine
     """Return the last `most` lines of a run's log, or of one task's. Only those are decoded, since a log may have 64 MiB."""
     from ...storage.at_rest.lines import line_opener
 
-    # Searching the raw JSON lines is safe: these bytes cannot occur in a log message, whose quotation marks are escaped.
+    # Find the task's lines by searching the raw JSON for `"task": "NAME"`. The text of a log message cannot match, because JSON
+    # escapes its quotation marks.
     wanted = b'"task": ' + json.dumps(task, ensure_ascii=False).encode() if task else b""
     folder = _folder(home, run)
     with ExitStack() as stack:

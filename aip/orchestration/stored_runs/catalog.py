@@ -259,9 +259,9 @@ class CatalogWriter(RunCatalog):
     """The orchestrator's writable catalog. Each change is durable when its method returns. Raises `sqlite3.Error`."""
 
     def __init__(self, home: Home, term: int) -> None:
-        """Open the catalog that the previous orchestrator left, or reset the catalog to empty if it has another origin.
+        """Open the catalog. Empty it unless the previous orchestrator wrote it for this data directory.
 
-        `term` is the previous orchestrator's number, which grows by one with each start.
+        Orchestrator starts are numbered consecutively. `term` is the number of the previous start.
         """
         home.runs.mkdir(mode=0o700, parents=True, exist_ok=True)
         super().__init__(home, _connect(home.root / FILE))
@@ -271,9 +271,10 @@ class CatalogWriter(RunCatalog):
         self.note(term=term + 1)
 
     def _is_of(self, term: int) -> bool:
-        """Return whether the catalog belongs to this `runs/` folder and to the orchestrator's start number `term` or the next.
+        """Return whether the catalog was written for this `runs/` folder, by orchestrator start number `term` or `term + 1`.
 
-        The catalog in a copy of a data directory is rejected, since it may not match the copied runs.
+        Copying a data directory creates another `runs/` folder. The copied catalog is then rejected, since it may not match the
+        copied runs.
         """
         try:
             return (
@@ -287,7 +288,10 @@ class CatalogWriter(RunCatalog):
             return False
 
     def reset(self, term: int = 0) -> None:
-        """Replace the catalog with an empty one. `term` is the number of the orchestrator's start, which is stored in it."""
+        """Replace the catalog with an empty one, and store `term` in it.
+
+        `term` is the sequence number of the orchestrator's start.
+        """
         path = self._home.root / FILE
         with self._lock:
             self.connection.close()
@@ -330,7 +334,10 @@ class CatalogWriter(RunCatalog):
                 self.note(stamp=_stamp(self._home))
 
     def differences(self) -> tuple[list[str], list[str]]:
-        """Mark the catalog as being updated. Return the run ids found only on disk, and those found only in the catalog."""
+        """Compare the catalog with the `runs/` folder, and mark the catalog as being updated.
+
+        Return two lists of run ids: those missing from the catalog, and those missing from the folder.
+        """
         with self._transaction():
             is_new = self.noted("progress") == Progress.BUILDING
             self.note(
@@ -340,7 +347,11 @@ class CatalogWriter(RunCatalog):
         return sorted(on_disk - listed, reverse=True), sorted(listed - on_disk)
 
     def enter(self, entries: Iterable[Entry]) -> None:
-        """Add or replace runs' entries. An ended run that becomes active again keeps its stored idempotency key and `uses`."""
+        """Add or replace the entries of runs.
+
+        An ended run may become active again. The catalog then still stores its idempotency key, and the agent types, code and
+        artifacts that it used.
+        """
         run = self.connection.execute
         with self._transaction():
             for entry in entries:

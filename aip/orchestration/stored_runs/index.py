@@ -1,10 +1,10 @@
 """Lists the runs of a data directory, with an index that caches a short view of each run.
 
-The process of a run writes `view.json` when it exits. The index reads that file again only after it was replaced. Active runs
-are shown as their processes report them, and are not indexed.
+A run's process writes `view.json` when it exits. The index rereads that file only if the file has been replaced. Active runs
+are not indexed: their views come from their processes.
 
-`state/runs.index` keeps the index for the next process. It is a cache: without it, or in another format, all views are read
-again.
+The index is saved in `state/runs.index`, so that later processes can reuse it. That file is only a cache. If it is missing or
+has another format version, all views are read again.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 FORMAT = 1  # Increase this when the keys of a row change.
 # The maximum number of rows that `rows_of` caches in memory. Each takes about a kilobyte.
 RECENT_MAX = 20_000
-# The index file is saved once it lacks this many runs. Reading that many runs' own files takes only a few milliseconds.
+# The index file is saved again after this many runs have been newly indexed. Saving more often gains little, since reading the
+# views of this many runs takes only a few milliseconds.
 KEPT_EVERY = 100
 
 

@@ -3,9 +3,10 @@
 Here a turn is a durable call from outside the service. Calls between the service's own agents count only towards the cost. The
 result has only totals and error codes, and no personal data or message content.
 
-The number of files read is bounded, however many turns there are. A binary search of the transcript index counts the
-transcripts in each time interval. Files are then sampled at random, one from each interval in turn. If some stay unread, each
-interval's sample is scaled up to the interval's count, and the figures are marked `is_estimate`.
+The number of files read is bounded, however many turns there are. The reported period is divided into time intervals. A binary
+search of the transcript index counts the transcripts in each interval. Files are then picked at random, cycling through the
+intervals. If some files stay unread, each interval's sample is scaled up to the interval's count. The figures are then marked
+`is_estimate`.
 """
 
 from __future__ import annotations
@@ -115,9 +116,10 @@ class _FiguresReader:
 
 
 def health(home: Home, run: str, now: float) -> Json:
-    """Return exact counts of the latest finished `turns` of the service with run id `run`, and of those that `failed`.
+    """Summarise the recent failures of the service whose run id is `run`.
 
-    The result's `failed_calls` is a lower bound on the calls from outside the service that failed in the last hour.
+    In the result, `turns` is the number of recent finished turns that were examined. `failed` is the exact number of failures
+    among them. `failed_calls` counts the last hour's failed calls from outside the service, and may be too low.
     """
     files, outcomes, last_at_s = _FiguresReader(home, now), Counter[str](), None
     for row in islice(files.index.newest(("run", run), 2**63), HEALTH_READ_MAX):

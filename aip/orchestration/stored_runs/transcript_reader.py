@@ -49,9 +49,11 @@ _NEWEST = 10**18, b""
 
 @dataclass(frozen=True, slots=True)
 class Viewer:
-    """A project member whose rights limit which transcripts are shown. The platform's owner needs no viewer.
+    """A project member who views transcripts. Without a `Viewer`, a reader has the full rights of the platform's owner.
 
-    transcript of           the person who asked for it  an admin                other members
+    Access depends on the kind of work and on who the member is:
+
+    transcript of           the person who started it    an admin                other members
     a task of a run         may read                     may read                may read
     a call or a message     may read                     may read                no access
     a conversation's work   may read                     sees it in lists only   no access
@@ -79,7 +81,11 @@ class Viewer:
 
 
 class TranscriptReader:
-    """Reads transcripts, with blocking calls. It caches the work in progress at first use, so create one per request."""
+    """Reads transcripts, with blocking I/O.
+
+    Create one reader per request. A reader loads the transcripts of unfinished work only once, so it misses later changes to
+    them.
+    """
 
     def __init__(
         self,
@@ -173,8 +179,11 @@ class TranscriptReader:
     ) -> TranscriptPage:
         """Return a page of transcript summaries, newest first. For the following page, pass this page's `next` as `before`.
 
-        `message` is the id of a durable message, such as a chat turn, and selects the transcripts of its work. With `message`,
-        a project member gets only their own transcripts. `search` and `rating` match only transcripts that the member may read.
+        `message` is the id of a durable message, such as a chat turn. It selects the transcripts that were recorded for that
+        message.
+
+        If the viewer is a project member, `message` matches only that member's own transcripts. `search` and `rating` match
+        only transcripts whose content the member may read.
         """
         if not 1 <= limit <= LISTED_MAX:
             raise UsageError(f"a page must have 1 to {LISTED_MAX} transcripts, not {limit}")
@@ -253,7 +262,10 @@ class TranscriptReader:
         return {**fields, "readable": reads_it, "preview": preview(transcript) if reads_it else ""}
 
     def _keys(self, run: str, agent: str, message: str) -> list[tuple[Key, Callable[[Row], bool]]]:
-        """Choose the most selective indexes for a query, each with a filter for the rows that the viewer may see."""
+        """Choose the index lookups that narrow a query the most.
+
+        Return (index key, row filter) pairs. Each filter drops rows that the viewer may not see.
+        """
         viewer = self._viewer
         if viewer is not None and (message or not viewer.is_admin):
             personal: tuple[Key, Callable[[Row], bool]] = person_key(viewer.person), _any
@@ -267,16 +279,20 @@ class TranscriptReader:
             yield row, row.id not in self._table.logs and is_wanted(row)
 
     def _latest(self, row: Row) -> Log | None:
-        """Return the log of an index row, or None if a later row supersedes that row or the transcript is no longer shown."""
+        """Return the transcript that an index row refers to.
+
+        Return None if the transcript is missing or no longer shown, or if the index has a newer row for it.
+        """
         log = self._log(row.id)
         if log is None or (row.id not in self._table.logs and log.filed_us != row.filed_us):
             return None
         return log if lifetime.is_shown(log, self._now) else None
 
     def stored(self, on_damage: Callable[[str], object]) -> Iterator[Log]:
-        """Yield all transcripts on disk with their entries, including those that are no longer shown, regardless of the viewer.
+        """Yield every transcript on disk with its entries. This ignores the viewer's rights, and includes hidden transcripts.
 
-        `on_damage` gets the id of each one that cannot be read. The folders are listed, since the index may be damaged too.
+        `on_damage` is called with the id of each unreadable transcript. The transcripts are found by listing the folders, since
+        the index may be damaged too.
         """
         for id in dict.fromkeys((*self._table.logs, *self._files.ids_on_disk())):
             try:
@@ -286,20 +302,25 @@ class TranscriptReader:
                 on_damage(id)
 
     def unindexed(self, person: str) -> list[str]:
-        """Return the ids of the person's transcripts that a damaged index lacks.
+        """Return the ids of the person's transcripts that are missing from the index, as happens if the index is damaged.
 
-        Erasing the person's data must include these transcripts. This reads every file that is not indexed for the person.
+        Erasing the person's data must include these transcripts. Finding them is slow: it reads all transcript files except the
+        person's indexed ones.
         """
         indexed, missing = {*self._files.index.ids(person_key(person)), *self._table.logs}, []
         for id in (name for name in self._files.ids_on_disk() if name not in indexed):
-            # Skip damaged files. They are reported by the separate search for remaining mentions of an erased person.
+            # Skip damaged files. After an erasure, a separate check searches for remaining mentions of the person, and that
+            # check reports damaged files.
             with suppress(Corrupt):
                 if (log := self._files.read(id)) and lifetime.is_of_person(log.work, person, None):
                     missing.append(id)
         return missing
 
     def people_like(self, person: str) -> set[str]:
-        """Return the ids of all people, in any project, who match the name `person` and whose transcripts an erasure removes."""
+        """Return the ids of the people whose transcripts would be removed by erasing `person`.
+
+        Several ids can match, since names are normalised and all projects are searched.
+        """
         works = [log.work for log in self._table.logs.values()]
         for id in self._files.index.ids(person_key(person)):
             with suppress(Corrupt):  # Skip a damaged file, whose owner cannot be read.
@@ -323,7 +344,8 @@ class TranscriptReader:
             try:
                 log = self._log(id)
             except Corrupt:
-                # Skip a damaged file: erasing a person deletes such files without counting them, and the two counts must agree.
+                # Skip a damaged file. The erasure itself deletes such files without counting them, and this count must match
+                # the erasure's count.
                 continue
             count += log is not None and lifetime.is_of_person(log.work, person, tenant)
         return count

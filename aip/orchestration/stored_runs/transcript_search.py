@@ -1,8 +1,10 @@
-"""Extracts the text of a transcript for previews and searches. Pure.
+"""Extracts the text of a transcript for previews and searches. Does no I/O.
 
-Nothing is stored or indexed: the text comes from the transcript's own file, so the transcript's access rights, encryption,
-expiry and erasure apply to it. Instructions and earlier turns are left out, since they would make every turn of a conversation
-a hit.
+The extracted text is never stored or indexed. It always comes from the transcript's own file, so the transcript's access
+rights, encryption, expiry and erasure apply.
+
+The model's instructions and the conversation's earlier turns are left out. Otherwise a word in them would match every later
+turn of the conversation.
 """
 
 from __future__ import annotations
@@ -58,7 +60,8 @@ def _prompts(transcript: Transcript) -> Iterator[Any]:
     if arguments:
         yield arguments
         return
-    # The transcript of an external program has no arguments, so take the prompts from its requests to models.
+    # No call arguments were recorded, as in the transcript of an external program. Take the prompts from the user messages in
+    # the recorded model requests.
     for step in transcript.steps.values():
         for raw in reversed(transcript.addition(step).messages if step.begun.kind == "model" else ()):
             match codec.decode(bytes(raw)):

@@ -1,8 +1,9 @@
-"""Builds the tree of a transcript's steps, including the steps of the agents that it has called.
+"""Builds a tree of a transcript's steps, including the steps of called agents.
 
-Steps nest in two ways. The nodes, tools and sub-agents of a framework are steps of one transcript, and name their `parent`. A
-durable agent that is called has a transcript of its own, whose id is derived from the call. Each transcript is read with the
-viewer's rights, so a tree shows nothing that its parts would not.
+Steps nest in two ways. An agent framework's nodes, tools and sub-agents are steps within one transcript, and each names its
+`parent` step. A called durable agent has a separate transcript, whose id is derived from the call.
+
+Each transcript is read with the viewer's rights. So a tree includes only transcripts that the viewer could open directly.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ def tree(reader: TranscriptReader, id: str) -> Json:
         for sums in (total, *(outer["total_usage"] for outer in above)) if step["usage"] else ():
             for unit in UNITS:
                 sums[unit] += step["usage"][unit]
-        # Date each enclosing step by its earliest nested step. A call that was repeated after a wait has a later time itself.
+        # Give each enclosing step the time of its earliest nested step. A call step's own time can be too late, because the
+        # call is made again after a wait.
         for outer in above:
             outer["first_at_s"] = min(outer["first_at_s"], step["first_at_s"])
     return {**view, "steps": steps, "total_usage": total, "is_partial": walk.is_partial}
@@ -95,7 +97,11 @@ class _TreeWalker:
 
 
 def _ids_of_call(work: Work, step: StepBegun) -> Iterator[str]:
-    """Yield the ids that the transcript of the call in `step` may have, depending on its run (see `Recorder.open`)."""
+    """Yield the possible ids of the transcript that the called agent recorded for the call `step`.
+
+    Such an id depends on the called agent's run (see `Recorder.open`). If the caller's `work` has no run, there are two
+    candidates: no run, or the run in the called agent's address.
+    """
     item = work.labels.get("attempt", "").rpartition(".")[0]
     for run in (work.run,) if work.run else ("", step.target.partition("/")[2].partition(".")[0]):
         yield work_id(

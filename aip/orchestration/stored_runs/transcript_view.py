@@ -212,7 +212,10 @@ def _sum(usages: Iterable[Mapping[str, Any]]) -> dict[str, int]:
 
 
 def _approvals(step: Step, granted: Grants) -> list[Json]:
-    """Return the approvals that a step requested. A decision is inferred from how the step ended when it was run again."""
+    """Return the approvals that a step requested, each with its decision.
+
+    A step runs again after it has waited for an approval. The decision is inferred from the outcome of that next try.
+    """
     by_digest: dict[str, Json] = {}
     waiting: Json | None = None
     for outcome in _outcomes(step):

@@ -33,7 +33,8 @@ class _StoredTurns:
     def history(self, work: Work) -> History | None:
         from ...messaging import chat_context
 
-        # Try the idempotency key first. For a retried chat turn it is the id of the original turn, whose history is needed.
+        # A retried chat turn must be shown with the history of the original turn. Its idempotency key is the original turn's
+        # id, so try that key first.
         located = self._find(work, work.idempotency_key) or self._find(work, work.labels.get("message"))
         return located and chat_context.history(*located)
 

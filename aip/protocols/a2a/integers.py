@@ -27,7 +27,11 @@ _TO_RESTORE = re.compile(rb"\.0[,}\]]|" + re.escape(TAG.encode()))
 
 
 def protected(value: Any, *, is_free_form: bool = True) -> Any:
-    """Tag the integers in JSON data that a double would round. In an A2A object, only `FREE_FORM` members are tagged."""
+    """Replace each integer that a double would round with the object `{TAG: "DIGITS"}`.
+
+    Pass `is_free_form=False` if `value` is an A2A protocol object. Then only integers inside its `data` and `metadata` members
+    are replaced.
+    """
     if isinstance(value, dict):
         return {
             name: protected(item, is_free_form=is_free_form or name in FREE_FORM)

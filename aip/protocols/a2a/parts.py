@@ -9,13 +9,14 @@
     {"type": "link", "uri", "name", "mime"}          url
     any other answer: a text, bytes, a value         text, raw, data
 
-Text and data get `name` and `mime` if the A2A part has a file name or media type, and any part may have `metadata`. Members
-that AIP's formats do not define are sent as metadata. Integers stay integers (`integers.py`). Data nested deeper than
-`LEVELS_MAX` is sent as JSON text, because protobuf would refuse it, and the whole task with it.
+An A2A part's file name and media type become `name` and `mime` in AIP's text and data parts. Any part may have `metadata`.
+Unknown fields of an AIP part are sent as A2A metadata. Integers stay integers (`integers.py`).
 
-**Chunks.** A server stores a streamed artifact as one part per chunk, and the task does not say that it was streamed. So
-adjacent texts of one artifact with the same file name and media type are joined, unless the artifact's metadata has
-`UNCHUNKED`. Separate artifacts are never joined, nor are the parts of a message.
+Data nested deeper than `LEVELS_MAX` is sent as JSON text. Otherwise protobuf would refuse the whole task.
+
+**Chunks.** An A2A server stores a streamed artifact as one part per chunk. Nothing in the task shows whether an artifact was
+streamed. So an artifact's adjacent text parts are joined if they have the same file name and media type. The key `UNCHUNKED` in
+the artifact's metadata turns this off. Separate artifacts are never joined, nor are the parts of a message.
 """
 
 from __future__ import annotations

@@ -148,7 +148,8 @@ class RemoteAgent(Agent):
             reply = await self._send(_parts(arguments), key, metadata=metadata)
         if isinstance(reply, Message):
             return read_message_answer(reply.parts)
-        # A turn restarts after each answer, and must ask its questions in the same order. So repeat those already answered.
+        # The turn runs again from its start after each answer from a person. Each time, it must ask the same questions in the
+        # same order. So first repeat the questions that were already answered.
         for text in answered:
             await ctx.question(text, WholeMessage)
         try:
@@ -315,7 +316,10 @@ class RemoteAgent(Agent):
         return card, self._usable(card, target)[0]
 
     def _usable(self, card: AgentCard, own: Url) -> list[Interface]:
-        """Return the supported interfaces on the plan's host, best first. Raise `Denied` if all point to other hosts."""
+        """Return the card's supported interfaces that have the same origin as the configured URL `own`, best first.
+
+        Raise `Denied` if all supported interfaces have other origins.
+        """
         if not (fitting := interfaces_of(card)):
             named = ", ".join(f"{i.protocol_binding} {i.protocol_version}" for i in card.supported_interfaces)
             raise RemoteAgentRefused(

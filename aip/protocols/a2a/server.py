@@ -1,13 +1,14 @@
 """Serves AIP's agents to A2A clients, by mapping the protocol's operations onto the broker's messages.
 
-The SDK handles both bindings and translates 0.3; this module is its `RequestHandler`. A task is a durable message, and nothing
-else is stored for it. `Recipient` is the interface to the broker, for one client and one agent type.
+The A2A SDK implements the JSON-RPC and HTTP+JSON bindings, and translates protocol version 0.3. This module supplies the SDK's
+`RequestHandler`. An A2A task is stored as one durable message and nothing else. `Recipient` is the interface to the broker, for
+one client and one agent type.
 
-**Conversations.** The agent's key is derived from a message's context and its sender, so each conversation has its own agent,
-whose checkpoint is its memory. A message without a context begins a new conversation.
+**Conversations.** Each conversation has its own agent instance, selected by the message's A2A context id and sender. That agent
+remembers the conversation in its checkpoint. A message without a context id begins a new conversation.
 
-**Further messages.** A message that names a task answers the agent's question, and is refused if the agent has not asked one. A
-new message in the same context is handled after the earlier ones.
+**Further messages.** A message with a task id is taken as the answer to that task's open question. It is refused if the task
+has no open question. A message without a task id is handled after the conversation's earlier messages.
 """
 
 from __future__ import annotations
@@ -110,7 +111,7 @@ class Recipient(Protocol):
         before: tuple[float, str] | None,
         limit: int,
     ) -> Json:
-        """Return a page of the messages that the client has sent. `before` is the time and id of the previous page's last one."""
+        """Return a page of the client's sent messages. `before` is the (time, id) of the last message on the previous page."""
 
     async def watch(self, id: str) -> Json: ...
 
@@ -311,8 +312,8 @@ async def _configs(call: Call, id: str) -> list[TaskPushNotificationConfig]:
 def translated(call: Call, *, about_task: bool = False) -> Iterator[None]:
     """Translate AIP's errors to A2A's.
 
-    An error that A2A does not define is stored in `call.refusal` for the response; a stream that has already begun ends with an
-    internal error that has the same text.
+    If A2A has no matching error, store the original in `call.refusal` and raise an A2A internal error with the same text. The
+    response is normally built from `call.refusal`. A stream that has already begun ends with the internal error instead.
     """
     try:
         yield

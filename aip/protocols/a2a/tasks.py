@@ -100,7 +100,7 @@ def _agents(message: Json, text: str) -> Message:
 
 
 def reply_of(message: Json) -> Message:
-    """Convert the answer in the broker's `message` to an A2A message, for an agent that answered with a message of parts."""
+    """Convert `message["answer"]` to an A2A message. That answer must be a complete message with parts (`aip.Message`)."""
     return _with_left_out(
         _said(message, {**message["answer"], "role": "agent"}, len(message["said"])), message
     )

@@ -148,7 +148,8 @@ def read_part(part: Json) -> dict[str, Any]:
     if part.get("content_url"):
         return {"type": "link", "uri": str(part["content_url"]), "name": name, "mime": mime}
     content = part.get("content") or ""
-    # Converting back takes the name from the URI's last segment, so a name that contains "/" must be stored separately.
+    # `write_part` later restores the name from the last segment of `uri`. That would cut a name that contains "/", so store
+    # such a name in its own field too.
     file = {"uri": name, "mime": mime} | ({"name": name} if "/" in name else {})
     if part.get("content_encoding") == "base64":
         try:

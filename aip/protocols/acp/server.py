@@ -1,12 +1,15 @@
 """The run API of ACP 0.2.0 (github.com/i-am-bee/acp, docs/spec/openapi.yaml) as a FastAPI app.
 
-    sync      a call that is cancelled if the client disconnects. If the agent asks a question, it becomes a resumable message
+    mode      what a run becomes
+    sync      a direct call, cancelled if the client disconnects. An agent's question turns the call into a resumable message
     async     a durable message
     stream    a durable message whose events are streamed to the client. The run continues if the client disconnects
 
-`Host` is the interface to the client's agents and messages. A session is a conversation, which its agent remembers. The SDK's
-client (acp-sdk 1.0.3) deviates from the specification: it reads `/sessions/ID` instead of `/session/ID`, and sends JSON without
-a content type.
+`Host` is the interface to the client's agents and messages. An ACP session is a conversation, and the agent remembers its
+history.
+
+The SDK's client (acp-sdk 1.0.3) deviates from the specification in two ways. It reads `/sessions/ID` instead of `/session/ID`,
+and it sends JSON without a content type.
 """
 
 from __future__ import annotations
@@ -55,7 +58,7 @@ class Host(Protocol):
         """Return the manifests of the agent types, by name."""
 
     async def call(self, agent: str, message: Json) -> Json:
-        """Call an agent while the client waits. Return the message once it has ended or has to wait."""
+        """Send `message` to an agent as a direct call. Return the call's state once the work has ended or is paused."""
 
     async def send(self, agent: str, message: Json) -> Json: ...
     async def show(self, id: str) -> Json: ...
@@ -277,7 +280,7 @@ async def stream_events(host: Host, id: str) -> AsyncIterator[dict[str, Any] | N
     run, number = run_of(message), message["number"]
     for event in events_of(message):
         yield event
-    # True while an output message is being streamed part by part. The agent may have begun it before this watch.
+    # True while an output message is being streamed part by part. The agent may have sent some parts before this stream began.
     is_open = bool(message["parts"]) and run["status"] not in SETTLED
     if is_open:
         yield {"type": "message.created", "message": said_by(run["agent_name"], [])}

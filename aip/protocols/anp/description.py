@@ -5,8 +5,9 @@
     agent_description   one agent's description, with a JSON-RPC method for each capability (ANP-07, OpenRPC 1.3.2)
     card_of             an external agent's description, converted to an entry of AIP's agent registry
 
-Each method has a description and a result, because `anp` 1.0.7 cannot read an interface without them. Arguments are passed by
-name, and shared schemas are in `components`. Streaming capabilities are left out, since a call has only one answer.
+Each JSON-RPC method has the fields `description` and `result`, because the Python package `anp` 1.0.7 requires them. Arguments
+are passed by name, and shared schemas are in `components`. Streaming capabilities are left out, since a JSON-RPC call has only
+one answer.
 """
 
 from __future__ import annotations

@@ -1,16 +1,18 @@
 """Maps AG-UI 1.0 runs (github.com/ag-ui-protocol/ag-ui, docs/spec/1.0) onto conversation turns.
 
-An AG-UI thread is a conversation. A user's message maps to the same turn until an AG-UI run has streamed that turn to its end.
-After that, a new run whose input ends with the same message regenerates the answer. Message and interrupt ids contain the ids
-of their conversation and turn.
+An AG-UI thread is a conversation. Each user message starts a turn. If the client resends the message, it gets the same turn
+until one run has streamed that turn completely. After that, resending the message regenerates the answer. Message and interrupt
+ids contain the ids of their conversation and turn.
 
-A run's input may end with a tool result. This happens with the front end assistant-ui, which regenerates only the last step of
-an answer, and after a disconnect that the gateway did not notice. The tools have already run in these cases, so the new turn
-calls none, and its model is given the old turn's results.
+A run's input may end with a tool result, for two reasons. The front end assistant-ui regenerates only the last step of an
+answer. Or the client disconnected, and the gateway did not notice. In both cases the tools have already run. So the new turn
+calls no tools, and its model gets the old turn's tool results.
 
-A run reads its turns from their first event, and sends whatever the client's `messages` lack (`ag_ui_messages.py`). This one
-mechanism covers a broken stream, a resume and a repeated resume. If a turn awaits approval in the background, the run streams
-the later turns too, and ends with the waiting turn's interrupts.
+A run always replays its turns from their first event. It sends only the content that is missing from the client's `messages`
+(`ag_ui_messages.py`). So a broken stream, a resume and a repeated resume need no separate code.
+
+A turn may await approval in the background while the conversation continues. The run then streams the later turns too, and ends
+with the waiting turn's interrupts.
 """
 
 from __future__ import annotations
@@ -119,7 +121,7 @@ def read_input(body: bytes) -> RunInput:
 
 
 async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
-    """Submit the input's interrupt answers and its new message. Return the turns that the run should stream."""
+    """Submit the answers to interrupts and the new user message from the input `given`. Return the turns to stream."""
     dialog = [msg for msg in given.messages if msg.role in ("user", "assistant", "tool")]
     is_asking = bool(dialog) and dialog[-1].role == "user"
     contents = [msg.content for msg in dialog if msg.role == "user"]
@@ -132,7 +134,8 @@ async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
     turns = list(await turns_from(host, agent, *place)) if place else []
     seen = {name[1] for message in dialog if (name := turn_named(message.id))}
     if place and given.resume and any(turn.get("overtaken") for turn in turns):
-        # Later turns ran while one awaited approval. Collect the ids of the resumed turns and of those that the client lacks.
+        # The conversation continued while a turn awaited approval. Stream only the turns that are being resumed and the turns
+        # that the client has not seen.
         ids = {name[1] for name in named if name}
         ids |= {turn["turn"] for turn in turns if turn["state"] in (*OPEN, "done")} - seen
         turns = [turn for turn in await turns_by_answer(host, agent, place[0]) if turn["turn"] in ids]
@@ -142,15 +145,17 @@ async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
     *history, last = _history(to_prompt) or [{}]
     if place and not given.resume and last.get("role") == "user":
         is_own = not turns or turns[0]["prompt"] == last["content"]
-        # If the first turn answers the client's last prompt (`is_own`), the client's history ends there: omit later turns.
+        # `is_own` means that the first turn answers the last prompt in the client's messages. The client's history then ends
+        # with that turn, so omit the later turns.
         turns = turns[:1] if is_own else turns
         if is_own and _lacks_only_the_answer(dialog, turns) and await host.takes_tool_choice(agent):
             return [await _send(host, agent, given, to_prompt, history, last["content"], "none")]
     if is_asking:
         if last.get("role") != "user":
             raise UsageError("the user's message is empty")
-        # The last user message is not resent if it is the prompt of a turn being resumed, as when the agent asked a question
-        # before any output. Background or overtaken turns that the client has seen (`passed`) are exempt from this check.
+        # The last user message may be the prompt of a turn that is being resumed. This happens if the agent asked a question
+        # before any output. Such a message must not start a new turn. However, a user can type the same prompt again after its
+        # turn went into the background. So ignore such turns (`passed`) if the client has seen them.
         passed = seen & {turn["turn"] for turn in turns if turn.get("in_background") or turn.get("overtaken")}
         if not any(turn["prompt"] == last["content"] and turn["turn"] not in passed for turn in turns):
             turn = await _send(host, agent, given, dialog, history, last["content"])
@@ -162,7 +167,10 @@ async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
 
 
 async def _awaited(host: Host, agent: str, conversation: str, said: Sequence[Message]) -> list[Json]:
-    """Return the turns that still await approval according to the client's messages (`said`): a tool call has no result."""
+    """Return the turns that the client believes to be awaiting approval.
+
+    In the client's messages (`said`), such a turn has a tool call without a result.
+    """
     answered = {call for message in said if isinstance(call := getattr(message, "toolCallId", None), str)}
     ids = {
         name[1]
@@ -179,9 +187,9 @@ async def _awaited(host: Host, agent: str, conversation: str, said: Sequence[Mes
 
 
 def _lacks_only_the_answer(said: Sequence[Message], turns: Sequence[Json]) -> bool:
-    """Return whether the client's messages (`said`) end with a tool result, and lack only the agent's final answer.
+    """Return whether only the agent's final answer is missing from the client's messages (`said`).
 
-    That requires all `turns` to be done, and all their tool results to be in `said`. Empty `turns` meet both conditions.
+    The last message must be a tool result. Each of the `turns`, if any, must be done and have all its tool results in `said`.
     """
     held = {msg.id for msg in said}
     return said[-1].role == "tool" and all(
@@ -233,7 +241,10 @@ async def _send(
 
 
 async def _resume(host: Host, turn: Json, entries: Sequence[ResumeEntry]) -> None:
-    """Apply the resume entries to a turn's open interrupts, ignoring the rest. The broker checks the approver's role."""
+    """Answer the turn's open interrupts from the client's resume `entries`. Entries for any other interrupt are ignored.
+
+    The broker checks whether the client's user may approve.
+    """
     conversation, answers = turn["conversation"], []
     by_id = {entry.interrupt_id: entry for entry in entries}
     waits = {_interrupt_id(turn, wait): wait for wait in turn["interrupts"]}

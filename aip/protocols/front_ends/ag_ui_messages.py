@@ -1,8 +1,10 @@
 """Converts turn events to the AG-UI events that bring a client's messages up to date. Does no I/O.
 
-Each step of a turn is one assistant message, with its text and tool calls; each result is a tool message. Their ids are the
-same on every read. Text, calls and results that the client already has are not sent again. If the client has different content
-under these ids, for example after a lost attempt, a snapshot replaces the turn's messages.
+Each step of a turn becomes one assistant message with the step's text and tool calls. Each tool result becomes a tool message.
+Reading a turn again gives the same message ids. So content that the client already has is recognised and not sent again.
+
+The client may have different content under the same ids, for example if the turn was retried after a crash. A snapshot event
+then replaces the turn's messages.
 """
 
 from __future__ import annotations
@@ -129,7 +131,10 @@ class Messages:
             self._open = ""
 
     def _drop_unread(self) -> Iterator[Json]:
-        """Yield AG-UI events that make the client drop any content of this turn that the turn's events have not confirmed."""
+        """Yield a snapshot that removes stale content of the current turn from the client's messages.
+
+        Content is stale if it did not appear in the turn's events read so far.
+        """
         if self._has_caught_up:
             return
         self._has_caught_up, kept = True, {}

@@ -1,11 +1,14 @@
-"""Handles pictures and files in OpenAI API and AG-UI messages. Each is stored, and becomes a link in its message's text.
+"""Uploads the pictures and files attached to OpenAI API and AG-UI messages. Each becomes a link in its message's text.
 
-Clients resend all earlier attachments. So a bad attachment fails the request only while its message is new; later it is
-replaced by a placeholder. A file link typed by a user is turned into plain text. Otherwise the users of a front end, who share
-one API key, could read each other's files by typing a file's hash.
+Clients resend all earlier attachments with every request. So an invalid attachment fails the request only if it is in the
+newest message. In older messages it is replaced by a placeholder.
 
-Front ends show only the text of an answer, so a note at its end lists the file content that did not reach the model. Clients
-send that note back, and it is stripped, because a conversation is looked up by the original text of its turns.
+If a user types a file link, the link is turned into plain text. The users of a front end share one API key. With working links,
+they could read each other's files by typing a file's hash.
+
+Some file content may not reach the model. A note at the end of the answer lists that content, since front ends show only an
+answer's text. Clients send the note back in their history. It is stripped there, because a conversation is looked up by the
+original text of its turns.
 """
 
 from __future__ import annotations
@@ -23,12 +26,16 @@ ATTACHED_MAX = 200  # The maximum number of attachments processed per request, n
 NOTE = "[Left out of the attachments: "
 
 _NOTE = re.compile(rf"(?:\n\n)?{re.escape(NOTE)}[^\[\]\n]*\]")
-# Replaces markup characters in the note on omitted content: it may quote a file, and front ends render Markdown and HTML.
+# Replaces markup characters in the note that lists omitted file content. The note may quote a file, and front ends would render
+# any Markdown or HTML in it.
 _NO_MARKUP = str.maketrans("[]<>", "()‹›")
 
 
 def note_of(end: Json) -> str:
-    """Return a note on the file content that the model did not get, given a turn's `end` event. It is "" for non-text answers."""
+    """Return a note that lists the file content omitted from the model's input. `end` is the turn's last event.
+
+    Return "" if nothing was omitted, or if the turn's answer is not text.
+    """
     if not end.get("left_out") or not isinstance(end["answer"], str):
         return ""
     return f"{NOTE}{' '.join(' '.join(end['left_out']).translate(_NO_MARKUP).split())}]"
@@ -39,7 +46,11 @@ def without_note(text: str) -> str:
 
 
 async def texts_with_files(host: Host, contents: Sequence[Any], is_last_new: bool) -> list[str]:
-    """Return the text of each user message, with links to its uploaded files. Raise `UsageError` for a bad new attachment."""
+    """Upload the attachments of the user messages in `contents`. Return each message's text, with links to its files.
+
+    `is_last_new` means that the last message is sent for the first time. An invalid attachment in it then raises `UsageError`.
+    Any other invalid attachment becomes a placeholder.
+    """
     texts, left = list[str](), ATTACHED_MAX
     for content in reversed(contents):
         parts = [item for item in content if item.type != "text"] if isinstance(content, list) else []

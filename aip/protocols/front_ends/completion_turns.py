@@ -3,17 +3,21 @@
 **The conversation** is looked up by the request's message history and its `user` field (`aip/messaging/chat_branches.py`).
 
 **Retries.** OpenAI's SDKs send no idempotency key, but they number their attempts. The first attempt creates a new turn, keyed
-by a hash of the request, and a retry gets that same turn. An identical request with attempt number 0, or with no number, asks
-for a new answer.
+by a hash of the request. A retry gets that same turn. A request with attempt number 0, or with no number, is not a retry. It
+gets a new answer even if it equals an earlier request.
 
-**Regenerating.** When an answer is regenerated, the model is told which effects the earlier answers performed. This also holds
-for a chat's first message, although regenerating its answer begins a new conversation. If the model repeats an effect, a note
-at the end of the answer says so.
+**Regenerating.** When an answer is regenerated, the model is told which effects were performed for the earlier answers.
+Regenerating a chat's first answer begins a new conversation, but the model is still told. If the model repeats an effect, a
+note at the end of the answer says so.
 
-**Waits.** The protocol cannot pause. If a turn waits for a person or sleeps, the answer says so and ends with a `Bookmark`. The
-client sends the bookmark back in its history, and the next answer continues from there. If the agent asked a question, the
-user's next message answers that question and starts no new turn. A message never counts as an approval. While turns wait in the
-background, each answer ends with a bookmark for every turn whose outcome the client has not received.
+**Waits.** The protocol cannot pause a response. If a turn waits for a person or sleeps, the answer says so and ends with a
+`Bookmark`. The client sends the bookmark back in its history, and the next answer continues from there.
+
+If the agent asked a question, the user's next message answers that question and starts no new turn. A message never counts as
+an approval.
+
+The chat can continue while turns wait in the background. Each answer then ends with one bookmark per such turn, until the
+client has received that turn's outcome.
 """
 
 from __future__ import annotations
@@ -62,13 +66,13 @@ _BOOKMARK = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Bookmark:
-    """A marker at the end of an answer that identifies a waiting turn, and how much of its text the client has."""
+    """A marker at the end of an answer. It names a waiting turn, and counts the characters of that turn already sent."""
 
     conversation: str
     turn: str
     shown_chars: int
     question: str = ""  # The short id (`_short`) of the question that the answer asked.
-    # True if the next response resumes only the bookmarked turn; False if it also covers all later turns.
+    # If true, the next response continues only the turn that this bookmark names. Otherwise it also includes all later turns.
     is_alone: bool = False
 
     def __str__(self) -> str:
@@ -159,7 +163,8 @@ class Reply:
             if turn is self.turns[-1]:
                 self.has_failed = True
                 error = error_in(event)
-                # Add the warning that an effect was repeated (`note`), since a non-streamed response shows only the error.
+                # `note` warns if the turn repeated an effect. Append it to the error, since a failed non-streamed response
+                # contains nothing but the error.
                 error.message = f"{error.message} {note}".rstrip()
                 raise error
             yield f"The earlier request has ended without an answer: {in_words(error_in(event))}"
@@ -170,10 +175,10 @@ class Reply:
     def _last_paragraphs(
         self, ends: Sequence[Json], unread: Sequence[Json], shown_chars: Mapping[str, int]
     ) -> str:
-        """Return the closing text of an answer: what the unfinished turns wait for, followed by their bookmarks.
+        """Return the closing text of an answer. It says what each unfinished turn waits for, and ends with the bookmarks.
 
-        `ends` has the last event of each waiting turn, and `unread` the turns queued behind them. `shown_chars` maps turn ids
-        to the number of characters that the client has received.
+        `ends` holds the last event of each waiting turn. `unread` holds the turns that are queued behind the waiting turns.
+        `shown_chars` maps each turn id to the number of characters that the client has received.
         """
         paragraphs = [turn["notice"] for turn in (*ends, *unread)[-1:] if "notice" in turn]
         questions = dict.fromkeys((turn["turn"] for turn in (*ends, *unread)), "")
@@ -198,9 +203,8 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
     ):
         message.content = text
     for message in asked.messages:
-        if (
-            message.role == "assistant"
-        ):  # Strip the notes, since a conversation is looked up by the original text of its turns.
+        # Strip the notes that AIP appended to its answers, since conversations are looked up by their original text.
+        if message.role == "assistant":
             message.content = without_note(_REPEATED.sub("", text_in(message.content)))
     *history, last = history_of((msg.role, text_in(msg.content)) for msg in asked.messages)
     text = last["content"]
@@ -214,8 +218,8 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
     if asking := next((turn for turn in waited if turn["turn"] in questions), None):
         was_open = await _answer(host, asking, questions[asking["turn"]], text)
         if was_open or (history[-1]["role"] == "assistant" and asking["state"] in (*OPEN, "done")):
-            # The user's message answered an agent's question, so it starts no new turn. Reply with the outcomes of the finished
-            # turns, and then continue the turn that asked.
+            # The user's message answered an agent's question, so it starts no new turn. Reply with the bookmarked turns
+            # (`waited`) instead. If later turns have overtaken some of them, put the finished ones first.
             return Reply(
                 host,
                 sorted(waited, key=lambda turn: turn["state"] in OPEN) if marks[0].is_alone else waited,
@@ -235,8 +239,9 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
     if (asked.stream or user) and not (key or is_retry or waited):
         options["run"] = digest(now_s)  # A unique value tells a click on "regenerate" from a resend.
     try:
-        # Force a new turn unless the request may be a repeat. `waited` has the paused turns that the history refers to. Such
-        # references are unique to one chat, so an identical request is then a repeat, which only polls the same turn.
+        # Force a new turn unless the request may be a repeat. `waited` is non-empty if the history has bookmarks of paused
+        # turns. Bookmarks are unique to one chat. So an identical request with bookmarks is a repeat, and must get the same
+        # turn.
         turn = await host.send(text, fresh=not (key or is_retry or waited), **options)
         is_old = is_retry and not waited and turn["at_s"] < now_s - RETRY_WITHIN_S
         if not key and (is_old or (waited and not is_retry and turn["state"] == "cancelled")):
@@ -247,7 +252,8 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
     if turn["turn"] in ids:
         waited = waited[: ids.index(turn["turn"])]
     elif waited and turn["conversation"] != waited[0]["conversation"]:
-        # The new turn began another conversation. Of the paused turns, report only the first, and only if it has ended.
+        # The new turn is in a different conversation than the previously paused turns (`waited`). Report the first paused turn
+        # if it has ended, and drop all others.
         waited = [] if waited[0]["state"] in OPEN else waited[:1]
     elif len(waited) > 1:  # Look up the paused turns again: the new turn may have replaced some.
         waited = [
@@ -271,9 +277,9 @@ async def _marked(host: Host, agent: str, marks: Sequence[Bookmark], user: str) 
 
 
 def _without_answers(history: Sequence[dict[str, str]]) -> list[dict[str, str]]:
-    """Return the history in the form in which turns store it.
+    """Convert a client's history to the form that is stored with turns.
 
-    A user's reply to an agent's question is not a turn of its own, so it is quoted inside the agent's message.
+    A user's reply to an agent's question starts no turn. So each such reply becomes a quotation inside the agent's message.
     """
     entries: list[tuple[str, str]] = []
     for before, msg in zip([None, *history], history, strict=False):

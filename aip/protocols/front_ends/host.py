@@ -85,7 +85,10 @@ def text_in(content: str | Sequence[Part] | None) -> str:
 
 
 def history_of(said: Iterable[tuple[str, str]]) -> list[dict[str, str]]:
-    """Build a history from the non-empty user and assistant texts. The steps of one answer become one message."""
+    """Build a chat history from (role, text) pairs.
+
+    Only non-empty user and assistant texts are kept. Consecutive assistant texts are joined into one message.
+    """
     runs: list[tuple[str, list[str]]] = []
     for role, text in said:
         if role in ("user", "assistant") and text.strip():

@@ -1,12 +1,14 @@
 """A client connection to one MCP server: opened once, used by many calls, closed once.
 
-The SDK's session lives in task groups, which must be exited by the task that entered them, but an agent is started, used and
-stopped by three different tasks. So each connection has its own task, which enters everything, waits, and exits everything:
+The SDK's session uses task groups, and a task group must be exited by the task that entered it. But an agent is started, used
+and stopped by three different asyncio tasks. So each connection has its own task, which opens the session, waits, and closes
+the session.
 
+    state        what the connection does
     opening      start the transport, agree on a version (2026-07-28, or an older handshake), and fetch all pages of tools
     open         serve calls; list the tools again after a reported change or on request, at most once per `REFRESH_S`
     forgotten    an HTTP server no longer knows the session: accept no new calls, and close after the last running call
-    ended        closed by us, or lost: calls in flight fail with `ToolServerLost`, and the child's process group is gone
+    ended        closed by us, or lost: calls in flight fail with `ToolServerLost`, and a local server's processes are ended
 
 A closed connection is not opened again; `ToolServer` makes another one.
 """
@@ -61,7 +63,8 @@ LISTEN_AGAIN_S = 5.0
 ROUNDS_MAX = 16  # The maximum number of times that one call may request input.
 # The pause before resending a request that the server answered with "input required" but no questions.
 ASK_AGAIN_S = 0.25
-# How long a server's question waits for other calls to end, so that its call can be identified.
+# Before protocol 2026-07-28, a server's question does not name the call that it belongs to. If several calls are running, wait
+# this long for all but one to end.
 ALONE_WITHIN_S = 5.0
 ALONE_LOOK_S = 0.05
 REQUEST_S = 172_800.0  # The SDK's request timeout. The calling turn has a shorter one, a day at most.
@@ -87,7 +90,10 @@ class ToolServerLost(AgentLost):
 
 
 class ToolServerUnasked(ToolServerLost):
-    """The call definitely did not reach the tool, so nothing happened. It is serialized as a `ToolServerLost`."""
+    """The call definitely did not reach the tool, so nothing happened.
+
+    Other processes receive this error as its base class, `ToolServerLost`.
+    """
 
 
 class Connection:
@@ -179,8 +185,9 @@ class Connection:
             ) as client:
                 self._client = client
                 self.catalogue = await self._list_tools(client)
-                # Check that the configured tools exist, except with a personal login: that person may not see them all. With
-                # `allow: '*'` always check, since a misspelt name in `effects` or `approval` would leave a tool unguarded.
+                # Check that the tools named in the settings exist. Skip this for a personal login, since the server may hide
+                # tools from some people. Never skip it with `allow: '*'`: a misspelt name in `effects` or `approval` would
+                # leave a tool unguarded.
                 if config.login != PERSONAL or ALL in config.allow:
                     self.catalogue.require("allow", config.allow)
                     self.catalogue.require("effects", config.effects)
@@ -242,7 +249,8 @@ class Connection:
         if (records, unusable) == self._listing:
             return self.catalogue
         self._listing = records, dict(unusable)
-        # The server's capabilities are unknown if the plan pins a protocol version that has no handshake to declare them.
+        # Modern protocol versions have no handshake. If the plan pins such a version, the server never declares its
+        # capabilities, so they are unknown.
         is_known = client.protocol_version not in MODERN_PROTOCOL_VERSIONS or config.protocol == "auto"
         return build_catalogue(
             config.name,
@@ -299,12 +307,16 @@ class Connection:
     async def follow(
         self, call: OpenCall, tool: Tool, timeout_s: float, progress: ProgressFnT, respond: Respond
     ) -> types.Result:
-        """Wait for the server's result, which may be a tool error. The result of a listing includes all pages.
+        """Wait for the result of `call` and return it.
 
-        Cancelling the caller, or a timeout, cancels the tool (`notifications/cancelled`). `respond` answers the server's
-        questions in the meantime; if it raises, the tool is cancelled too and the error propagates. After `InputNeeded` the
-        call can be followed again. Raises `ToolServerLost`, `ToolServerUnasked`, `DeadlineExceeded`, `InvalidPayload` or
-        `ToolFailed`.
+        It may report a tool's failure. A paginated listing is returned complete.
+
+        A timeout, or cancelling this coroutine, cancels the call at the server (`notifications/cancelled`).
+
+        `respond` answers any questions that the server asks. Errors from `respond` propagate, and cancel the call too. The
+        exception is `InputNeeded`: the call then stays open, and can be passed to `follow` again.
+
+        Raises `ToolServerLost`, `ToolServerUnasked`, `DeadlineExceeded`, `InvalidPayload` or `ToolFailed`.
         """
         strays = self._transport.strays
         try:
@@ -382,10 +394,11 @@ class Connection:
         return answer
 
     async def _respond(self, request: types.InputRequest) -> Any:
-        """Answer a server's request under versions before 2026-07-28, where it does not identify the call that it belongs to.
+        """Answer a request from a server that uses a protocol version before 2026-07-28.
 
-        It is attributed to the only running call that has no open question. If there are several, wait briefly for the others
-        to end.
+        Such a request does not name the tool call that it belongs to. Every running call without an open question is a
+        candidate. If there are several candidates, wait briefly for all but one to end. Return an error unless exactly one
+        remains.
         """
         with anyio.move_on_after(ALONE_WITHIN_S):
             while len(self._may_ask()) > 1:  # noqa: ASYNC110 - rare, and each end would have to wake it
@@ -468,7 +481,8 @@ class Connection:
         what = what or f"is gone: {self._transport.fault or 'it ended'}"
         last = stderr.splitlines()[-1] if stderr else ""
         detail = f"; it last said: {last}" if last else ""
-        # Quote any non-MCP text from the server's stdout, unless the `last` line of its stderr explains the failure.
+        # Also quote any non-MCP text from the server's stdout. Omit it if there is no `hint` and stderr has a last line
+        # (`last`), which usually explains the failure.
         if hint or not last:
             detail += self._quoted(self._transport.stray())
         return kind(

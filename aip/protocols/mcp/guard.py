@@ -1,8 +1,10 @@
-"""A proxy between a client and an external MCP server that lets the platform check each call first. Does no I/O.
+"""A proxy between a client and an external MCP server. The platform checks each call before it is forwarded. Does no I/O.
 
 Both sides exchange JSON-RPC lines, whose content is forwarded unchanged. So structured content, annotations, progress,
-sampling, elicitation, roots and future protocol features get through without being modelled here. Using two SDK sessions, as
-server and as client, would slow the start by one second, drop unknown fields, and negotiate separate versions.
+sampling, elicitation, roots and future protocol features need no code here.
+
+The proxy does not use the SDK, which would need one session for each side. That would delay the start by one second, drop
+unknown fields, and negotiate a separate version with each side.
 
     the client sends                                   treatment
     a session or listing request (`UNGUARDED`)         forwarded at once
@@ -20,8 +22,8 @@ server and as client, would slow the start by one second, drop unknown fields, a
                  the client cancels it          over         -                            `notifications/cancelled`
                  the server ends                over         the reason                   -
 
-"The reason" says what refused or stopped the call, and gives a hint. For a tool it is a result with `isError`, since only
-results reach the model. For any other request it is a JSON-RPC error.
+In the table, "the reason" is a text that says what refused or stopped the call, with a hint. For a tool call it is sent as a
+result with `isError`, since clients show only results to their model. For any other request it is sent as a JSON-RPC error.
 
 A client's line is re-encoded from the fields that were parsed here. So a duplicate field cannot make the server read a
 different method than the guard did.
@@ -61,7 +63,8 @@ UNGUARDED = frozenset(
 )
 
 LISTEN = "subscriptions/listen"
-# These methods are guarded but not charged, since clients send them automatically, as a person types or a task runs.
+# These methods pass the guard, but are not charged to the budget. Clients send them automatically, for example while a person
+# types.
 FREE = frozenset({"completion/complete", "resources/subscribe", "tasks/get", "tasks/list", LISTEN})
 
 OPEN_MAX = 1_000  # The maximum number of unanswered client requests. A normal client has about ten at most.
@@ -106,7 +109,8 @@ class Call:
     is_task: bool
     given: msgspec.Raw = field(repr=False)
     is_sent: bool = False
-    # Whether the answer is withheld from the client until it is stored. Some policy rules read the results of earlier calls.
+    # Whether to delay the answer until the platform has stored it. Policy rules may read the stored answer when they check the
+    # client's next call.
     is_held: bool = False
     answer: bytes = field(default=b"", repr=False)  # The server's raw answer line.
 
@@ -165,7 +169,7 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Over:
-    """The call has ended. `is_cancelled` means that the client no longer waits for it."""
+    """Signals that `call` has ended. `is_cancelled` means that the client no longer waits for an answer."""
 
     call: Call
     is_cancelled: bool = False
@@ -194,7 +198,8 @@ class Conversation:
     def __init__(self) -> None:
         self.client = ""  # The name that the client gave itself.
         self._open: dict[RequestId, Call | None] = {}  # The open requests; None if unguarded.
-        # The calls stopped after they reached the server. The client already has an answer, so the server's is dropped.
+        # The ids of calls that were stopped after they reached the server. The client has already received an error for each,
+        # so any late answer from the server is dropped.
         self._stopped: dict[RequestId, None] = {}
         self._count = 0
         self._strays = 0  # The number of non-message lines from the server that were logged.
@@ -325,7 +330,10 @@ class Conversation:
         yield ToClient(_refusal(call, error, "stopped" if call.is_sent else "not called"))
 
     def release(self, call: Call, error: AIPError | None) -> Iterator[Action]:
-        """Forward an answer that was delayed until policy rules had stored it. Send a refusal if `error` prevented storing it."""
+        """Forward the answer to `call`, if it was delayed so that the platform could store it for policy rules.
+
+        If `error` prevented storing the answer, send the client a refusal instead.
+        """
         if call.is_held and call.answer:
             yield ToClient(
                 call.answer

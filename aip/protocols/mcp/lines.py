@@ -76,9 +76,9 @@ class LineSplitter:
 
 
 def answered_id(head: bytes, tail: bytes) -> int | str | None:
-    """Extract a message's id from its first and last bytes. Return None if they contain no id.
+    """Extract the JSON-RPC id from a message's first bytes (`head`) or last bytes (`tail`). Return None if there is no id.
 
-    A server that fakes the id harms only the calls made to it.
+    A malicious server could make this return a wrong id. That would harm only other calls to the same server.
     """
     match = _ID_FIRST.search(head) or _ID_LAST.search(tail)
     if match is None:

@@ -74,8 +74,8 @@ class Link:
         self._reopening = False
         self.connection: Connection | None = None
         self.calls = 0
-        # The calls that wait for a person's answer. The key identifies the message that will be redelivered, and the call
-        # within it.
+        # The open calls that wait for a person's answer. Each key is (idempotency key of the calling message, digest of the
+        # tool name and arguments).
         self.asking: dict[tuple[str, str], OpenCall] = {}
 
     @property
@@ -124,7 +124,8 @@ class Link:
     async def _wait_to_restart(self) -> None:
         """Count a failure and wait until the server may be restarted. Raise `ToolServerDown` if it has failed too often."""
         clock = asyncio.get_running_loop().time
-        # While restarts are suspended, do not count this call as a failure. Otherwise frequent calls would extend that forever.
+        # Restarts are suspended after too many recent failures. Count no further failure during a suspension, or frequent calls
+        # would prolong it forever.
         if not self._backoff.given_up(clock()):
             self._backoff.failed(clock())
         if self._backoff.given_up(clock()):

@@ -43,8 +43,8 @@ Item = TypeVar("Item", bound=BaseModel)
 class Call:
     """The agent call that a client's request maps to.
 
-    `wraps` says whether the answer goes under `result` in the tool's structured content; None means that the tool has no
-    structured content.
+    `wraps` describes the structured content of a tool's result. True means `{"result": answer}`, and False means the bare
+    answer. None means that the result has no structured content.
     """
 
     agent: str
@@ -75,8 +75,8 @@ def named(found: Sequence[tuple[str, str]]) -> dict[str, tuple[str, str]]:
     names: dict[str, tuple[str, str]] = {}
     # Assign short names first, so that a shortened name cannot take their place.
     for name, (agent, capability) in sorted(whole_names(found).items(), key=lambda item: len(item[0])):
-        # `shortened` ends a long name with a hash of it, and kill orders identify the capability by that hash. So pass it the
-        # full name, since `name` may already be cut off at `NAME_CHARS_MAX`.
+        # `shortened` replaces the end of a long name with a hash of the name. Kill orders match that hash against the
+        # capability's full name. `name` may already be cut off at `NAME_CHARS_MAX`, so recover the full name first.
         uncut = (capability.replace(".", "_"), f"{agent}_{capability}".replace(".", "_"))
         short = shortened(next((full for full in uncut if full[:NAME_CHARS_MAX] == name), name))
         names[name if short in names else short] = (agent, capability)

@@ -1,15 +1,18 @@
 """OAuth 2.1 logins to external MCP servers.
 
-A person logs in with a browser; the agents that call the server use and renew the login.
+A person logs in with a browser, by running `aip mcp login URL NAME`. That command stores the OAuth client registration and the
+tokens as the secret NAME. A plan then refers to the secret:
 
-    a person      `aip mcp login URL NAME` keeps the login as the secret NAME: the client's registration and its tokens
-    a plan        `tools: {notes: {url: URL, login: "secret:NAME"}}`
-    its agent     sends the token and renews it. If the server wants another login, or more rights, it fails with `LoginNeeded`,
-                  whose hint is the command to type
+    tools: {notes: {url: URL, login: "secret:NAME"}}
 
-An agent never starts a login itself: it would register with any server that asks, and nobody would see the browser. Several
-agents may share one login, and each finds tokens renewed by the others in the secret. `personal_login.py` provides a separate
-login per person instead.
+The agent that calls the server sends the token and renews it. The server may demand a new login or more rights. The call then
+fails with `LoginNeeded`, whose hint is the command to run.
+
+An agent never starts a login itself. It would have to register with any server that demands a login, and nobody would see the
+browser.
+
+Several agents may share one login. An agent that renews the tokens writes them to the secret, where the other agents read them.
+`personal_login.py` provides a separate login per person instead.
 
 The SDK's `OAuthClientProvider` implements the protocol: discovery (RFC 9728, RFC 8414), registration (RFC 7591) or a client
 metadata document as the client id, PKCE, and issuer validation (RFC 9207).
@@ -196,8 +199,8 @@ class StoredLogin(httpx2.Auth):
                 self._redaction.add([*hidden, (login.client and login.client.client_secret) or ""])
             response = yield request
             if not is_refusal(response):
-                # Keep the error until a request succeeds: after a refusal the SDK tries the older protocol, which fails with
-                # other errors.
+                # `self.needed` holds the error from an earlier refused login. Clear it only on success. After a refusal, the
+                # SDK tries an older protocol version, and that attempt's errors would hide the real cause.
                 self.needed = None if response.is_success else self.needed
                 return
             error: AIPError = login_needed(response, self._storage.reference)
@@ -349,7 +352,10 @@ async def consent_page(
         raise _PageReached(page)
 
     def check(address: object) -> None:
-        """Require https for an address that the MCP server chose, unless it is on the same host with the same scheme."""
+        """Raise `LoginFailed` if an OAuth address from the MCP server is not https.
+
+        An address is exempt if it has the same host and scheme as the MCP server's own URL.
+        """
         base, named = urlsplit(url), urlsplit(str(address))
         is_beside = named.hostname == base.hostname or {named.hostname, base.hostname} <= {*_LOOPBACK}
         if named.scheme != "https" and not (named.scheme == base.scheme and is_beside):
@@ -434,9 +440,9 @@ async def awaiting_redirect(port: int) -> AsyncIterator[tuple[str, Redirected]]:
 
 
 class _Beginning(httpx2.Auth):
-    """An httpx authentication that starts the OAuth flow when the server refuses the first request.
+    """An `httpx` auth handler that starts the OAuth flow if the server refuses the first request.
 
-    If `scope` or `always` is given, the flow starts even if the server accepts that request.
+    If `scope` is non-empty or `always` is true, the flow starts even if the server accepts that request.
     """
 
     def __init__(self, provider: OAuthClientProvider, scope: str, *, always: bool = False) -> None:

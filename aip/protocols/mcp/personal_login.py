@@ -1,16 +1,16 @@
 """Each person's own login at an MCP server: `tools: {notes: {url: URL, login: personal}}`.
 
     step       what happens
-    `ask`      the server's agent stores the OAuth scope that it needs, and asks the person to log in; the work waits durably
+    `ask`      the `ToolServer` agent stores the needed OAuth scope and sends the person a login link; the call waits durably
     `begin`    the person, signed in to AIP's console, gets the consent page; AIP stores the OAuth state and PKCE verifier
     `finish`   the same person returns with the authorization code, and the gateway resumes the work
 
-The login link in the question contains no secret and no name. An authorization code is accepted only with the API key of the
-person who began the login, so a forwarded link cannot put one person's token into another's account.
+The login link contains no secret and no person's name. AIP accepts an authorization code only with the API key of the person
+who began the login. So a forwarded link cannot put one person's token into another's account.
 
-A login is stored in the file `state/logins/PERSON/ID`, where PERSON is a hash of the person, and ID a hash of project, URL and
-client. The file is always encrypted with a per-person key in `keys/persons`. That key is itself encrypted only if the data
-directory is.
+A login is stored in the file `state/logins/PERSON/ID`. PERSON is a hash of the person's id. ID is a hash of the project, the
+server's URL and the OAuth client. The file is always encrypted with a per-person key in `keys/persons`. That key is itself
+encrypted only if the data directory is encrypted.
 """
 
 from __future__ import annotations
@@ -223,7 +223,8 @@ def _folder(home: Home, person: str) -> Path:
 
 def _key_name(person: str) -> str:
     return (
-        # Logins do not share the person's audit log encryption key, which only one process may write and is erased separately.
+        # The prefix gives logins their own encryption key. The person's audit log key is unsuitable: only one process may write
+        # it, and it is erased separately.
         f"logins\0{person}"
     )
 

@@ -1,12 +1,15 @@
 """Sends agents' questions to an MCP client as elicitation, sampling and roots requests, in old and new protocol versions.
 
+    version       how questions are sent
     2026-07-28    The response contains the questions, and the client repeats the request with the answers. Any replica can
                   continue, since the client carries the answers so far in the encrypted `request_state`.
     older         The server sends one request per question in the client's session, while the client's own request waits.
 
-A question counts as declined if the client has not declared support for its kind, or answers with an error. If the agent cannot
-do without the answer, a 2026-07-28 client gets the protocol's error for a missing capability. A question for a single value is
-asked as a form with the field `answer`, since forms must be objects.
+A question counts as declined if the client has not declared support for that kind of request. It also counts as declined if the
+client responds with an error. If the agent needs an unsupported answer, a 2026-07-28 client gets MCP's error for a missing
+client capability.
+
+MCP forms must be objects. So a question for a single value is asked as a form with the one field `answer`.
 """
 
 from __future__ import annotations
@@ -46,10 +49,10 @@ class Answers:
 
     @classmethod
     def of(cls, params: types.InputResponseRequestParams) -> Answers:
-        """Read the answers from a request that the client has repeated to answer questions.
+        """Read the answers from a request. A client sends its answers by repeating its request with the answers added.
 
-        Answers are stored by question id. An answer that matches no asked question is stored under the name that the client
-        sent.
+        The client labels each answer with a question's name, which is mapped back to the question's id. An unknown name is used
+        as the id.
         """
         state = json.loads(params.request_state) if params.request_state else {}
         asked = state.get("asked", {})

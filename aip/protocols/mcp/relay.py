@@ -1,9 +1,13 @@
-"""The proxy process between a client and an external MCP server. The server is its child; the client is on stdin and stdout.
+"""The proxy process between a client and an external MCP server.
 
-`Conversation` (`guard.py`) decides on each line; this module starts the server, moves the lines, and asks `dispatch` to admit
-calls. The server starts first, so that the client has its answer to `initialize` while the platform is still being reached.
+The server is a child process of the proxy. The client is connected to the proxy's stdin and stdout.
 
-The server inherits our working directory, environment and stderr, as it would from the client. It lives as long as the client:
+`Conversation` (`guard.py`) decides what to do with each line. This module starts the server, forwards the lines, and asks the
+`dispatch` callback to admit calls. The server starts before the connection to the platform is ready. So the client's
+`initialize` request is answered without that delay.
+
+The server inherits our working directory, environment and stderr, as if the client had started it directly. The server runs
+only as long as the client does:
 
     event                                     consequence
     the client closes our stdin or stops us   we close the server's stdin, then end its process group
@@ -11,7 +15,8 @@ The server inherits our working directory, environment and stderr, as it would f
     the server exits                          open requests get an error that says so, and we exit with the server's exit code
     a kill order stops a call                 the server is killed unless it confirms the cancellation within `CONFIRM_S`
 
-Only MCP messages reach the client. They use a copy of the original stdout, and everything else that is printed goes to stderr.
+Only MCP messages reach the client. They are written to a duplicate of the original stdout descriptor. All other output is
+redirected to stderr.
 """
 
 from __future__ import annotations
@@ -213,7 +218,10 @@ def _is_pipe(descriptor: int) -> bool:
 
 
 def _pipe_of(descriptor: int) -> int:
-    """Return a descriptor that the event loop can poll. A thread copies a file or terminal into a pipe."""
+    """Return a descriptor for the same input that the event loop can poll.
+
+    If `descriptor` is a file or terminal, start a thread that copies its data into a new pipe.
+    """
     if _is_pipe(descriptor):
         return descriptor
     source, (descriptor, target) = descriptor, os.pipe()
@@ -222,7 +230,7 @@ def _pipe_of(descriptor: int) -> int:
 
 
 class _LineReader(asyncio.Protocol):
-    """Handles each line of a pipe as it arrives, without a task in between. Reading pauses while a handler waits."""
+    """Calls a handler directly for each line that arrives on a pipe. Reading pauses while the handler has to wait."""
 
     def __init__(self, handle: Callable[[bytes | LongLine], Coroutine[Any, Any, None] | None]) -> None:
         """`handle` returns a coroutine if it has to wait, otherwise None."""

@@ -1,14 +1,15 @@
 """Makes tool results conform to the output schemas that a client was given. Does no I/O.
 
-Clients discard an answer that does not fit its tool's output schema. An agent's answer differs from its schema in these ways:
+Clients discard an answer that does not fit its tool's output schema. An agent's answer can differ from that schema in these
+ways:
 
     in the answer                          treatment
-    a field that has an alias              renamed to the alias, as in the schema; between agents it keeps the field's name
-    a time without a zone, a duration      the schema omits their `format`, since RFC 3339 requires a zone and whole seconds
+    a field that has an alias              renamed to the alias that the schema uses (agents send the field's own name)
+    a time without a zone, a duration      `format` is removed from the schema: RFC 3339 requires a zone, and whole seconds
     NaN, infinity                          replaced by null, since JSON has no such numbers
     anything that still does not fit       reported as a problem, which makes the result an error
 
-Schemas may come from untrusted code, so every traversal follows the value, whose size is limited, and never the schema alone.
+Schemas may come from untrusted code. So a schema is only traversed together with a value, whose limited size bounds the work.
 """
 
 from __future__ import annotations
@@ -56,7 +57,10 @@ class Output:
         return value if self._by_field is None else self._aliased(value, self._schema, self._by_field)
 
     def problems(self, plain: Any) -> list[str]:
-        """Return the ways in which a JSON value violates the schema. Checks that take too long are left to the client."""
+        """Return a description of each way in which the JSON value `plain` violates the schema.
+
+        A check that takes too long is abandoned and reports nothing. The MCP client validates the value itself anyway.
+        """
         try:
             self._check = self._check or UntrustedSchema(dict(self._schema))
         except SchemaUnusable:

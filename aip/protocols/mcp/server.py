@@ -166,7 +166,8 @@ class AgentServer:
             on_unsubscribe_resource=self._unsubscribe,
             on_subscriptions_listen=self._listen,
         )
-        # Passing this handler to the constructor would make the SDK warn that newer versions lack the request.
+        # Newer protocol versions have no `logging/setLevel`, so the SDK warns if its constructor is given this handler.
+        # Registering the handler here avoids the warning.
         self.server.add_request_handler("logging/setLevel", types.SetLevelRequestParams, self._set_log_level)
         # Replace the SDK's default middleware, which creates spans that are never exported.
         self.server.middleware = [RequestStateBoundary(state, default_audience="aip")]

@@ -13,7 +13,7 @@ from pathlib import PurePosixPath
 # The pattern of a server's name. Eight hex digits are excluded: in the agent type `tools.NAME` they would look like a hash of a
 # configuration.
 NAME = re.compile(r"(?![0-9a-f]{8}\Z)[a-z0-9][a-z0-9_-]{0,39}\Z")
-# Programs that launch another program, and the subcommands that may precede its name.
+# Launchers, which start another program. `_RUNNER_WORDS` are their subcommands, such as `run` in `uv run PROGRAM`.
 _RUNNERS = frozenset({"bun", "bunx", "deno", "npm", "npx", "pipx", "pnpm", "pnpx", "uv", "uvx", "yarn"})
 _RUNNER_WORDS = frozenset({"dlx", "exec", "run", "tool", "x"})
 # The launchers' options that take a value.

@@ -1,7 +1,7 @@
-"""Exposes an external MCP server's resources and prompts as capabilities of its agent. Does no I/O.
+"""Exposes an external MCP server's resources and prompts as capabilities of the `ToolServer` agent. Does no I/O.
 
-Each MCP request maps to the capability of the same name, with dots: `resources/read` is `resources.read`. `aip mcp guard` uses
-the same names, so one policy rule or kill order covers both.
+Each capability is named after its MCP method, with dots for slashes: `resources/read` becomes `resources.read`. The proxy `aip
+mcp guard` uses the same names. So one policy rule or kill order covers both the agent and the proxy.
 
     capability                  arguments           the caller gets
     resources.list              -                   [{"uri", "name", "title", "description", "mime", "size"}]
@@ -84,8 +84,8 @@ class Reading(Tool):
     request: Request = CALL_TOOL
 
     def described(self) -> dict[str, Any]:
-        # With `named_only`, a model is offered this capability only if it is listed by name. In MCP, applications and users
-        # choose resources and prompts, not models ("Server Features").
+        # `named_only` hides this capability from a model, unless the model's tool list names it explicitly. MCP intends
+        # resources and prompts to be chosen by applications and users (specification, "Server Features").
         return {**Tool.described(self), "named_only": True}
 
 

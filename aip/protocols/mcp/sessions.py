@@ -1,10 +1,10 @@
-"""Manages the sessions with one MCP server. Each has an owner: a person or a conversation.
+"""Manages the sessions with one MCP server. A session's owner is a person or a conversation.
 
 For a server started by a command, each session is a process. A session ends after it has been idle for a while. At
 `sessions_max`, the session that has been idle longest is closed to make room. If all are in use, a new session has to wait.
 
-One session has no owner (`NOBODY`). If the plan configures a shared session, all callers use that one. Otherwise it only lists
-the tools for callers that have no session yet, until the first such caller calls a tool and becomes its owner.
+One session has no owner (`NOBODY`). If the plan configures a shared session, all callers use this ownerless session. Otherwise,
+callers without a session of their own use it just to list the tools. The first of them to call a tool becomes its owner.
 """
 
 from __future__ import annotations

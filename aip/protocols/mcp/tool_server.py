@@ -3,26 +3,32 @@
     tools:
       git: {command: [python, -m, mcp_server_git], allow: [git_log, git_status]}
 
-creates the agent `tools.git`. A call to it passes guard, policy, budget and mailbox like any other call. The agent has its own
-process, so that user code never shares memory with a server's secrets.
+This plan entry creates the agent `tools.git`. A call to it passes guard, policy, budget and mailbox like any other call. The
+agent has its own process, so that user code never shares memory with a server's secrets.
 
-The steps of a call: the server is running, or is restarted → the tool exists and is allowed → the arguments fit its schema →
-`tool_calls: 1` is charged → one of `concurrency` slots is taken → the server is called, for `timeout_s` or the turn's remaining
-time → the answer is size-checked and converted to plain values (`untrusted.py`). A call that fails before the charge costs
-nothing. A call that definitely did not reach the tool is retried once, on a new connection.
+A call takes these steps:
 
-    the server                        this agent
-    dies, or breaks the protocol      calls in flight: `ToolServerLost`; the next call starts it again (`RestartBackoff`)
-    dies more than 5 times a minute   `ToolServerDown` until the minute has passed
-    forgot the session (HTTP)         a new one is opened, and the call repeated
-    changes its tools                 they are listed again; a removed tool raises `UnknownCapability`
-    is not needed for a while         passivation stops it, the next message starts it
+1. Restart the server if it is not running.
+2. Check that the tool exists and is allowed, and that the arguments fit its schema.
+3. Charge `tool_calls: 1` to the budget. A call that fails earlier costs nothing.
+4. Wait until fewer than `concurrency` calls are running.
+5. Call the server, for at most `timeout_s` or the turn's remaining time.
+6. Check the answer's size, and convert it to plain values (`untrusted.py`).
 
-Tools listed under `effects` are called through `ctx.effect`: the intent is made durable first, a retry gets the recorded
-answer, and a lost answer raises `EffectInDoubt` instead of repeating the call.
+If a call definitely did not reach the tool, it is retried once on a new connection.
 
-A session is shared, or belongs to a person or a conversation (`sessions.py`). With `login: personal` it uses that person's
-login (`personal_login.py`).
+    if the server                     then this agent
+    dies, or breaks the protocol      fails running calls with `ToolServerLost`; restarts the server on the next call
+    dies more than 5 times a minute   raises `ToolServerDown` until the minute has passed (`RestartBackoff`)
+    forgot the session (HTTP)         opens a new session, and repeats the call
+    changes its tools                 lists the tools again; calling a removed tool raises `UnknownCapability`
+    is not needed for a while         is passivated, which stops the server until the next message
+
+Tools listed under `effects` are called through `ctx.effect`. The intent to call is stored durably first, and a retry gets the
+recorded answer. If the answer was lost, a retry raises `EffectInDoubt` instead of repeating the call.
+
+An MCP session is shared by all callers, or belongs to one person or conversation (`sessions.py`). With `login: personal`, each
+person's session uses that person's own login (`personal_login.py`).
 """
 
 from __future__ import annotations
@@ -91,8 +97,8 @@ class ToolServer(Agent):
             connection = await link.connected()
         keep_at_control = cell_turn(ctx).cell.services.keep_at_control
         if keep_at_control is not None and connection.has_session and not self.config.calls_from:
-            # The server may keep state per session, so callers on all nodes must share one session. Close ours, and restart
-            # this agent on the control node.
+            # The MCP server may keep state per session, so callers on all nodes must share one session. Close this node's
+            # connection, and restart this agent on the control node.
             await connection.close()
             await keep_at_control(type_of(ctx.agent))
             raise Fenced(f"{ctx.agent} must move to the control node, since its MCP server uses sessions")
@@ -106,8 +112,9 @@ class ToolServer(Agent):
             return NOBODY
         envelope = cell_turn(ctx).envelope
         person = ctx.principal.id and owner_name(ctx.principal.id)
-        # Find the other people who own a conversation in the call chain. They are part of the session's identity, since a call
-        # from `on_start` is made in the name of the platform's owner, whoever owns the conversation.
+        # An agent's `on_start` code always calls as the platform's owner, even inside someone else's conversation. So `person`
+        # alone would let different people share a session. Also key the session by the other people who own a conversation in
+        # the call chain.
         others = {conversation_owner(agent) for agent in (envelope.sender, *envelope.chain)} - {"", person}
         # Use one session per conversation if so configured, or if the call is not for one person (a trigger serves many).
         is_apart = self.config.session == "conversation" or ctx.principal.kind == "trigger" or not person
@@ -139,7 +146,10 @@ class ToolServer(Agent):
         return {"protocol": connection.protocol, **described, **personal}
 
     async def _before_terms(self, ctx: Context) -> None:
-        """Connect before policy rules evaluate a call. The rules need the tool's schema, and each session may list its own."""
+        """Connect to the MCP server before policy rules evaluate a call.
+
+        The rules need the tool's schema, which may differ from session to session.
+        """
         if not self.config.is_shared:
             await self._linked(ctx, Link.connected)
 
@@ -195,8 +205,8 @@ class ToolServer(Agent):
 
         envelope = cell_turn(ctx).envelope
         person, project = ctx.principal.id, envelope.tenant or DEFAULT
-        # Refuse a call made for nobody, or from another person's conversation. From there, `on_start` code calls in the name of
-        # the platform's owner, and would get the owner's login.
+        # Refuse a call that is made for no person, or that comes from another person's conversation. In such a conversation, an
+        # agent's `on_start` code calls as the platform's owner, and would get the owner's login.
         if not person or any(is_of_another(agent, person) for agent in (envelope.sender, *envelope.chain)):
             raise Denied(
                 f"tool server {self.config.name} takes personal logins, and this call is not made for a person"
@@ -276,7 +286,10 @@ class ToolServer(Agent):
         ctx: Context,
         call: OpenCall | None,
     ) -> Result:
-        """Return the result of `call`, or of a new call if it is None. The call stays open while a person is asked."""
+        """Wait for the result of the open `call`. If `call` is None, first start a new call of `tool`.
+
+        If the server has a question for a person, raise `InputNeeded` and keep the call open in `link.asking`.
+        """
         call = call or connection.open_call(tool, arguments)
         respond = Respondent(ctx, self.config.name, self.config.sampling).answer
         timeout_s = max(0.0, min(self.config.timeout_s, ctx.remaining_s - REASON_S))

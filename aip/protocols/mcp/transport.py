@@ -1,22 +1,24 @@
 """The transports of MCP to an untrusted server: a child process ("stdio"), or a URL ("streamable HTTP").
 
-The SDK runs the protocol over either transport. Both limit what a server may send: the size of a message, text that is not a
-message, and the server's own requests. The SDK answers each such request in a task, so a server that keeps asking and never
-reads would fill our memory with answers. `Transport` therefore counts the unanswered requests.
+The SDK runs the protocol over either transport. Both transports limit the size of a message, the amount of non-message text,
+and the number of requests from the server. The SDK starts a task to answer each such request. A server could fill our memory by
+sending requests and never reading the answers. `Transport` therefore counts the unanswered requests.
 
 **A child process** exchanges JSON-RPC lines on its stdin and stdout. The SDK's own stdio transport is not used: it reads lines
 of any length, passes on our environment, and leaves a server's children running after a clean exit.
 
   - The child gets its own process group, only the environment that it was given, and no shell.
-  - It ends when we do. Normally its stdin is closed, then its group gets SIGTERM and SIGKILL, `STOP_WAIT_S` apart. If we are
+  - The child ends with us. Normally we close its stdin, then its group gets SIGTERM and SIGKILL, `STOP_WAIT_S` apart. If we are
     killed, the kernel kills it (`exit_with_parent.py`). Its children end with its group, unless they have left the group.
   - Non-message text on stdout, such as a stray `print`, is skipped, even if it shares a line with a message. `NOISE_LINES_MAX`
-    such lines in a row end the connection. Errors that the text may have caused quote it.
+    such lines in a row end the connection. Error messages quote the text if it may be their cause.
   - An oversized answer fails only the call that it answers.
 
-**A URL.** The SDK limits the size of stream events. This module also limits plain responses, and refuses compressed ones (a few
-kilobytes may unpack to gigabytes). A restarted server does not know our session. The specification requires a 404 then
-("Session Management"), but many servers answer 400 or 401 and explain it in the body. Such a response becomes the error
+**A URL.** The SDK limits the size of stream events, and this module limits the size of plain responses. Compressed responses
+are refused, since a few kilobytes may unpack to gigabytes.
+
+After a restart, a server no longer knows our session. The specification ("Session Management") requires status 404 in that
+case. Many servers instead answer 400 or 401, with an explanation in the body. All these responses become the error
 `SESSION_UNKNOWN`, which means that the call reached no tool.
 
 Source: MCP specification 2025-11-25 and 2026-07-28, "Transports" and "Lifecycle: shutdown".

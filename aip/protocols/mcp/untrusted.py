@@ -2,9 +2,9 @@
 
 The server is untrusted, so every size that it controls has a limit here.
 
-**Texts.** Names, descriptions and error texts are read by people in terminals and by language models. `clean` removes escape
-sequences, which can repaint a terminal, and invisible characters (format and tag characters, private use), which can smuggle
-instructions to a model. `Redaction` removes the secrets that the server was given.
+**Texts.** People read names, descriptions and error texts in terminals, and language models read them too. `clean` removes
+escape sequences, which can repaint a terminal. It also removes invisible characters (Unicode format, tag and private-use
+characters), which can smuggle instructions to a model. `Redaction` removes the secrets that the server was given.
 
 **The list of tools.** The SDK validates a `tools/list` response as a whole, so one invalid tool would make all tools unusable.
 `Listings` checks each tool separately, before the SDK sees the response:
@@ -15,10 +15,12 @@ instructions to a model. `Redaction` removes the secrets that the server was giv
     a bad annotation, icon, title or output schema     the field is dropped, and the tool works without it
     anything else that breaks the protocol             the tool is left out, with its reason in `unusable`
 
-**Names.** A tool has the name that its server gave it, and a *capability* name in AIP's format (lower case, digits, `_`):
-`createIssue` becomes `create_issue`, and `get-sum` becomes `get_sum`. Either spelling works in calls and in the settings
-`allow` and `effects`. If two of the server's tools have the same capability name, only their exact names work, even if just one
-of them is allowed. Calling a tool that was left out raises an error with the reason.
+**Names.** Each tool has two names: the server's own name, and a *capability* name in AIP's format (lower case, digits, `_`).
+For example, `createIssue` becomes `create_issue`, and `get-sum` becomes `get_sum`. Either spelling works in calls and in the
+settings `allow` and `effects`.
+
+Two tools may map to the same capability name. Callers must then use the server's own names, even if `allow` lists just one of
+the two. Calling a tool that was left out raises an error with the reason.
 
 **Results.**
 
@@ -70,7 +72,7 @@ from ...base.formats.spelling import normal_name
 from ...base.ids import capability_name
 from ...errors import AgentFailed, InvalidPayload, UnknownCapability, UserError
 
-# The maximum number of tools accepted from a server. Models choose badly well below this number.
+# The maximum number of tools accepted from a server. Even with far fewer tools, models often choose the wrong one.
 TOOLS_MAX = 512
 NAME_CHARS_MAX = 128  # The specification's own bound for tool names.
 NAMES_SHOWN_MAX = 40  # The maximum number of tool names listed in an error; enough to spot a typo.
@@ -327,7 +329,8 @@ class Catalogue:
     def require(self, field: str, names: Sequence[str]) -> None:
         """Raise `ToolServerUnusable` if the server lacks one of the tools in `names`. `field` is the setting that lists them.
 
-        A tool that exists but is unusable passes this check, so that the other tools still work. Calling it raises the reason.
+        A tool that exists but is unusable passes this check, so that the other tools still work. Calling the unusable tool
+        raises an error that explains the problem.
         """
         existing = self.tools.keys() | self.unusable.keys() | {ALL}
         if absent := [name for name in names if self.own_name(name) not in existing]:
@@ -360,10 +363,11 @@ def build_catalogue(
     unusable: Mapping[str, str] = MappingProxyType({}),
     others: Iterable[Tool] = (),
 ) -> Catalogue:
-    """Sort a server's tools (`records`) into usable, not allowed and unusable ones. Of duplicate names, the first counts.
+    """Classify a server's tools (`records`) as usable, not allowed or unusable. If two share a name, use the first.
 
-    `unusable` maps the names of tools already rejected to the reasons. `others` are the capabilities that read the server's
-    resources and prompts, whose names no tool may use.
+    `whole` is false if `records` is only part of the server's list. `unusable` maps the name of each tool that was already
+    rejected to the reason. `others` are the capabilities that read the server's resources and prompts. A tool with the same
+    name as one of `others` is unusable.
     """
     records, others = list(records), list(others)
     aliases = _aliases([*(tool.name for tool in records), *(tool.name for tool in others), *unusable])

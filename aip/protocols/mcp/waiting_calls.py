@@ -1,9 +1,11 @@
-"""Lets an MCP client get the outcome of a tool call whose work waits for an approval, or sleeps. Does no I/O.
+"""Lets an MCP client get the outcome of a tool call that waits for an approval, or sleeps. Does no I/O.
 
-The work continues as a durable message. The call ends with an error that gives the client's model the message's idempotency
-key. MCP has no field for such a key, so the model gets the outcome by repeating the call with the key in the argument
-`wait_for_call`. Every tool accepts that argument, since a policy can require approval for any call. A tool's schema lists the
-argument only if the capability is durable or declares that it needs approval.
+The work continues as a durable message, while the MCP call returns an error. The error's text gives the message's idempotency
+key to the client's model. To get the outcome, the model repeats the call with that key in the argument `wait_for_call`. An
+argument is used because MCP has no field for idempotency keys.
+
+Every tool accepts `wait_for_call`, since a policy can require approval for any call. A tool's schema lists the argument only if
+the capability is durable or declares that it needs approval.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ def split(arguments: Mapping[str, Any], takes: Mapping[str, Any]) -> tuple[Mappi
 
 
 def still_waiting(error: AIPError) -> str:
-    """If `error` means that the call's work is only waiting, return a text on how to get its outcome. Otherwise return ""."""
+    """Return instructions for fetching a call's outcome later, if `error` means that the call is paused. Otherwise return ""."""
     id, key = error.details.get("message_id"), error.details.get("idempotency_key")
     if not isinstance(error, ApprovalNeeded | Sleeping | EffectInDoubt) or not id or not key:
         return ""

@@ -1,16 +1,16 @@
-"""Compiled rules: modules and data, compiled together once for each change.
+"""Compiles Rego modules together with their data, once after each change.
 
 `Rules` is the interface that the server uses; `Regorus` implements it. OPA's REST API needs more than `PolicyEngine` offers: ad
 hoc queries, and data under any path.
 
-Guarantees: a query sees one consistent version of modules and data, and never an earlier query's input. A module that does not
-compile is refused when it is written, with the error's location. So is data at the path of a rule, since regorus would silently
-prefer the data.
+A query sees one consistent version of modules and data. It never sees an earlier query's input. Writing a module that does not
+compile is refused, with the error's location. Writing data at the path of a rule is refused too. Otherwise regorus, the Rego
+engine, would silently prefer the data to the rule.
 
 An ad hoc query is evaluated as the body of a rule, because regorus evaluates `not` and `some` wrongly outside rules.
 
-Differences from OPA: errors of built-in functions are always errors (OPA's `strict-builtin-errors=true`), and the solutions of
-a query come without repetitions, in the order of their values.
+There are two differences from OPA. A failing built-in function always fails the query, as with OPA's
+`strict-builtin-errors=true`. A query's solutions are deduplicated and sorted by value.
 """
 
 from __future__ import annotations
@@ -201,7 +201,10 @@ def _syntax(parsed: Mapping[str, Any]) -> Syntax:
 
 
 def _alias(statement: Mapping[str, Any], text: str) -> str:
-    """Return an import's alias, or "". It is cut from the module's source `text`, since the syntax tree has only offsets."""
+    """Return the alias of an import `statement`, or "" if it has none.
+
+    The syntax tree stores only the alias's offsets, so the alias is read from the module's source `text`.
+    """
     span = statement.get("as")
     return text.encode()[span["start"] : span["end"]].decode() if span else ""
 

@@ -1,26 +1,32 @@
 """The server behind OPA's REST API: its versioned modules and data, the engine's thread, and tracking of the active policy.
 
-`Server` holds one version of everything:
+`Server` holds one version of all modules and data, which come from two sources:
 
-    bundle        the active policy, which is read-only here (the bundle owns its roots, as in OPA)
-    the rest      modules and data that clients put under any other path; kept in memory, and lost when the process exits
+    source        content
+    bundle        the active policy; as in OPA, clients cannot write under the bundle's root paths
+    clients       modules and data that clients put under any other path; kept in memory, and lost when the process exits
 
-Guaranteed: a change is compiled before it takes effect, and takes effect atomically. A query is answered from one version, and
-names the bundle's revision if provenance is requested. Everything has a limit, which the error names.
+Guaranteed: a change is compiled first, and then takes effect atomically. Each query is answered from one version. The answer
+names the bundle's revision if the client requests `provenance`. Every size and count has a limit, and exceeding one gives an
+error that names the limit.
 
-Not guaranteed: a long evaluation cannot be interrupted. Its request ends at a deadline, but the evaluation continues in the
-thread, and later requests wait for it. So a client that may write policies can stall this server, which is why every request
+Limitation: a long evaluation cannot be interrupted. Its request ends at a deadline, but the evaluation continues in the
+engine's thread, and later requests wait. So any client that may write policies can stall this server. That is why every request
 needs a token.
 
-`EngineThread` runs all of this in one thread, because regorus objects may only be used, and even freed, by the thread that
-created them. Results come back as plain values, and errors without their tracebacks, whose frames would carry the engine into
-another thread.
+`EngineThread` runs the `Server` in one thread. Objects of the Rego engine, regorus, may be used and freed only by the thread
+that created them. So results leave that thread as plain values. Errors lose their tracebacks, whose frames would carry engine
+objects into another thread.
 
-`PolicyFollower` reads the active policy in AIP_HOME, or the shipped policy if none was ever activated. It polls once a second
-(one `stat`), reads and verifies a new policy in a thread, and switches the server to it atomically. The API uses the fast
-engine, so like a cell it serves a policy only with a certificate that covers it. If a new policy cannot be served (no
-certificate, an invalid signature, client data at its paths), `follow` raises that error, and the hosting process stops the
-server. So a replaced policy is served for no longer than one poll and one read.
+`PolicyFollower` reads the active policy in AIP_HOME, or the shipped policy if none was ever activated. It polls once a second,
+with one `stat`. It reads and verifies a new policy in a thread, and then switches the server to that policy atomically.
+
+Like a cell, this server needs a certificate for each policy. The certificate records that regorus agreed with a reference
+engine on test inputs for that policy (`aip/governance/policy/load_gate.py`).
+
+A new policy cannot be served if it has no certificate or an invalid signature, or if clients wrote data at its paths. `follow`
+then raises the error, and the hosting process stops the server. So an outdated policy is served only until the next poll has
+read the new one.
 """
 
 from __future__ import annotations
@@ -53,8 +59,8 @@ API_USAGE = "api_usage_warning"
 # The time limit of a request, including queueing. A decision takes a millisecond, a compilation a second.
 DEADLINE_S = 10.0
 PENDING_MAX = 256  # The maximum number of requests queued for the engine's thread. More would only time out.
-# The interval between polls for a new policy. It is ten times a cell's interval: a cell applies its policy to every message,
-# whereas a client of this API can ask which revision answered it.
+# The interval between polls for a new policy. Cells poll ten times as often, since they enforce the policy on every message.
+# This API can afford the delay, since its clients can ask which policy revision produced an answer.
 LOOK_EVERY_S = 1.0
 
 OnDecision = Callable[[dict[str, Any]], Awaitable[None]]

@@ -30,7 +30,8 @@ WORD_CHARS_MAX = 200
 LOGIN_STATUSES = frozenset({401, 403})
 # The excluded statuses mean "not now", and 409 may mean that this very payment is being settled.
 REFUSAL_STATUSES = frozenset(range(400, 500)) - {408, 409, 425, 429}
-# The reason given when a payment is sent to the chain but unconfirmed. The official facilitator then expects a repeat request.
+# A facilitator gives this reason if it has sent a payment to the blockchain but has no confirmation yet. The official
+# facilitator then expects the settle request to be repeated.
 PENDING = "settlement_pending"
 
 
@@ -59,7 +60,10 @@ class _Refusal(msgspec.Struct, rename="camel"):
 
     @property
     def is_clear(self) -> bool:
-        """Whether this is a definite refusal. A response that names a transaction is not, since that could still be confirmed."""
+        """Whether this response is a definite refusal.
+
+        A refusal that names a transaction is not definite, since the blockchain could still confirm that transaction.
+        """
         return {self.is_valid, self.success} - {None} == {False} and not self.transaction
 
     @property

@@ -1,6 +1,7 @@
 """The `facilitator` section of aip.yaml: the credentials for an x402 facilitator.
 
-It is not in gateway.yaml, because the bank checks on settlements in doubt even while no gateway is running.
+The credentials are not in gateway.yaml, because AIP's bank needs them even while no gateway is running. The bank asks the
+facilitator about payments whose outcome is unknown.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ def _headers(headers: dict[str, str]) -> dict[str, str]:
 
 
 class FacilitatorSettings(Section):
-    """The credentials for the payment facilitator named in gateway.yaml (docs/advanced/economy.md). Each request rereads them."""
+    """The credentials for the payment facilitator that gateway.yaml names (docs/advanced/economy.md).
+
+    They are read again for each request to the facilitator.
+    """
 
     url: Annotated[
         str,
