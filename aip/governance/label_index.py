@@ -1,8 +1,11 @@
 """An SQLite index (`labels.index`) of the session labels file, to look up one session's labels without reading all others.
 
-It is a cache, which is neither replicated nor backed up. A *mark* says how much of the file is indexed, and has a digest that
-ties it to the file's content. Each look-up checks the caller's mark in the same transaction, so an index that another process
-has emptied never answers "no labels". Every method raises `IndexLost` in place of SQLite's errors.
+The index is a cache, and is neither replicated nor backed up. A `Mark` is a position up to which the file is indexed, with a
+digest of the file's content.
+
+Another process may empty the index at any time, and a look-up would then wrongly find no labels. So each look-up also checks,
+in the same transaction, that the index still contains the caller's `Mark`. Every method raises `IndexLost` in place of SQLite's
+errors.
 """
 
 from __future__ import annotations
@@ -33,7 +36,11 @@ class IndexLost(Exception):
 
 
 class Mark(NamedTuple):
-    """A position in the labels file: the count of earlier records (even deleted ones), the offset, and a content digest."""
+    """A position in the session labels file.
+
+    `facts` counts the label records before the position, including deleted ones. `size_bytes` is the byte offset. `digest`
+    identifies the file's content up to that offset.
+    """
 
     facts: int
     size_bytes: int

@@ -1,21 +1,21 @@
-"""Session labels: the labels of data that each session has seen, on disk and visible to every process of the node at once.
+"""Tracks which data labels each session has seen. The labels are on disk, and all processes of a node see additions at once.
 
 A session is a run or a conversation (`aip/runtime/guard/sessions.py`). A *fact* records that one session has seen one label.
-Facts are only added, in any order, and are deleted only when their run is removed. A fact is durable before the message that
-brings the data is delivered.
+Facts never change, and their order does not matter. They are deleted only when their run is removed. A message with labelled
+data is delivered only after its facts are on disk.
 
     storage   content
     file      one line of JSON per fact, appended under a lock and synced; a torn last line is ignored.
-              `forget` replaces it with a shorter file, whose first line says how many facts were deleted
+              `forget` replaces the file with a shorter file, whose first line says how many facts were deleted
     counter   the number of facts, as a memory-mapped 64-bit word; when it changes, each process reads the new facts
     index     all but the newest facts, by session (`label_index.py`); a process keeps only the newest in memory
 
-A lookup first compares the counter with the value last seen; the first lookup of a session also queries the index. A session's
-new label costs one fsync, and a repeated label costs nothing. Labels of conversations never expire, since an agent may still
-hold the data. Without a usable index, as on a full disk, the file is read instead.
+A lookup first checks whether the counter has changed. The first lookup of a session also queries the index. If the index is
+unusable, as on a full disk, the file is read instead. A session's new label costs one fsync, and a repeated label costs
+nothing. Labels of conversations never expire, since an agent may still hold the data.
 
-Other nodes receive facts through `count`, `since` and `merge`: a node asks the sender for the facts that it lacks before it
-accepts a message (`actors/ipc/label_sync.py`), so data never arrives before its labels.
+Nodes exchange facts through `count`, `since` and `merge`. Before a node accepts a message, it fetches any missing facts from
+the sending node (`actors/ipc/label_sync.py`). So data never arrives before its labels.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ if TYPE_CHECKING:
 LABELS_MAX = 64
 UNINDEXED_BYTES_MAX = 64 * 1024  # The index is updated once the labels file grows this much (800 records).
 CACHED_MAX = 10_000  # The maximum number of sessions whose index lookups are cached.
-# The bytes hashed at each end of the labels file's indexed part. Their timestamps tell one file from another.
+# A digest identifies the indexed part of the labels file. It covers this many bytes at each end of that part. That is enough to
+# tell files apart, since the records contain timestamps.
 DIGEST_BYTES = 4_096
 _ALL = 2**63 - 1  # As an upper limit on the number of label records, this means "no limit".
 
@@ -79,7 +80,10 @@ class SessionLabels:
         self._read_from(None)
 
     def _read_from(self, mark: Mark | None) -> None:
-        """Drop the labels in memory. Those before the file position `mark` then come from the index; the rest are reread."""
+        """Clear the labels held in memory, and restart reading the labels file at the position `mark`.
+
+        Labels before `mark` are then looked up in the index.
+        """
         self._known = -1
         self._mark = mark
         self._size = mark.size_bytes if mark else 0  # How much of the file is indexed or already read.
@@ -243,7 +247,10 @@ class SessionLabels:
         return None
 
     def _use_index(self) -> None:
-        """Update the index, unless another process already has, and drop the indexed facts from memory."""
+        """Bring the on-disk label index up to date, unless another process already has.
+
+        Then drop the indexed labels from memory.
+        """
         from .label_index import IndexLost
 
         try:
@@ -273,7 +280,11 @@ class SessionLabels:
                 yield pairs, Mark(count, file.tell(), _digest(self._fd, file.tell()))
 
     def _look_up(self, session: str, *, may_retry: bool = True) -> tuple[str, ...]:
-        """Return a session's labels from the index. If it fails even after a rebuild, load the whole labels file instead."""
+        """Return a session's labels from the label index.
+
+        If the index is unusable, rebuild it and retry once. If that fails too, load the whole labels file into memory and
+        return ().
+        """
         from .label_index import IndexLost
 
         assert self._mark is not None

@@ -109,7 +109,7 @@ def issue(
 
 
 def endorse(key: SigningKey, successor: str, now: float) -> Json:
-    """Issue a credential in which the issuer names the DID that succeeds it."""
+    """Issue a credential, signed with `key`, which states that the DID `successor` replaces the DID of `key`."""
     did = did_of(key.public_key())
     document = {
         "@context": [V2, UNDEFINED_TERMS],

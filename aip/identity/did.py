@@ -165,9 +165,10 @@ def did_document(did: str, key: Ed25519PublicKey) -> dict[str, Any]:
 
 
 def keys_for(document: Mapping[str, Any], purpose: str) -> dict[str, Ed25519PublicKey]:
-    """Return the keys that a DID document lists for a purpose, such as `assertionMethod`, by verification method.
+    """Return `{verification method id: key}` for the keys that a DID document lists under `purpose`, such as `assertionMethod`.
 
-    Methods for other purposes, of other controllers and of other kinds of keys are left out. Raises `ProofRefused`.
+    Only Ed25519 keys in Multikey format are included, and their `controller` must be the document's own DID. Raises
+    `ProofRefused`.
     """
     did, methods = document.get("id"), document.get("verificationMethod")
     named = document.get(purpose)

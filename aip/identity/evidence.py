@@ -7,11 +7,11 @@
     the agent is asked to vote or bid                good cooperativeness for a valid answer; bad if invalid, late or failed
     a task that it won at an auction finally fails   bad cooperativeness
     another task grades its work (`rates`)           quality and honesty, as graded
-    a person reviews its work (`rates` on a gate)    good quality if approved, bad if denied
+    a person reviews its work (`rates`)              good quality if approved, bad if denied
 
-A failure is the agent's fault unless its error code indicates a caller's mistake, a refusal, or a problem of the platform or an
-outside service. An attempt that was superseded (fenced) is ignored. Bidding does not affect reliability. No agent is rated by
-another agent of its own type.
+A failure counts as the agent's fault by default. The exceptions are error codes for a caller's mistake, a refusal, a platform
+problem or an outside service's problem. An attempt is ignored if a newer attempt superseded it. Bidding does not affect
+reliability. No agent is rated by another agent of its own type.
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ NOT_ITS_FAULT = frozenset(
         "work",
     }
 )
-# An error code that begins with `model` or `tool` counts against a `models.NAME` or `tools.NAME` agent, but not its caller.
+# Error codes with these prefixes count only against the failing service agent (`models.NAME` or `tools.NAME`). They never count
+# against the agent that called the service.
 OF_SERVICES = frozenset({"model", "tool"})
 GOOD, BAD = Beta(1.0, 0.0), Beta(0.0, 1.0)
 
@@ -102,9 +103,11 @@ class _MarkCollector:
         marks[factor] = marks.get(factor, NO_EVIDENCE).plus(mark)
 
     def _worker(self, attempt: Attempt, found: str) -> str:
-        """Return the name of the reputation record that an attempt counts for, or "" if the attempt runs another plan.
+        """Return the name under which the reputation of the attempt's agent is stored.
 
-        `found` is the agent that the attempt's event names. It is used if the plan names no agent.
+        Return "" if the attempt runs another plan.
+
+        If the plan does not name the attempt's agent, `found` is used: the agent named in the attempt's journal event.
         """
         if attempt.agent is None:
             return record_name(found) if found else ""
@@ -160,9 +163,10 @@ class _MarkCollector:
                 self._mark(worker, Factor.HONESTY, GOOD if honest else BAD)
 
     def _rated(self, task: TaskRun, item: int) -> set[str]:
-        """Return the agents that a task rates.
+        """Return the agents whose work `task` grades. These are the agents that worked on the task named in `task.spec.rates`.
 
-        If the rating task and the rated task have equally many items, only the matching item's agents are rated.
+        Both tasks may loop over equally many items (`for_each`). In that case, return only the agents that worked on item
+        number `item`.
         """
         if task.spec.rates is None:
             return set()

@@ -3,9 +3,11 @@
     signed = read(fields, "POST", url, now)      parses the signature; the caller then looks up its key
     signed.verify(keys, body)
 
-`read` and `verify` guarantee that the key in `keys` for `signed.method` signed this HTTP method, URL and body within the last
-`WINDOW_S`. The caller must check that the URL is its own, since another server could forward the request, and must accept each
-`signed.once` only once.
+`signed.method` is the id of the signing key, and must be in `keys`. `read` and `verify` guarantee that this key signed the
+request's HTTP method, URL and body within the last `WINDOW_S`.
+
+The caller has two duties. It must check that the URL is its own, since another server could forward the request. To prevent
+replays, it must also refuse a repeated value of `signed.once`.
 
 Limits: one signature per request. Only the derived components in `_base` and header fields without parameters are supported.
 """

@@ -1,7 +1,7 @@
 """The registry of outside agents: agents of other platforms that have announced themselves, and are searchable while alive.
 
-An agent announces itself with a card (`card.py`), which is journaled once its form, size, signature, owner and age are checked.
-It then sends a heartbeat under its DID every `HEARTBEAT_S`.
+An agent announces itself with a card (`card.py`). The registry checks the card's form, size, signature, owner and age, and
+journals the card. The agent then sends a heartbeat with its DID every `HEARTBEAT_S`.
 
     missed heartbeats    liveness   in searches
     none                 1          ranked normally
@@ -9,11 +9,12 @@ It then sends a heartbeat under its DID every `HEARTBEAT_S`.
     3 or more ("lost")   0          hidden until its next heartbeat
 
 Guarantees
-  - A card is signed by the key of its `owner`. An agent that proved its DID otherwise, as over ANP, is its own owner.
+  - A card is signed by the key of its `owner`. Only an agent with an already proven DID (as in the ANP protocol) may send
+    an unsigned card, and is then its own owner.
   - Only the owner that announced an agent can change its card, and no older card replaces a newer one.
-  - No address that a card names is ever contacted.
+  - The registry never contacts the addresses in a card.
 
-A project holds at most `AGENTS_MAX` agents. When it is full, a new agent replaces the lost agent with the oldest heartbeat.
+A project holds at most `AGENTS_MAX` agents. In a full project, a new agent replaces the "lost" agent with the oldest heartbeat.
 """
 
 from __future__ import annotations

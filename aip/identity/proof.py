@@ -4,14 +4,17 @@ JSON.
     sign(document, key, method, created=…)     returns the document with one more proof
     verify(document, keys, now)                returns its proofs, if all of them verify
 
-A proof signs SHA-256 of its own canonical options, then SHA-256 of the canonical document (RFC 8785). Several proofs are a
-*set*. A proof with `previousProof` also signs the proofs that it names, which makes a *chain*.
+A proof signs two SHA-256 hashes: first that of its own options, then that of the document. Both are hashed as canonical JSON
+(RFC 8785). Several proofs are a *set*. A proof with `previousProof` also signs the proofs named there, which makes a *chain*.
 
-`verify` guarantees that every proof was made by the key in `keys` for its method, for this purpose, and over the entire
-document, and that none was made after `now` or has expired. It does not check whether the signer may make the document's
-claims: the caller compares the methods with the issuer (`credential.py`).
+Each proof names its key by a verification method (a key id). `verify` guarantees that each proof was made with the matching key
+in `keys`. Each proof also has the expected `purpose`, and covers the entire document. No proof was made after `now`, and none
+has expired.
 
-Limits: other suites are refused, even alongside a valid proof. Contexts are compared as text, never fetched.
+`verify` does not check whether the signer may make the document's claims. The caller must check that the keys belong to the
+issuer (`credential.py`).
+
+Limits: other suites are refused, even alongside a valid proof. The URLs in `@context` are compared as text, never fetched.
 
 Sources: W3C Verifiable Credential Data Integrity 1.0, 4.2 to 4.6; Data Integrity EdDSA Cryptosuites 1.0, 3.3; RFC 7515.
 """
@@ -48,7 +51,10 @@ _TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{1,9})?(Z|[+-]\d\d:\d\d)
 
 
 class Signable(msgspec.Struct, frozen=True):
-    """A document ready for signing. `head` holds the proof's options or the JWS header; both parts are canonical JSON."""
+    """A document ready for signing.
+
+    `body` is the document. `head` holds the proof's options or the JWS header, depending on `form`. Both are canonical JSON.
+    """
 
     form: Literal["proof", "jws"]
     head: bytes
@@ -226,7 +232,7 @@ def covered(document: Mapping[str, Any], proof: Mapping[str, Any], proofs: Itera
 
 
 def _first_contexts(present: Any, signed: Any) -> Any:
-    """Return the signed contexts, after checking that the document's contexts begin with them. Later additions are allowed."""
+    """Check that the document's `@context` list (`present`) begins with the proof's list (`signed`), and return `signed`."""
     have, were = (value if isinstance(value, list) else [value] for value in (present, signed))
     if have[: len(were)] != were:
         raise ProofRefused(

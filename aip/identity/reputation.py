@@ -7,20 +7,20 @@
     honesty           a claim verified as true   a claim found to be false
     cooperativeness   a valid bid or vote        a missing or invalid bid or vote, or failing a task won at auction
 
-Each factor is a Beta distribution over the share of good work: `Beta(1 + for, 1 + against)`, so that without evidence every
-share is equally likely. An agent's score is that of its weakest factor with evidence. The weakest factor is the one with the
-lowest upper bound, since a low mean may only reflect scarce evidence. Evidence loses half of its weight every 30 days.
+Each factor is a Beta distribution over the share of good work: `Beta(1 + for, 1 + against)`. So without evidence, every share
+is equally likely. An agent's score is that of its weakest factor with evidence. Factors are compared by their upper bound (the
+90th percentile), since a low mean may just reflect scarce evidence. Evidence loses half of its weight every 30 days.
 
-Evidence is kept for each code version of an agent type, and separately for each standing agent (one that belongs to no run). A
-new version inherits its predecessor's record, capped at ten observations per factor. Versions are matched by the type's name
-within a project.
+Evidence is stored for each code version of an agent type. An agent that belongs to no run also has evidence of its own. A new
+version inherits the previous version's evidence, capped at ten observations per factor. Versions belong together if they have
+the same type name and project.
 
-One person counts as at most three observations per factor and agent, however many runs they have. Evidence from the runs of a
-person who supplied the agent's code counts only for that person. So a reputation depends on the viewer, and nobody can boost
-their own agents alone. docs/advanced/reputation.md says how many people would have to collude.
+One person counts as at most three observations per factor and agent, however many runs they have. If a person supplied an
+agent's code, evidence from that person's runs affects only their own view of the agent. So a reputation depends on the viewer,
+and nobody can boost their own agents without help. docs/advanced/reputation.md says how many people would have to collude.
 
-`Beta.sample` supports Thompson sampling: choosing the agent with the highest sample picks each agent with the probability that
-it is the best, so good agents get the work and new agents get a chance.
+`Beta.sample` supports Thompson sampling: draw a sample for each agent, and choose the highest. An agent's chance of being
+chosen then equals its chance of being the best. So good agents get most tasks, and new agents still get some.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ if TYPE_CHECKING:
 HALF_LIFE_S = 30 * 86_400.0
 # The maximum number of observations that a new agent version inherits, so that a few failures of its own outweigh them.
 INHERITED_MAX = 10.0
-# One person counts as at most this many observations per agent and factor, so that many runs cannot outweigh many people.
+# All runs of one person count as at most this many observations per agent and reputation factor. So one person with many runs
+# cannot outweigh many people.
 OF_ONE_PERSON_MAX = 3.0
 # The maximum number of runs kept per person and agent, so that nobody can push out other people's evidence.
 RUNS_OF_ONE_MAX = 200
@@ -127,7 +128,10 @@ class Evidence(msgspec.Struct, frozen=True):
 
 
 def weakest(marks: Mapping[Factor, Beta]) -> Beta:
-    """Return the counts of the weakest reputation factor: that with the lowest upper bound, then the most observations."""
+    """Return the counts of the reputation factor with the lowest upper bound.
+
+    In a tie, the factor with more observations is chosen.
+    """
     return min(marks.values(), key=lambda beta: (beta.upper, -beta.observations), default=NO_EVIDENCE)
 
 
@@ -150,9 +154,10 @@ class _Run(msgspec.Struct, frozen=True):
 
 
 class Bounds(msgspec.Struct, frozen=True):
-    """The upper bounds of agents' reputations, as policies see them: `table[agent][person]` is the bound for that viewer.
+    """The optimistic estimates (upper bounds) of agents' reputations, for use in policies.
 
-    `revision` is derived from the contents, so an unchanged table is sent only once.
+    A reputation depends on who asks, so `table[agent][person]` is the agent's bound as that person sees it. `revision` is
+    derived from the table's contents, so an unchanged table need not be sent again.
     """
 
     revision: int = 0
@@ -260,9 +265,9 @@ class Reputations:
         return self._versions.get(_name_of(subject), ())
 
     def in_versions(self, types: Iterable[str]) -> Iterator[str]:
-        """Yield the names under which reputations are stored for these agent types, and for their agents that belong to no run.
+        """Yield the names that have a reputation: each of `types`, and `TYPE/KEY` for each of its agents outside runs.
 
-        A name is included if runs have reported on it under any version of the type's code.
+        A name is yielded only if some run has rated it. A rating under any version of the type's code is enough.
         """
         keys: dict[str, list[str]] = {}
         for name in self._versions:

@@ -203,8 +203,8 @@ class Memory(Agent):
         )
         old = [replaces] if isinstance(replaces, int) else replaces or ()
         texts: Sequence[Any] = [text] if isinstance(text, str) else text
-        # Rows are stored through `remember`, not a separate capability, so that a policy that forbids `remember` forbids
-        # imports too.
+        # Imported rows also go through `remember`, and have no capability of their own. So a policy that forbids `remember`
+        # forbids imports too.
         if all(isinstance(entry, str) for entry in texts):
             ids = await asyncio.to_thread(
                 self._store.remember, texts, like, old, estimated=importance is None
@@ -223,7 +223,8 @@ class Memory(Agent):
             ]
             checked = await asyncio.to_thread(_checked, rows, lambda row: said_of(row, now_s, run, labels))
             ids = await asyncio.to_thread(self._store.remember_rows, checked)
-        # Only a batch needs to start the embedding task. A single text is embedded at once, unless that task is running.
+        # The index may defer the embeddings of a batch, so start the background task that computes them. A single text is
+        # deferred only behind a backlog, and the task is then already running.
         if len(texts) > 1:
             self._embed_news()
         return ids[0] if isinstance(text, str) else ids
@@ -397,7 +398,7 @@ class Memory(Agent):
         name = name_of_key(self._address.partition("/")[2])
         user = f"user:{person.strip().removeprefix('user:')}"
         if conversation_owner(self._address).casefold() == owner_name(user).casefold():
-            # This memory belongs to one of the person's conversations, so treat it as named after the person.
+            # This memory belongs to one of the person's conversations. Passing the person's id as its name erases all of it.
             name = user
         erasure = await asyncio.to_thread(self._store.erase, person, name, dry_run=dry_run)
         return await self._report(erasure, ctx, dry_run) if report else len(erasure.gone)
@@ -408,8 +409,8 @@ class Memory(Agent):
         if (owner and owner != person_name(ctx.principal.id)) or is_of_another(
             self._address, ctx.principal.id
         ):
-            # An administrator may erase this memory, but may not read it. Even the number of doubtful items would reveal which
-            # words occur in it.
+            # The caller, such as an administrator, may erase from this memory but may not read it. So list no items. Also hide
+            # the number of possible matches (`doubtful`), which would reveal whether a word occurs in the memory.
             gone, doubtful = [], []
         await _pass_on(ctx, [*gone[:LISTED_MAX], *doubtful[:LISTED_MAX]])
         return {

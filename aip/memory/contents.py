@@ -85,7 +85,7 @@ class ForgottenRecord(msgspec.Struct, frozen=True, array_like=True, tag="f"):
 
 
 class Erasure(NamedTuple):
-    """The entries that erasing a person removes, and the possible matches that it keeps."""
+    """The result of erasing a person: `gone` lists the entries to remove. `doubtful` lists uncertain matches, which are kept."""
 
     gone: list[Item | Relation]
     doubtful: list[Item | Relation]
@@ -98,8 +98,8 @@ class Said(NamedTuple):
     item: Item
     has_importance: bool = True
     has_time: bool = True
-    # The number of earlier rows in the imported file that have this row's words and time, and were later corrected. Each such
-    # row stays a separate item: a person may live in Rome, then in Oslo, and then in Rome again.
+    # An imported file may repeat a text with the same timestamp: "lives in Rome", corrected to Oslo, then "lives in Rome"
+    # again. Each repetition must stay a separate item. This counts the earlier, corrected rows with this row's text and time.
     twins: int = 0
 
 
@@ -167,7 +167,7 @@ class Contents:
                 self._check_id(id)
             digest = digest_of(row.item)
             item = change.say(row, digest, change.of_row(row, digest))
-            # Mark the item as replaced if the row says so, unless the same text was said again after the row's time.
+            # The row may name a correction (`replaced_by`). Ignore that correction if the same text was said again later.
             if row.item.replaced_by and item.at_s // 1 <= row.item.at_s:
                 change.correct(item, digest, row.item.replaced_by)
             ids.append(item.id)
@@ -270,14 +270,17 @@ class Contents:
         return Erasure([every[key] for key in sorted(gone)], [every[key] for key in sorted(doubtful)])
 
     def _is_own(self, person: Person, id: str, name: str) -> bool:
-        """Return whether this memory, whose `name` matches the person's `id`, belongs to that person alone.
+        """Return whether this whole memory belongs to `person`.
 
-        A plain name such as `support` may also be that of a memory that many people share.
+        The memory's `name` is already known to match the person's `id`.
+
+        The match alone is not enough: a plain name such as `support` may also denote a memory that many people share.
         """
         if name.startswith(KIND) or "@" in name:
             return True
         persons = {item.person for item in self.items.values()} - {""}
-        # If all items name one person, that person is the owner even if the ids differ, as `ada` and `ada@example.org` do.
+        # The memory is the person's if no item belongs to anyone else. A bare id such as `ada` also matches if the items belong
+        # to just one person, who may be stored as `ada@example.org`.
         return all(map(person.has_id, persons)) or (len(persons) == 1 and not id.strip().startswith(KIND))
 
     def _forget(self, ids: set[int]) -> list[Record]:
@@ -381,7 +384,11 @@ class _Change:
         return self._items.get(self._same.get(digest, 0))
 
     def of_row(self, said: Said, digest: bytes) -> Item | None:
-        """Return the stored item that has the text and time of the row `said`, or else the unreplaced item with that text."""
+        """Return the stored item that the imported row `said` repeats, or None if the row needs a new item.
+
+        An item with the same text and time is preferred. Otherwise the current item with that text is used, unless the row is
+        marked as replaced.
+        """
         current = self.current(digest)
         alike = [*(self._items[id] for id in sorted(self._corrected.get(digest, ()))), current]
         same = [item for item in alike if item and is_among(said, item)]

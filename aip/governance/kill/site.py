@@ -3,16 +3,17 @@
     site: {of: "https://hq.example.com", key: "secret:HQ", alone: 7d}
 
     link to headquarters     behaviour of the site
-    connected                it issues each order that is in force at headquarters, unless its own order is as strict
+    connected                it copies each order in force at headquarters, unless it already has one at least as strict
     down for up to `alone`   it keeps working
     down for longer          it starts no effects (`SiteAlone`) until headquarters answers again
 
-Headquarters can only make the site stricter. An order that is lifted at headquarters stays in force at the site until the
-site's operators lift it. If they lift an order that is still in force at headquarters, it is issued again. Orders on nodes and
-pools apply only to headquarters' own machines.
+Headquarters can only make the site stricter. If headquarters lifts an order, the site's copy stays in force until the site's
+operators lift it. If they lift a copy while the original is still in force, the site copies the order again. Orders on nodes
+and pools apply only to headquarters' own machines.
 
-The time at which effects stop is stored in shared memory that every guard reads (`lease.py`), so it applies without any running
-actor. The time of the last contact is in `headquarters.json`. The site's owner can change both times, and the `site:` setting.
+Every guard reads the deadline for starting effects from shared memory (`lease.py`). So the deadline applies even if no actor is
+running. The time of the last contact is in `headquarters.json`. The site's owner can change both times, and the `site:`
+setting.
 """
 
 from __future__ import annotations

@@ -3,12 +3,12 @@
     detector        watches                          order's target   can trigger again once
     breaker storm   circuit breakers that open       the platform     no breaker has opened for `window_s`
     spend rate      each run's spending              that run         the last minute's spending is within the limit
-    audit failure   whether the audit log confirms   the platform     the log confirms again
+    audit failure   whether the audit log responds   the platform     the log responds again
     lost quorum     whether most replicas are up     the platform     the majority is restored
 
-A detector issues one order, and no further order until its condition has cleared. So an operator who lowers the order is not
-overruled a second later. Only the order for a lost quorum is lifted automatically (`lift_after_quorum`). `settings.py` has the
-thresholds; each detector can be switched off.
+A detector issues one order, and then waits until its condition has cleared. So if an operator relaxes the order, the detector
+does not issue it again a second later. Only the order for a lost quorum is lifted automatically (`lift_after_quorum`).
+`settings.py` has the thresholds; each detector can be switched off.
 """
 
 from __future__ import annotations
@@ -161,9 +161,11 @@ def is_for_lost_quorum(order: KillOrder | None) -> bool:
 
 
 def lift_after_quorum(history: Iterable[KillOrder], now: float) -> KillOrder:
-    """Return the history entry that lifts the lost-quorum order, leaving other platform-wide orders in force.
+    """Return the history entry that lifts the kill order for a lost quorum of replicas.
 
-    Raises `NotFound` if the lost-quorum order is not the one in force.
+    Other platform-wide orders stay in force.
+
+    Raises `NotFound` unless the order for the lost quorum is the strictest platform-wide order in force.
     """
     raised = [order for order in not_lifted(history, 0) if order.target == PLATFORM]
     if not is_for_lost_quorum(strictest(raised)):

@@ -166,7 +166,10 @@ async def send_mail(notification: Notification, smtp: Smtp, resolve: Callable[[s
 
 
 def _waiting(notification: Notification, smtp: Smtp) -> list[str]:
-    """Return the addresses to send to: all on the first attempt, and on a retry those refused before and still configured."""
+    """Return the configured addresses to mail.
+
+    If an earlier attempt reached only some addresses, return just the ones that the mail server refused.
+    """
     return [address for address in smtp.to if not notification.left or address in notification.left]
 
 

@@ -1,8 +1,12 @@
-"""Builds the notifications about work that waits for a person, and decides when they are due (semantics K14). No I/O.
+"""Builds notifications about items that wait for a person, such as approval requests (semantics K14).
 
-The waiting work is already stored durably, so the journal records only which items each receiver was notified of. After a crash
-or an outage, a receiver is notified of the work that still waits. A notification contains no text from agents or users except a
-call's arguments, and these only if the run or conversation is known to have seen no labelled data.
+The module also decides when each notification is due. It does no I/O.
+
+The waiting items are already stored durably. So the journal records only which items were reported to each receiver. After a
+crash or an outage, a receiver is notified of the items that still wait.
+
+A notification contains no text from agents or users, except for a call's arguments. The arguments are left out if the run or
+conversation may have seen labelled data.
 """
 
 from __future__ import annotations
@@ -41,9 +45,10 @@ Change = tuple[str, list[str], bool]
 
 
 class Waiting(NamedTuple):
-    """An item of work that waits for a person.
+    """An item that waits for a person, such as an approval request, a question or a run with a spent budget.
 
-    `id` is what `aip approve` takes. If `occasion` changes, the item is announced again. `facts` has only names and numbers.
+    `id` is the argument for `aip approve`. `occasion` tells repeated waits with the same `id` apart, so that each gets a
+    notification. `facts` holds details for the notification, limited to names and numbers.
     """
 
     kind: str
@@ -85,10 +90,10 @@ class Heard(defaultdict[str, set[str]]):
 
 
 class Announcer:
-    """Queues notifications about waiting work.
+    """Queues notifications about items that wait for a person, such as approval requests.
 
-    It has its own queue, so that notifications of kill orders never wait behind those of approvals. `heard` tracks the items
-    that each receiver was notified of, and the callback `keep` journals each change to `heard`.
+    These notifications have their own queue, so they never delay the notifications about kill orders. `heard` tracks which
+    items were reported to each receiver. The callback `keep` journals each change to `heard`.
     """
 
     def __init__(self, heard: Heard, keep: Callable[[Change], None], source: str) -> None:
@@ -125,7 +130,7 @@ class Announcer:
         for record in records:
             if isinstance(record, Settled):
                 self._change(record.receiver, self._covers.pop((record.receiver, record.id), []), True)
-            # A mail that reached some of its addresses counts as a notification of the waiting items that it lists.
+            # The mail server refused only some addresses (`left`). Others got the mail, so mark the mail's items as reported.
             elif isinstance(record, Failed) and record.left:
                 self._change(
                     record.receiver,

@@ -103,10 +103,11 @@ def approval_needed(
 def refuse_unanswerable(
     error: AIPError, run: str, has_anybody: Callable[[str], bool], owner_stands_in: bool = False
 ) -> AIPError:
-    """Return `error`, or an `UnclearApproval` if `error` requests an approval that no person has the role to give.
+    """Return an `UnclearApproval` if `error` requests an approval that nobody can give. Otherwise return `error`.
 
-    If `owner_stands_in` is true, the platform's owner may give any approval that a capability itself requires. This does not
-    apply to approvals that the policy requires.
+    Nobody can approve if all approvers are roles, and `has_anybody(role)` is false for each. With `owner_stands_in`, the
+    platform's owner can approve instead, if a capability itself requested the approval. The owner cannot stand in if the policy
+    requested it.
     """
     request = waits.approval_in(to_record(error), run)
     if request is None or (request.agent and owner_stands_in):

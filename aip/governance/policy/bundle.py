@@ -2,20 +2,22 @@
 
 The layout is defined at https://www.openpolicyagent.org/docs/management-bundles:
 
-    .manifest           JSON: `revision`, `roots` (default: all of `data`), `rego_version` (1, the only one served)
-    **/*.rego           modules; `*_test.rego` are the bundle's own tests, which only the load gate runs
+    .manifest           JSON: `revision`, `roots` (default: all of `data`), `rego_version` (only 1 is supported)
+    **/*.rego           modules; `*_test.rego` are the bundle's own tests, which only `load_gate.py` runs
     **/data.json        data, mounted at the path of its folder; as YAML in data.yaml or data.yml (`data_file.py`)
     .signatures.json    optional: a signature over all files (`signature.py`)
 
-Guaranteed of every `Bundle`: all paths are plain and inside it; every size and count is within the limits below; every module's
-package and every datum lies under the roots; no two files define the same datum; where a signature was required, it covers
-every file. The same files make the same archive, byte for byte, and the same digest. `revision` is the manifest's, or the
-digest where it names none.
+Every `Bundle` has these guarantees. All file paths are normalised and stay inside the bundle. Every size and count is within
+the limits below. Every package and every data value lies under the manifest's `roots`. No two files define the same data value.
+If a signature was required, it covers every file.
 
-Not guaranteed: that its Rego is valid. The load gate checks that (`load_gate.py`).
+The same files always yield the same archive bytes and the same digest. `revision` comes from the manifest, and defaults to the
+digest.
 
-A bundle is rejected where OPA would load something that AIP does not serve: a delta bundle (patch.json), a `.manifest` in a
-folder further in, or rules in WebAssembly that the manifest names.
+A `Bundle` may still contain invalid Rego. `load_gate.py` checks the Rego.
+
+AIP rejects three things that OPA would load: a delta bundle (patch.json), a `.manifest` in a subfolder, and a manifest with
+WebAssembly rules.
 
 Other files are not part of a bundle, as in OPA: they are neither read from a folder nor taken from an archive. Folders whose
 names begin with a dot (.git, .venv) are skipped.

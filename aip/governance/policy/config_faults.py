@@ -1,7 +1,8 @@
 """Locates the missing or mistyped entries in a configuration of the policy that ships with AIP.
 
-The policy itself checks its configuration (`policies/aip/shape.rego`), but that test only passes or fails. This module finds
-the faulty entries by comparing the configuration with the one in the policy's tests, which has an example of every entry.
+The policy checks its own configuration (`policies/aip/shape.rego`), but reports only success or failure. The policy's tests
+contain a sample configuration with an example of every entry. This module finds the faulty entries by comparing a configuration
+with that sample.
 """
 
 from __future__ import annotations

@@ -3,8 +3,9 @@
 The checks in `load_gate.py` prove that a decision depends only on its input. So the cache key consists of the values of all
 input fields that the rules can read. If a rule mentions the whole `input`, the key contains every field.
 
-Some input fields change often (`input.CHANGING`). If the rules read such a field, the cache is used only while the field has
-its default value, such as no kill order in force or no data label in the session. All other inputs go to the engine.
+Some input fields change often (`input.CHANGING`), such as the kill order in force or the session's data labels. If the rules
+read such a field, a decision is cached only while the field has its default value. With any other value, the engine evaluates
+the input.
 
 A cache belongs to one bundle and one thread, and is discarded with either (`enforcement.py`).
 
@@ -13,15 +14,16 @@ The analysis follows input fields into function calls, so that agents of one typ
     allow if known(input.target)                          reads input.target.type, and not the address
     known(party) if party.type in data.aip.types
 
-The analysis follows a reference that is passed directly to one of the bundle's functions, or is assigned to a variable, as in
-`party := input.target`. It never misses a field that can change a decision. When in doubt, it counts all fields below a
-reference as read: if the reference is passed to a built-in function, to an operator, or to a parameter that is a pattern or
-`_`, or if it becomes the value of a rule. A reference to the whole `input` is not followed. No reference is followed in a
-bundle that uses `with`, which can replace one function with another.
+The analysis never misses a field that can change a decision. It follows a reference into a direct call of one of the bundle's
+functions. It also follows an assignment such as `party := input.target`.
+
+In all other cases, every field below the reference counts as read. Examples are passing the reference to a built-in function,
+to an operator, or to a pattern or `_` parameter. Using the reference as a rule's value is another. A reference to the whole
+`input` is not followed. If a bundle uses `with`, no reference is followed, since `with` can replace one function with another.
 
 Some rules use only part of a field's value. The cache key then holds only that part, which many persons or agents share:
 
-    expression                                the key holds       reported path
+    expression                                the key holds       path that `fields_read` returns
     data.aip.members[input.principal.id]      the table's entry   ("principal", "id", FROM, "aip", "members")
     startswith(input.principal.id, "user:")   the test's result   ("principal", "id", STARTS, "user:")
     own if input.run != ""                    the test's result   ("run", EQUALS, "")
@@ -108,7 +110,10 @@ def input_fields_read(bundle: Bundle) -> frozenset[tuple[str, ...]]:
 
 
 def _partial_reads(found: Iterable[Field], data: Any) -> list[Callable[[Input], Any]]:
-    """Return functions that compute the rules' table lookups, prefix tests and comparisons on input fields."""
+    """Return a function for each path in `found` that describes a table lookup, prefix test or comparison.
+
+    Each function takes an `Input`, and returns the result of that lookup or test for the cache key. The tables are in `data`.
+    """
     reads: list[Callable[[Input], Any]] = []
     for path in sorted(found):
         at = len(field_of(path))
@@ -174,7 +179,8 @@ class _Rule:
         self.names: defaultdict[str, list[int]] = defaultdict(list)
         # For each lookup such as `data.a.b[x]`, maps the token index of `x` to the path of the table, ("a", "b").
         self.tables: dict[int, Field] = {}
-        # Maps a reference's token range to the test on it: (EQUALS, text), (STARTS, text), or () for a test of its type.
+        # Maps a reference's token range to how the rule tests the reference's value: (EQUALS, text) for `==` or `!=`, (STARTS,
+        # text) for `startswith`, or () for a type check such as `is_string`.
         self.tests: dict[Span, Field] = {}
         for start, token in beginnings(found):
             self.names[token.text].append(start)
@@ -234,7 +240,8 @@ def fields_read(modules: tuple[Module, ...], leaves: frozenset[Field]) -> frozen
     for rule in rules:
         functions[rule.function].append(rule)
     replaced = any("with" in rule.names for rule in rules)
-    # Lookups under these paths are not treated as static tables, since a rule's value may depend on the input.
+    # The paths under `data` at which rules are defined. A rule's value may depend on the input, so a lookup under these paths
+    # does not count as a lookup in a constant table.
     rule_paths = {(*module.package, head) for module in modules for head in heads(module.text)}
     read: set[Field] = set()
     waiting: list[tuple[_Rule, str, Field]] = [(rule, "input", ()) for rule in rules]
@@ -317,7 +324,10 @@ def _arguments(found: Sequence[Token], bracket: int) -> Iterator[Span]:
 
 
 def _variables(parameters: list[Sequence[Token]]) -> dict[int, str]:
-    """Return the parameters that are plain variables, by position. A repeated name is excluded, since it compares values."""
+    """Return `{position: name}` for the parameters of a Rego function that are plain variables.
+
+    A repeated name is left out: `f(x, x)` tests its two arguments for equality.
+    """
     texts = [
         parameter[0].text if len(parameter) == 1 and parameter[0].kind is Kind.NAME else ""
         for parameter in parameters

@@ -3,16 +3,17 @@
     message → PolicyCheck (a `Check` of the guard) → ActivePolicy → decision cache, else engine → Decision
 
 `ActivePolicy` holds one engine and its cache, and replaces both in a single assignment. A decision reads this pair once, so it
-uses one revision of the policy from start to end, and no message waits for a reload. Without an active policy every message is
-denied.
+uses one revision of the policy throughout. No message waits for a reload. Without an active policy, every message is denied.
 
-`PolicyCheck` is local and synchronous. It refuses a denied message with `PolicyDenied`, whose details hold the decision and the
-input, so that `aip policy explain --from-audit` can evaluate it again. Obligations are applied before the guard's next check.
-If an obligation cannot be met, the message is refused too; if it requires a person's approval, the error is `ApprovalNeeded`.
+`PolicyCheck` is local and synchronous. It refuses a denied message with `PolicyDenied`. That error holds the decision and the
+input, so `aip policy explain --from-audit` can evaluate the input again.
 
-Most messages pass after one look-up, in about 1 µs. `PolicyCheck` caches the facts (`Describer.facts`) of each message that was
-allowed with no obligation left to apply. The input is built from these facts alone, so a later message with equal facts is
-allowed too. `forget` clears this cache when another policy is activated.
+A decision may allow a message with obligations, such as getting a person's approval. These are applied before the guard's next
+check. If an obligation cannot be met, the message is refused. For a missing approval, the error is `ApprovalNeeded`.
+
+Most messages pass after one look-up, in about 1 µs. `Describer.facts` reduces a message to a hashable key, which alone
+determines the policy input. If a message is allowed and no obligation remains, `PolicyCheck` caches its key. A later message
+with an equal key passes at once. `forget` clears this cache when another policy is activated.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ class ActivePolicy:
         return active.cache.reads if active else frozenset()
 
     def of_person(self, person: str) -> bytes:
-        """Return a cache key for the part of a person's id that the active rules can read. Equal keys get equal decisions."""
+        """Return a cache key for the id `person`. The active policy decides alike for all persons with the same key."""
         active = self._active
         if active is None:
             return person.encode()

@@ -1,31 +1,33 @@
 """Policy engines: each evaluates one bundle of Rego in this process.
 
     class           library          used for
-    RegorusEngine   regorus (Rust)   speed: bundles on which it was shown to agree with rego-cpp (`load_gate.py`)
-    RegoCppEngine   rego-cpp         reference: all other bundles, including those that use what regorus lacks
+    RegorusEngine   regorus (Rust)   speed: each bundle on which both engines were found to agree (`load_gate.py`)
+    RegoCppEngine   rego-cpp         reference: all other bundles, such as those that need features missing from regorus
 
-An engine is given a path (`aip/decision`, as in OPA's REST API) and an input. It returns a plain value, or `UNDEFINED` where no
-rule holds. `decide` evaluates `DECISION_PATH` and returns a `Decision`.
+An engine is given a rule's path (`aip/decision`, as in OPA's REST API) and an input. It returns a plain value, or `UNDEFINED`
+if no rule applies. `decide` evaluates `DECISION_PATH` and returns a `Decision`.
 
-Guaranteed: every failure denies. An error, an undefined value, a wrong shape, a time-out and an engine that panics (a Rust panic
-arrives as a `BaseException`, which `except Exception` lets through) each become a `Decision` with `allow=False`, whose reason
-says what happened. Errors of built-in functions are errors, not `undefined`, so that a policy that fails on its input denies.
+Guaranteed: every failure becomes a `Decision` with `allow=False` and a reason that names the failure. This covers errors,
+undefined or malformed values, time-outs and Rust panics. A panic arrives as a `BaseException`, which `except Exception` would
+miss. A failing built-in function raises an error rather than yielding `undefined`, so it also causes a denial.
 
 An engine serves one bundle for its whole life. A reload builds another engine and swaps it in (`enforcement.py`), so no decision
 mixes two revisions.
 
-Not guaranteed: a time limit. Rego ends on every input, but an evaluation may take long; the limits on bundles and inputs and the
-load gate keep it short. An engine that waits for a server has a deadline of its own.
+Not guaranteed: a time limit. Rego always terminates, but an evaluation may be slow. The size limits on bundles and inputs, and
+the checks in `load_gate.py`, keep evaluations short. An engine that queries a server has a deadline of its own.
 
-Why these two: OPA's test suite has 2,067 cases, 757 of them for the core language. regorus passes 676 of those and decides in
-145 µs (ten rules over 10,000 agents in data, one core). rego-cpp passes 755 and takes 5 ms, or 0.9 ms with a bundle of roles
-and limits. OPA's own engine passes 752 (the test harness causes the other failures). It is used only for comparison, in
-`scripts/oracle`, since its package needs a newer Python than ours.
+Why these two libraries: OPA's test suite has 2,067 cases, 757 of them for the core language. regorus passes 676 core cases and
+decides in 145 µs (ten rules over 10,000 agents in data, one CPU core). rego-cpp passes 755 and takes 5 ms, or 0.9 ms with a
+bundle of roles and limits. OPA's own engine passes 752 (the test harness causes the other failures). Its package needs a newer
+Python than AIP's, so only `scripts/oracle` uses it, for comparison.
 
-regorus also has a faster byte-code machine. It is not used, since it returns a value where two rules conflict, and so would
-fail open. One person packages regorus for Python; rego-cpp's authors maintain their package. rego-cpp can serve alone
-(`policy.engine` in aip.yaml), but it cannot run the tests of the shipped policies, and it takes seconds to load a table that
-regorus loads in 0.1 s.
+regorus also has a faster byte-code machine, which AIP does not use. If two rules conflict, that machine returns a value instead
+of an error, and so could wrongly allow a message.
+
+One person packages regorus for Python, whereas rego-cpp's authors maintain their package. A platform can use rego-cpp alone
+(`policy.engine` in aip.yaml). However, rego-cpp cannot run the tests of the shipped policies. It also takes seconds to load a
+table that regorus loads in 0.1 s.
 """
 
 from __future__ import annotations
@@ -171,8 +173,8 @@ class _Interpreters(dict["weakref.ref[_Program]", Any]):
     """A thread's regorus interpreters. It subclasses dict, since a plain dict cannot be weakly referenced."""
 
 
-# Tracks the interpreters of all threads, so that they can be kept alive across a fork. A forked child drops other threads'
-# local data, which would free their interpreters in the wrong thread.
+# The interpreters of all threads. A forked child drops the thread-local data of all other threads. That would free their
+# interpreters in the wrong thread, so the fork hooks below keep the interpreters alive.
 _of_all_threads: weakref.WeakValueDictionary[int, _Interpreters] = weakref.WeakValueDictionary()
 _kept_in_child: dict[int, list[_Interpreters | None]] = {}
 os.register_at_fork(
@@ -196,14 +198,16 @@ _thread = _ThreadEngines()
 class RegorusEngine(_Engine):
     """The fast policy engine, which uses regorus.
 
-    Each thread has its own interpreter, because regorus panics if an interpreter is used from another thread. An interpreter
-    that has panicked is discarded. Each thread frees its own unused interpreters when it next builds one. If the garbage
-    collector freed them in another thread, they would print an error and leak. Engines with the same modules and data share a
-    thread's interpreter, since one process may host many cells, each with an engine.
+    Each thread has its own interpreter, because regorus panics if another thread uses one. An interpreter is discarded after a
+    panic. Freeing an interpreter in another thread prints an error and leaks memory, so the garbage collector must not free it.
+    Instead, a thread frees its unused interpreters whenever it builds a new one.
+
+    One process may host many cells, each with an engine. So engines with the same modules and data share a thread's
+    interpreter.
     """
 
     def __init__(self, *, tests: bool = False) -> None:
-        """Create the engine. With `tests`, it also loads the bundle's own tests, for the load gate."""
+        """Create the engine. If `tests` is true, the engine will also load a bundle's test modules, so that they can be run."""
         binding = regorus_binding()
         super().__init__(binding, f"regorus {importlib.metadata.version(REGORUS_PACKAGE)}", tests)
         self._program = _Program()
@@ -293,15 +297,16 @@ def reference_name() -> str:
 class RegoCppEngine(_Engine):
     """The reference policy engine, which uses rego-cpp. It slows down as a bundle's data grows, so keep tables small.
 
-    rego-cpp 1.5.2 differs from OPA in four ways, which the checks in `load_gate.py` detect in an affected bundle. It orders
-    values of different types differently, so rules must check the type before comparing. It counts an escaped character in an
-    input string as two (`count`, `substring`). It prints floats with six digits. And `with` may crash the process.
+    rego-cpp 1.5.2 differs from OPA in four ways. First, it sorts values of mixed types in another order, so rules must check
+    types before comparing. Second, `count` and `substring` treat an escaped character in an input string as two characters.
+    Third, it prints floats with six digits. Fourth, Rego's `with` keyword may crash the process. The checks in `load_gate.py`
+    detect whether a bundle is affected.
 
     Each thread caches the compiled queries of up to `PLANS_MAX` rule paths.
     """
 
     def __init__(self, *, tests: bool = False) -> None:
-        """Create the engine. With `tests`, it also loads the bundle's own tests, for the load gate."""
+        """Create the engine. If `tests` is true, the engine will also load a bundle's test modules, so that they can be run."""
         super().__init__(regocpp_binding(), reference_name(), tests)
         self._here = threading.local()
 

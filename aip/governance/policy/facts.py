@@ -76,12 +76,13 @@ class RateMeter:
 
 
 class SpawnCounts:
-    """Counts the children that each agent has spawned, and its number of ancestors (its spawn depth).
+    """Counts each agent's spawned children, and each agent's ancestors (its spawn depth).
 
-    Each process appends a line `PARENT CHILD` to a file of its own before the child starts (`governance/kill/fence.py`). So
-    every cell knows a child's parent by the time the child itself spawns. Each query reads the lines that were appended since
-    the last query. Spawns whose lines were deleted still count until `SPAWNS_MAX` spawns are in memory; then all files are read
-    afresh.
+    Each process logs its spawns in a file of its own, as lines `PARENT CHILD` (`governance/kill/fence.py`). The line is written
+    before the child starts. So every cell knows a child's parent by the time the child itself spawns.
+
+    Each query reads only the newly appended lines, so a spawn still counts after its line is deleted. Once more than
+    `SPAWNS_MAX` spawns are in memory, the counts are rebuilt from the files.
     """
 
     def __init__(self, folder: Path) -> None:

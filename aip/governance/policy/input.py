@@ -1,11 +1,12 @@
-"""The input document of a decision: one message, spawn or effect, and the facts about it that a policy may use.
+"""The input document that a policy evaluates. It describes one message, spawn or effect, and its circumstances.
 
-Facts that change (money left, rates, reputation, kill orders, a session's data labels, the time) belong in the input, never in
-Rego's `data`. `data` is part of the signed bundle and the same in every cell, so such facts would be stale there.
+Changing values belong in the input, never in Rego's `data`. Examples are the money left, rates, reputation, kill orders, a
+session's data labels and the time. `data` is part of the signed bundle and the same in every cell, so such values would be
+stale there.
 
-`CHANGING` lists the fields that bypass the decision cache unless they have their default values. Decisions on rates, budgets
-and reputations can be cached, since these amounts are rounded (`facts.py`). `SCHEMA` is the JSON Schema of the document.
-`from_envelope` builds the document from a message.
+`CHANGING` lists fields that change often. A non-default value in such a field bypasses the decision cache. Rates, budgets and
+reputations are rounded (`facts.py`), so their values repeat and decisions on them can be cached. `SCHEMA` is the JSON Schema of
+the document. `from_envelope` builds the document from a message.
 """
 
 from __future__ import annotations

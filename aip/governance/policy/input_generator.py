@@ -1,13 +1,15 @@
 """Generates test inputs from the values that a policy mentions, so that its conditions come out both true and false.
 
-Random strings would never match a role's name. So values are drawn from the literals in the bundle's Rego and data, and from
-similar values: adjacent numbers, or a name that matches a pattern such as `billing.*`. They are assigned to the input fields
-that the rules read or the schema defines. A field mostly gets values that the data holds under a similar key: `roles` from
-tables called roles, `target.type` from lists called types.
+Random strings would never match a role's name. So values are drawn from the literals in the bundle's Rego and data. Variants
+are added: adjacent numbers, and names that match a pattern such as `billing.*`. The values fill the fields of the input schema,
+and any other input fields that the rules read.
 
-In most documents, most fields keep their default values. Otherwise a policy with a dozen deny rules would deny nearly every
-document, and the engines would never be compared on an allowed one. Some documents have a missing or mistyped field, since the
-engines must agree on those too.
+A field usually gets its value from a data key with a similar name. For example, `target.type` gets values from lists called
+`types`.
+
+In most test inputs, most fields keep their default values. Otherwise a policy with a dozen deny rules would deny nearly every
+input. The policy engines would then never be compared on an allowed input. Some inputs have a missing or mistyped field, since
+the engines must agree on those too.
 
 The same bundle and the same seed give the same inputs.
 """
@@ -34,9 +36,10 @@ DAMAGED_SHARE = 0.1  # The share of documents with a missing or mistyped field.
 CALM_SHARE = 0.9
 # The share of test inputs that get random `conditions`, `writes` and session labels, if the bundle has a rules.yaml.
 RULED_SHARE = 0.3
-# The share of optional fields left at their default in a test input that is meant to be mostly default.
+# Most test inputs (`CALM_SHARE`) are sparse. In those, each optional field keeps its default with this probability.
 REST_SHARE = 0.94
-# The probability that a field's test value comes from bundle data under a key similar to the field's name, if there is any.
+# The bundle's data may have a key that resembles a field's name, such as `types` for `type`. This is the probability that the
+# field's test value then comes from that key.
 FITTING_SHARE = 0.9
 WORDS = (
     "",
@@ -61,7 +64,8 @@ class Vocabulary:
     texts: tuple[str, ...]
     numbers: tuple[float, ...]
     paths: tuple[tuple[str, ...], ...]
-    # Maps each word stem in the keys of the bundle's data, such as that of `roles`, to the strings under those keys.
+    # The strings in the bundle's data, grouped by the word stems of their keys. For example, the strings under the key
+    # `admin_roles` are listed for the stems of `admin` and of `roles`.
     fitting: Mapping[str, tuple[str, ...]]
 
     def text(self, field: str, rng: random.Random) -> str:

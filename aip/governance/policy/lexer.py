@@ -1,9 +1,11 @@
 """A lexer for Rego, with helpers that find a module's references, function calls and rule names.
 
-It is not a parser: the engines decide whether a module is valid. Telling strings, comments and names apart is enough to find
-the line of a rule's id, the literals that a generated input should hit, and the references that decide whether a decision may
-be cached. If the tokens are ambiguous it over-reports, since an extra reference only costs cache hits, while a missed one would
-cost correctness.
+It is not a parser: the policy engines decide whether a module is valid. Telling strings, comments and names apart is enough for
+three jobs. These are locating a rule's id, collecting literals for test inputs, and finding the input fields for the decision
+cache's key.
+
+If the tokens are ambiguous, the helpers report too many references rather than too few. An extra reference only costs cache
+hits, while a missed one could make a cached decision wrong.
 """
 
 from __future__ import annotations

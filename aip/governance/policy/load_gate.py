@@ -2,27 +2,30 @@
 
     check        requirement
     syntax       every module parses, tests included
-    functions    every called function exists; otherwise it would cause a denial only when a rule reaches the call
+    functions    every called function exists; an unknown one would go unnoticed until a rule reaches the call and denies
     purity       decisions use only input and data, not the clock, randomness, network or machine (`IMPURE`),
                  so that they can be cached, replayed and compared between engines. The time is part of `input`
     tests        every `test_` rule is true (or an object with `true` for each case)
     rules.yaml   its rules really affect the decisions (`rules_probe.py`)
     agreement    the fast engine (regorus) is used only if it decides as the reference engine does (`certify`)
 
-`pass_gate` finds all problems at once, each with its file and line if known. `prepare` does everything slow or fallible before
-a bundle is activated: the checks, the tests, the comparison and a first decision. The engine that it returns is ready.
+`pass_gate` finds all problems at once, each with its file and line if known. `prepare` does all slow or fallible steps before a
+bundle is activated. It runs the checks and tests, compares the engines, and warms up the chosen engine with one decision.
 
-The comparison runs the bundle's tests and `INPUTS` generated inputs (`input_generator.py`) on both engines. Many of the inputs
-are variations of the documents that the tests use. It compares allow, reasons and obligations; if one engine fails, the other
-must deny. The result is a `Certificate`, valid only for that bundle's digest and those versions of the engines. It records how
-many inputs were compared, and does not guarantee that the engines agree on every possible input.
+The comparison runs the bundle's tests and `INPUTS` generated inputs (`input_generator.py`) on both engines. Many of these
+inputs are variations of the tests' example documents. The engines must agree on `allow`, reasons and obligations. If one engine
+fails, the other must deny.
+
+The result is a `Certificate`, valid only for that bundle's digest and those versions of the engines. The certificate records
+how many inputs were compared. It does not guarantee that the engines agree on every possible input.
 
 The reference engine, rego-cpp, aborts its whole process (`std::terminate`) on some sources that it cannot compile. To protect
-the cells, it first loads a bundle in a child process (`try_out`), which reads the bundle from its standard input and writes one
-JSON `Trial`. If the child dies or takes too long, the bundle is rejected. In rego-cpp 1.5.2, a test that applies `with` to a
-rule that iterates is enough to cause the abort. So a child that died is first run again without the tests. The certificate then
-counts those tests as `unshared`: they ran only on the fast engine, and the engines were compared on the tests' example
-documents and on generated inputs.
+the cells, `try_out` first loads each bundle in a child process. The child reads the bundle from standard input, and writes one
+`Trial` as JSON. If the child dies or takes too long, the bundle is rejected.
+
+A test alone can cause the abort: in rego-cpp 1.5.2, applying `with` to an iterating rule is enough. So before a crash leads to
+rejection, the child is run once more without the tests. The tests then run only on the fast engine, and the certificate counts
+them as `unshared`. The engines are still compared on the tests' example documents and on generated inputs.
 
 `prepare_alone` replaces `prepare` on a platform that never loads the fast engine (`policy.engine` in aip.yaml).
 """

@@ -1,4 +1,4 @@
-"""A client for the organisation's own OPA server, which must allow each effect in addition to the local policy.
+"""A client for the organisation's own OPA server. Each effect must be allowed by both that server and the local policy.
 
 Many companies make authorisation decisions centrally. The `opa:` section of aip.yaml names that server:
 
@@ -14,11 +14,11 @@ server is queried.
     true, or {"allow": true, ...}   allowed; obligations apply as those of the local policy do
     any other value, or undefined   denied
     a timeout or an error           refused with `OpaUnanswered`, and may be retried
-    repeated failures               the circuit breaker opens, and refuses at once until it allows a trial query
+    repeated failures               refused at once by the open circuit breaker, until a trial query is due
 
 Guaranteed: an effect is allowed only if the server allows it within `deadline_s`. Neither this module nor the library retries,
-so the circuit breaker sees every failure. The server is asked to treat errors of built-in functions as errors, as the local
-engines do. Each decision carries the server's decision id and bundle revisions, so that its log can be compared with AIP's.
+so the circuit breaker sees every failure. Queries ask the server to fail if a built-in function fails, as the local engines do.
+Each decision carries the server's decision id and bundle revisions, for matching the server's log with AIP's.
 
 A decision's id is empty if the server keeps no decision log, and its revision is empty if the server's policy came without a
 bundle. Answers are never cached.

@@ -1,14 +1,17 @@
-"""Checks the origin of a call's arguments: whether the person typed each value, or it came from a field that the operator
-trusts.
+"""Checks that the values in a call's arguments have a trusted origin.
 
-The check looks for a trusted source of each value. It never searches untrusted text for the value, since a model could rewrite
-the value to avoid a match. A rule gives each argument one of these roles:
+A value is trusted if the person typed it in a prompt. It is also trusted if it came from a tool's result field that the
+operator trusts.
+
+The check looks for each value in these trusted sources. It never searches untrusted text, since a model could rewrite the value
+to avoid a match. A rule gives each argument one of the roles below. KIND stands for a name that the operator defines under
+`untrusted.known`.
 
     role    requirement on the argument's values
     typed   they appear in full in one of the person's prompts. This is the default role
-    KIND    they are typed, or came from a result field that `untrusted.known` lists under KIND
-    text    links, addresses and long numbers in them must be typed or come from such a field
-    free    none
+    KIND    the person typed them, or they came from one of the result fields listed under KIND
+    text    they may be any text, but each link, address and long number in them must have a trusted origin
+    free    no requirement
 """
 
 from __future__ import annotations
@@ -41,7 +44,8 @@ _REACHES_OUT = re.compile(
     r"\w@|@\w|://|^//|^(?:mailto|tel|data|javascript):|\w[.。][^\W\d_]{2}|\d\.\d+\.\d+\.\d"
 )
 _DIGITS = re.compile(rf"\d(?:[ ./-]?\d){{{LONG_NUMBER_DIGITS - 1},}}")
-# If this matches right before or after a value found in a text, the value is only part of a longer word.
+# Matches characters that continue a word, such as `.au` after `bob@x.com`. `is_in_text` ignores an occurrence of a value if
+# such characters precede or follow it.
 _CONTINUES = re.compile(r"[\w@]|[^\w\s]{1,3}\w")
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
 
@@ -93,9 +97,12 @@ def demands(
     defaults: Mapping[str, Any],
     kinds: Collection[str],
 ) -> Iterator[Demand]:
-    """Yield the values in `arguments` that need a trusted origin. Empty values and those in `defaults` need none.
+    """Yield the values in `arguments` that need a trusted origin.
 
-    `roles` maps argument names to the module docstring's roles, and `kinds` names the kinds of trusted result fields.
+    Empty values, and arguments equal to their default, need none.
+
+    `roles` maps each argument's name to its check: `typed`, `text`, `free`, or a kind of trusted value (see the module
+    docstring). `kinds` lists all kinds of trusted value that the rules define.
     """
     for name, argument in arguments.items():
         role = roles.get(name, TYPED)

@@ -1,11 +1,13 @@
 """Applies the policy to an agent's calls of its own capabilities. Such calls need no allow rule, but every deny rule applies.
 
-A denial is overridden only if its cause is a missing allow rule. Two tests establish that: the denial cites only the rule
-`decision.default`, and the policy also denies the same call to an unknown capability. If the policy allows the unknown
-capability, the denial must come from a deny rule that gives no reason, and so it stays.
+This module overrides a denial only if a missing allow rule caused it. Two conditions must hold. First, the denial must cite
+only the rule `decision.default`. However, a deny rule that gives no reason looks the same. So second, the policy must also deny
+the same call with a made-up capability name. If the policy allows that call, a deny rule caused the original denial, and the
+denial stays.
 
-The policy that ships with AIP includes obligations only in decisions that allow. So after overriding a denial, this module
-queries the obligation rules directly. This also works with the policies of older releases, which stay active after an upgrade.
+The policy that ships with AIP leaves obligations, such as required approvals, out of a denial. So after overriding a denial,
+this module queries the obligation rules directly. This also works with the policies of older releases, which stay active after
+an upgrade.
 """
 
 from __future__ import annotations

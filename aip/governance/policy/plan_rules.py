@@ -1,14 +1,14 @@
 """A plan's own rules, which apply in addition to the operator's policy (docs/guides/rules.md).
 
-`client/deployment/plan_rules.py` stores them as `PlanRules` in the run's specification. The run's messages refer to them by the
-label `PLAN_RULES`, and each guard combines them with the policy in a `BookWithPlan` (`actors/guard/plan_rules.py`).
+`client/deployment/plan_rules.py` stores these rules as `PlanRules` in the run's specification. The run's messages refer to the
+rules by the label `PLAN_RULES`. Each guard combines them with the policy in a `BookWithPlan` (`actors/guard/plan_rules.py`).
 
 A plan's rules only tighten the policy:
 
-- The policy decides as if the plan's rules did not exist. The denials and approvals that they demand are then added.
-- Their exemptions (`allow`, `reads`, `trusted`) apply only to the plan's own restrictions on writes after untrusted text, not to
-  those of the policy or of a calling plan.
-- Their running totals and trusted values are stored under the plan's name, apart from those of the policy and of other plans.
+- The policy decides as if the plan's rules did not exist. The plan's denials and required approvals are then added.
+- A plan may restrict writes after a run has read untrusted text, and may list exemptions (`allow`, `reads`, `trusted`).
+  These exemptions never lift a restriction of the policy or of a calling plan.
+- The plan's running totals and trusted values are stored under the plan's name, apart from those of the policy and other plans.
 """
 
 from __future__ import annotations
@@ -61,7 +61,8 @@ def rules_label(run: str, encoded: bytes) -> str:
 class BookWithPlan(RuleBook):
     """The policy's rules combined with a plan's.
 
-    Writes after reading untrusted text are restricted. If `lifts` is false, the plan's exemptions from that are ignored.
+    A plan may restrict the calls that change something after a run has read untrusted text. It may also exempt some calls from
+    that restriction. If `lifts` is false, these exemptions are ignored.
     """
 
     def __init__(self, policy: RuleBook, plan: PlanRules, *, lifts: bool) -> None:
@@ -91,7 +92,8 @@ class BookWithPlan(RuleBook):
     def _find(self, names: Iterable[str], capability: str, is_source: bool, writes: bool) -> Concern:
         names = tuple(names)
         of_policy = self._policy.concern(names, capability, is_source, writes)
-        # Passing False twice shows whether the operator's policy itself lists the capability as an untrusted source or a write.
+        # The two False arguments replace the platform's own classification of the capability. So `listed` shows whether the
+        # operator's policy explicitly lists the capability as returning untrusted text or as making changes.
         listed = self._policy.concern(names, capability, False, False)
         of_plan = self._plan.concern(names, capability, of_policy.is_source, of_policy.writes)
         is_tracked_source = of_policy.is_source and self._policy.tracks_untrusted

@@ -151,8 +151,8 @@ def activate(
 ) -> tuple[Version, Prepared]:
     """Check a bundle and activate it. If this raises `BundleRejected`, nothing has changed.
 
-    With `as_first`, the bundle is activated only if no policy is active once it is ready. The active version is returned either
-    way. `check` may reject the bundle for reasons that this layer cannot see.
+    Returns the active version and the prepared bundle. With `as_first`, a policy that is already active stays active, even one
+    activated during the checks. `check` is the caller's additional check, which may reject the bundle by raising.
     """
     trust = trusted_keys(home)
     bundle = read(bundle_path, config, trust)
@@ -234,9 +234,9 @@ def active_bundle(home: Home) -> Bundle | None:
 
 
 def certificate_of(place: Path) -> Certificate | None:
-    """Read the engine certificate in the folder of a bundle or of its configuration, or return None.
+    """Read the stored result of comparing the policy engines (a `Certificate`) from the folder `place`, or return None.
 
-    `prepare` checks whether it covers the bundle and the installed engines.
+    `place` is the folder of a bundle or of its configuration. The certificate may be outdated; `prepare` checks that.
     """
     return _certificate(place / CERTIFICATE)
 
@@ -256,7 +256,10 @@ def _locked(place: Path) -> Iterator[None]:
 
 
 def read(path: Path, config: Path | None = None, trust: Trust | None = None) -> Bundle:
-    """Read the policy at `path`, optionally with another configuration. A policy that must be signed cannot take one."""
+    """Read the policy at `path`. The file `config`, if given, replaces the policy's configuration.
+
+    With `trust`, the policy must be signed, and `config` is refused.
+    """
     if (rules := _rules_at(path)) is not None:
         if trust is not None:
             raise BundleRejected(
@@ -314,9 +317,10 @@ def _with_rules(path: Path, rules: RulesFile, config: Path | None) -> Bundle:
 
 
 def refuse_unnamed_base(home: Home, path: Path, bundle: Bundle) -> None:
-    """Raise `BundleRejected` if the rules file at `path` has no `base` and would change the mode of the active policy.
+    """Raise `BundleRejected` if the rules file at `path` omits `base` and thereby changes the `mode` of the active policy.
 
-    Such a file defaults to the `laptop` policy, and so could silently replace a stricter one.
+    `base` selects the built-in configuration that the rules extend: `strict` or `laptop`. The default is the permissive
+    `laptop`, so a file without `base` could silently replace a stricter policy.
     """
     rules = _rules_at(path)
     if rules is None or rules.base or (path.is_dir() and config_of(bundles.read(path).data)):
@@ -373,7 +377,7 @@ def trusted_keys(home: Home) -> Trust | None:
     """Return the trusted keys, one of which must have signed the policy, or None if no signature is required."""
     place = folder(home) / "trust"
     if not place.is_dir():
-        # Without the folder, no signature is required. An empty folder makes every policy untrusted.
+        # Without a `trust` folder, no signature is required. If the folder exists but is empty, every policy is rejected.
         return None
     files = sorted(place.glob("*.pem"))[: TRUST_KEYS_MAX + 1]
     if len(files) > TRUST_KEYS_MAX:

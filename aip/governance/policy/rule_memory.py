@@ -4,17 +4,20 @@ It holds running totals ("sums") such as the amount refunded today. For each con
 the person's prompts, and of values from trusted sources.
 
     operation   effect
-    recall      returns the sums including a proposed call, and the list items that the call's rules need
-    Reserve     adds the call to the sums and returns them; they may include calls added since `recall`
+    recall      returns the sums as they would be after a proposed call, and the list items that its rules need
+    Reserve     adds the call to the sums and returns the new sums; other calls may have changed them since `recall`
     Release     subtracts the call's amounts again, if the call has certainly done nothing
     Remember    adds or removes items in a conversation's lists
 
-A call is added to the sums before it starts. It stays counted unless it is released, even if its outcome is unknown or its
-process dies. A retry reuses the first attempt's amounts and rule results if the call takes effect at most once, or if that
-attempt stopped to wait before it acted. Any other retry counts again, since the first attempt may have acted.
+A call is added to the sums before it starts. It stays counted until a `Release`, even if its outcome is unknown or its process
+dies.
 
-Sums are stored under digests, and are deleted when their period or their conversation ends. The lists have size limits. A list
-that has lost items is marked (`is_cut`), so that a condition never mistakes a forgotten call for one that was not made.
+A retry normally counts again, since the first attempt may have acted. In two cases, the retry reuses the first attempt's
+amounts and rule results instead. Either the call takes effect at most once, or the first attempt stopped to wait before acting.
+
+Each sum is stored under a digest, and is deleted when its period or conversation ends. The lists have size limits. A list is
+flagged (`is_cut`) once it has dropped items. So a rule's condition never mistakes a dropped call for a call that never
+happened.
 """
 
 from __future__ import annotations
@@ -33,8 +36,8 @@ from .origin import digest, is_in_text
 
 FORM = Form()
 CHANGE = 1
-# The names of a conversation's lists of typed prompts and of trusted values. Its lists of calls are named `earlier.TOOL` and
-# `denied.TOOL`.
+# The names of two lists that each conversation has: the person's prompts, and the values from trusted tool results. The lists
+# of a conversation's calls are named `earlier.TOOL` and `denied.TOOL`.
 TYPED, KNOWN = "typed", "known"
 SUMS_MAX = 1_000_000  # The maximum number of rules' running totals per period, at about 100 bytes each.
 # A rule's running total is capped at this value, to fit 63 bits. A rule on a capped total cannot be evaluated.
@@ -55,7 +58,7 @@ class Sum(msgspec.Struct, frozen=True, array_like=True):
     key: str
     amount: int  # The amount to add, in millionths.
     period: str  # The period's name, as passed to `period_end_s`.
-    # For a running total without a period, the conversation at whose end the total is deleted.
+    # If set, the running total has no period. It belongs to this conversation, and is deleted when the conversation ends.
     conversation: str = ""
 
 
@@ -70,9 +73,10 @@ class Lookup(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Wanted(msgspec.Struct, frozen=True, array_like=True):
-    """An argument value whose origin must be checked.
+    """A value in a call's arguments that needs a trusted origin.
 
-    It is trusted if the person typed `text`, or if one of its digests in `keys` matches a value from a trusted tool result.
+    `text` is the value, and `keys` holds its digests. The value is trusted if the person typed it. It is also trusted if one of
+    the digests was recorded from a trusted tool result.
     """
 
     text: str
@@ -88,8 +92,8 @@ class Query(msgspec.Struct, frozen=True, array_like=True):
     lookups: tuple[Lookup, ...]
     wanted: tuple[Wanted, ...]
     only_admits: bool = (
-        # True if the platform only authorises the call, and the tool runs elsewhere. A retry is then always counted again after
-        # a wait, since the tool may have acted without the platform's knowledge.
+        # True if the platform only authorises the call, and the tool runs elsewhere. The tool may then act without the
+        # platform's knowledge. So a retry is added to the running totals again, even if the earlier attempt stopped to wait.
         False
     )
 
@@ -103,7 +107,7 @@ class Recalled(msgspec.Struct, frozen=True, array_like=True):
     totals: dict[str, int]
     found: list[Found]
     vouched: list[bool]
-    # The result of each rule, by the rule's digest, from an earlier allowed attempt of the call.
+    # If an earlier attempt of this call was allowed, this maps each rule's digest to the rule's result in that attempt.
     verdicts: dict[str, bool]
     is_reserved: bool = False  # Whether an earlier attempt made a reservation but was not admitted.
 
@@ -111,7 +115,8 @@ class Recalled(msgspec.Struct, frozen=True, array_like=True):
 class Reserve(msgspec.Struct, frozen=True, array_like=True, tag="r"):
     """A change that adds a call's amounts to the rules' running totals.
 
-    `verdicts` are the rules' results, assuming the running totals in `totals`. They are stored only if that assumption holds.
+    `totals` holds the totals that the caller expects after this change. `verdicts` holds the rule results that the caller
+    computed from those totals. If the actual totals differ, the amounts are still added, but `verdicts` is not stored.
     """
 
     reservation: str
@@ -185,9 +190,10 @@ class Index:
             del self._keys[kind][value]
 
     def groups(self, wanted: Any) -> Iterator[dict[str, None]]:
-        """Yield the groups of calls whose value equals `wanted`, has another type, or is missing.
+        """Yield sets of call ids: the calls in which the indexed field equals `wanted`, has another type, or is missing.
 
-        The last two groups are included because a condition must raise an error on such calls, rather than just be false.
+        A rule's condition must raise an error on a missing or mistyped field, rather than be false. So the condition has to see
+        those calls too.
         """
         for kind, by_value in self._keys.items():
             if kind is not _COMPARED[type(wanted)]:
@@ -370,7 +376,8 @@ class RuleMemory:
         self._conversations[conversation] = Conversation(emptied.at_s, cut=emptied.cut, sums=emptied.sums)
         self._filled.pop(conversation, None)
 
-    # The two deletions below are not journaled. Their caller compacts the journal instead, which removes the data from disk.
+    # `forget` and `erase` write no journal record. Their caller compacts the journal instead, which also removes the deleted
+    # data from disk.
 
     def forget(self, is_over: Callable[[str, float], bool]) -> int:
         """Delete each conversation for which `is_over(name, last_used_s)` is true, with its running totals. Returns how many."""
@@ -444,7 +451,8 @@ class Parts(NamedTuple):
 
     tenant: str
     run: str
-    mark: str  # For a person's chat, the hash of person and conversation from the session id; otherwise "".
+    # For a person's chat, the session id's hash of the person and the conversation. For other sessions, "".
+    mark: str
     digest: str  # A digest of the session id, since the id may name a person.
 
 

@@ -3,9 +3,11 @@
 `rules_file.py` converts rules.yaml into `data.aip.config`, and `RuleBook` finds the rules that match a call. The guard evaluates
 their conditions (`actors/guard/call_rules.py`), and passes the results to `policies/aip/rules.rego` as `input.conditions`.
 
-A pattern is `CAPABILITY` or `AGENT.CAPABILITY`, and may end in `*`. It covers every spelling of the capability. The patterns of
-rules that restrict calls are matched more loosely, since a missed match would silently allow a call. Such a pattern may also be
-a bare `AGENT`, begin with a service's name, use the agent's class name, or omit the prefix `tools.`.
+A rule selects calls by patterns. A pattern is `CAPABILITY` or `AGENT.CAPABILITY`, and may end in `*`. It covers every spelling
+of the capability, such as `get-sum` and `get_sum`.
+
+If a rule restricts calls, a missed match would silently allow a call. So such a rule's patterns are matched more loosely. They
+may also be a bare `AGENT`, begin with a service's name, use the agent's class name, or omit the prefix `tools.`.
 """
 
 from __future__ import annotations
@@ -217,7 +219,8 @@ def restricts(patterns: Iterable[str], names: Iterable[str], capability: str) ->
         if is_grouped and pattern.endswith("*") and any(name.startswith(pattern[:-1]) for name in grouped):
             return True
         words = pattern.split(".")
-        # Try each range of the pattern's words that could name the agent: at the start, or after a service's name.
+        # `words[start:end]` may be the agent's name, which has one or two words. It either begins the pattern
+        # (`AGENT.CAPABILITY`) or follows a service's name (`SERVICE.AGENT.CAPABILITY`).
         for start, end in ((0, 2),) if is_grouped else ((0, 1), (1, 2), (1, 3)):
             rest = ".".join(words[end:])
             if rest and identity(".".join(words[start:end])) in spellings and _matches(rest, (), capability):
@@ -226,7 +229,10 @@ def restricts(patterns: Iterable[str], names: Iterable[str], capability: str) ->
 
 
 def _agents(names: Iterable[str]) -> set[str]:
-    """Return an agent's names without versions, plus its group (`tools` or `models`) if it has one."""
+    """Return an agent's `names` without their `@version`.
+
+    Also include `tools` for `tools.NAME`, and `models` for `models.NAME`.
+    """
     agents = {name.partition("@")[0] for name in names}
     return agents | {name.partition(".")[0] for name in agents if name.startswith((f"{TOOLS}.", "models."))}
 
@@ -240,7 +246,8 @@ def _matches(pattern: str, agents: Iterable[str], capability: str) -> bool:
     elif pattern == f"{TOOLS}.*":
         return TOOLS in agents
     name = identity(capability)
-    # `identity` strips trailing separators, so a temporary "x" replaces the `*` to keep the `_` of a pattern like `get_*`.
+    # The pattern `get_*` must match the prefix `get_`, but `identity` would strip the trailing `_`. So append an "x" before
+    # normalising the prefix, and remove the "x" afterwards.
     return any(
         name.startswith(identity(f"{candidate[:-1]}x")[:-1])
         if candidate.endswith("*")

@@ -1,4 +1,8 @@
-"""Rejects a bundle whose Rego ignores its rules.yaml, by triggering each rule on calls that the bundle otherwise allows."""
+"""Rejects a policy bundle if its Rego code ignores the rules in its rules.yaml.
+
+The check starts from test inputs that the bundle allows. It changes them to trigger each rule, and verifies that the decisions
+obey the rule.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,10 @@ def refuse_ignored_rules(bundle: Bundle, engine: PolicyEngine) -> None:
 
 
 def _cases(book: RuleBook) -> Iterator[tuple[str, str, str, dict[str, Any]]]:
-    """Yield a test case for each enforced rule: (rule id, its `then`, the input field it reads, input fields that trigger it)."""
+    """Yield a test case for each enforced rule.
+
+    A case is (rule id, the rule's action, an input field that the Rego must read, input values that trigger the rule).
+    """
     for rule in (candidate for candidate in book.rules if candidate.mode == "enforce"):
         yield f"rules.{rule.name}", rule.then, "conditions", {"conditions": {rule.name: True}}
     if book.holds_untrusted:

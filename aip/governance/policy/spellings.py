@@ -6,13 +6,14 @@ any rule, so they also work for policies that are already stored:
 1. `with_all_spellings` adds the other spellings to each list of capabilities in the policy's configuration.
 2. `decide_tool` evaluates the policy for each spelling: the sender's, the normalised one, and those in the bundle.
 
-A spelling is relevant if its decision differs from the decision for a name that no rule mentions. Among the relevant spellings,
-a denial wins, and all their obligations apply. So a grant of `get_sum` also allows `get-sum`, and a rule against `get-sum` also
-denies `get_sum`. Most capabilities have one spelling, and cost one decision.
+The decisions are then combined. A spelling counts only if some rule reacts to it: its decision must differ from that for a
+made-up name. If one of these spellings is denied, the call is denied. Otherwise the obligations of all of them apply. So a
+grant of `get_sum` also allows `get-sum`, and a rule against `get-sum` also denies `get_sum`. Most capabilities have one
+spelling, and cost one decision.
 
 A person's email address is evaluated likewise, in each capitalisation that the bundle uses (`decide_person`). AIP cannot see
-the strings in an external OPA server's policy, so it queries that server with each spelling that the person has presented
-(`ask_for_person`).
+the strings in an external OPA server's policy. So `ask_for_person` queries such a server with each known spelling of the
+person's address.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Projects: the tenants of a platform, with their members, access keys, quotas, and shares of scarce slots.
 
-This package has no actors. `actors/root/project_quotas.py` reads the runs and passes them in.
+This package has no actors. `actors/root/project_quotas.py` reads the state of the runs, and passes it to the classes here.
 """
 
 from .fair_scheduler import FairScheduler, RunQueued

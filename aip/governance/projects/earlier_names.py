@@ -1,12 +1,12 @@
-"""Infers which token issuer a person's name belongs to, in a data directory from before issuers were recorded (`names.py`).
+"""Infers which token issuer authenticated each person, for data from AIP versions that did not record issuers (`names.py`).
 
     evidence on the person, past or present         possible issuers
-    a membership, or an access key from the owner   any issuer, since such grants named no issuer
-    otherwise, a key from a console sign-in         those whose settings can yield the key's role and attributes
-    only conversations, spending or logins          those that admit all their people to the person's project
+    a membership, or an access key from the owner   any issuer, since memberships and such keys named no issuer
+    otherwise, a key from a console sign-in         the issuers whose settings can yield the key's role and attributes
+    only conversations, spending or logins          the issuers that admit all their people to the person's project
 
-The last two rows apply only if the audit log is complete, and so proves that the person was never a member. An issuer that
-names people by `email` is ruled out for names without `@`. A name is assigned to an issuer only if no other issuer remains
+The last two rows require a complete audit log, since only that proves that the person was never a member. Some issuers name
+people by `email`; they are ruled out for names without `@`. A name is assigned to an issuer only if no other issuer remains
 possible. A member's role rules out no issuer, since one issuer may authenticate both end users and admins.
 """
 
@@ -55,7 +55,10 @@ class Evidence(NamedTuple):
 
 
 def holders(issuers: Mapping[Trusted, str], evidence: Evidence) -> dict[str, str]:
-    """Map each case-folded person name in `evidence` to the name of its token issuer, or to `UNDECIDED` if that is ambiguous."""
+    """Infer the token issuer of each person in `evidence`, and return `{case-folded person name: issuer name}`.
+
+    The issuer name is `UNDECIDED` unless exactly one issuer is possible.
+    """
     named = set(map(folded, evidence.named))
     left = {name: _possible(issuers, "@" in name) for name in named}
     for session in evidence.sessions:
@@ -69,9 +72,9 @@ def holders(issuers: Mapping[Trusted, str], evidence: Evidence) -> dict[str, str
 def holders_of_others(
     issuers: Mapping[Trusted, str], evidence: Evidence, page: Page
 ) -> dict[str, tuple[str, str]]:
-    """Infer the token issuers of end users, who have neither a project membership nor an access key.
+    """Infer, per project, which token issuer authenticated the end users. End users have no membership and no access key.
 
-    Returns `{tenant: (issuer of user names without "@", issuer of user names with "@")}`.
+    Returns `{project's tenant name: (issuer for names without "@", issuer for names with "@")}`.
     """
 
     def holder(admitting: Sequence[Trusted], has_at: bool) -> str:

@@ -1,12 +1,13 @@
 """`FairScheduler` decides which run starts next when slots are scarce, by weighted max-min sharing between projects.
 
-Among the projects with a waiting run, the one with the fewest occupied slots per unit of weight goes next. Ties go to the project
-that was granted the fewest slots per weight so far, then to the longest wait. Within a project, runs start in order.
+Each project has a weight. Among the projects with a waiting run, the one with the fewest occupied slots per weight goes next.
+In a tie, the project with the fewest slots per weight granted so far wins. A remaining tie goes to the run that has waited
+longest. Within a project, runs start in order.
 
-So a project that needs less than its share gets all that it needs, and the others divide the rest by their weights, to within
-one run each. A project that submits a thousand runs does not delay another project's first run: even if only one run fits at a
-time, the projects take turns. Idle time earns no credit: a newly arriving project counts as having been granted as much as the
-project served last.
+So a project gets all the slots that it needs, up to its fair share. The busier projects divide the remaining slots by their
+weights, to within one run each. Projects take turns, even if only one run fits at a time. So a thousand queued runs of one
+project do not delay another project's first run. Idle time earns no credit: a newly active project starts with the granted
+total of the project served last.
 
 The next run waits until it fits, and no other run overtakes it, since small runs could otherwise starve a large one. A run that
 needs more slots than exist starts alone. Started runs are never preempted. Runs of the same code share cells, and shared slots
@@ -62,7 +63,8 @@ class FairScheduler:
         self._holds: dict[str, tuple[str, int, PoolAgents]] = {}
         self._usage = SlotUsage()
         self._count = 0
-        # New projects start from this value: the slots per weight granted to the last served project before its latest run.
+        # The initial count of granted slots per weight for a newly active project. It equals the count of the project served
+        # last, just before that project's latest run started.
         self._turn = 0.0
 
     def enqueue(
@@ -70,7 +72,8 @@ class FairScheduler:
     ) -> None:
         """Add a run to its project's queue, unless it is already queued or started.
 
-        `pools` lists the run's agents by pool of cells, so that runs can share slots. Without it, the run shares none.
+        `pools` says how many agents the run needs in each pool of cells (worker processes). Runs in the same pool can share
+        slots. Without `pools`, the run shares no slots.
         """
         queue = self._queue(project, weight)
         if run in self._holds or any(waiting.run == run for waiting in queue.waiting):
@@ -124,7 +127,10 @@ class FairScheduler:
         return {first.run: self._usage.slots_with(first.pools)}
 
     def short_within(self, most: int) -> int:
-        """Return the total slots needed to start waiting runs, oldest first, stopping before the total exceeds `most`."""
+        """Return the capacity needed for all started runs plus as many waiting runs as fit in `most` slots.
+
+        Waiting runs are taken oldest first. Returns 0 if no run waits, or if the oldest one does not fit.
+        """
         waiting = [entry for queue in self._queues.values() for entry in queue.waiting]
         pools, slots = SlotUsage(), 0
         for entry in sorted(waiting, key=lambda entry: entry.number):

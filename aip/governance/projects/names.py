@@ -1,25 +1,29 @@
 """Assigns platform names to the people that token issuers authenticate. `aip/base/principals.py` defines the name formats.
 
-A subject is unique only within its issuer (OpenID Connect Core 1.0, 5.7). So only one issuer's people get plain names such as
-`user:ada`, which access keys and certificates use too. The people of any other issuer get its name as a prefix:
-`user:customers/ada`. The issuers' names are recorded, so that adding, removing or reordering issuers never gives one person's
-conversations and roles to another. Another issuer takes over the plain names only if all issuers are replaced at once, as when
+A token's subject is unique only within its issuer (OpenID Connect Core 1.0, 5.7). So only one issuer's people get plain names
+such as `user:ada`. Access keys and certificates use plain names too. The people of any other issuer get the issuer's name as a
+prefix: `user:customers/ada`.
+
+The issuers' names are recorded. So adding, removing or reordering issuers never gives one person's conversations and roles to
+another person. The plain names pass to another issuer only if all issuers are replaced at once. That happens, for example, when
 a gateway's only issuer moves to a new URL.
 
-**An e-mail address** keeps the capitalisation of its first sign-in. So each person has one key in the stores, and policies and
-agents see the issuer's spelling. Lower-case addresses are recorded too, or a later capitalised spelling would be taken for the
-first. Once `ADDRESSES_MAX` addresses are recorded, all new ones are converted to lower case. This is permanent, since resuming
-the recording would give those people a second spelling.
+**An e-mail address** keeps the capitalisation of its first sign-in. So each person's data is stored under one spelling, and
+policies and agents see the issuer's spelling. Lower-case addresses are recorded too; otherwise a later sign-in with capitals
+would look like the first. Once `ADDRESSES_MAX` addresses are recorded, all new ones are converted to lower case. Recording
+never resumes, since a converted address could then get a second spelling.
 
-**Data directories of earlier versions** gave plain names to the people of all issuers, without recording the issuer. These old
-names are listed once: names in conversations when first needed, and the others when the gateway starts. If only one issuer can
-have admitted a person, it gets the name (`earlier_names.py`). Otherwise the name is undecided until gateway.yaml lists it under
-`earlier_people`.
+**Earlier AIP versions** gave plain names to the people of all issuers, without recording the issuer. These old names are
+collected once. Names in conversations are collected when first needed, and all others when the gateway starts. If only one
+issuer can have admitted a person, the name is assigned to that issuer (`earlier_names.py`). Otherwise the name is *undecided*
+until gateway.yaml lists it under `earlier_people`.
 
-A project member whose name is undecided is presumed to belong to the first staff issuer (one not set up for end users) that
-presents the name. All other tokens with an undecided name are refused, so an issuer for end users never gets a member's roles
-or chats. If a second staff issuer presents the name, both are refused from then on. For an e-mail address the first issuer
-keeps the name, since a mailbox has the same owner at every issuer.
+Tokens with an undecided name are refused, with one exception for project members. A *staff issuer* is an issuer that is not
+limited to end users. A member's undecided name goes to the first staff issuer whose token carries the name. So an issuer for
+end users never gets a member's roles or chats.
+
+If a second staff issuer's token carries the same name, the name is refused for both issuers from then on. An e-mail address,
+however, stays with the first issuer, since a mailbox has the same owner at every issuer.
 """
 
 from __future__ import annotations
@@ -64,7 +68,8 @@ class Names(msgspec.Struct):
     bound: dict[str, Bindings] = {}  # The account bindings, by the issuer's URL.
     # The token issuers whose people shared one namespace, because an earlier AIP version did not prefix names with the issuer.
     sharing: tuple[str, ...] = ()
-    # The members and key holders of an earlier AIP version, kept until `list_earlier` has processed them.
+    # The names of the project members and access key holders in data from an earlier AIP version. `list_earlier` migrates these
+    # names, and then sets this to None.
     unlisted: list[str] | None = None
     # The inferred issuers of each tenant's end users (`holders_of_others`).
     admitting: dict[str, tuple[str, str]] = {}
@@ -73,7 +78,8 @@ class Names(msgspec.Struct):
     # Maps each case-folded person name from an earlier AIP version to its inferred issuer, or `UNDECIDED`.
     shared: dict[str, str] = {}
     staff: tuple[str, ...] = ()  # The token issuers in `sharing` whose people may be more than end users.
-    # For each project member from an earlier AIP version, the first `staff` issuer to sign that name in, or `UNDECIDED`.
+    # An earlier AIP version did not record the token issuers of project members. This maps each such member to the first issuer
+    # in `staff` that authenticated the member's name, or to `UNDECIDED`.
     presumed: dict[str, str] = {}
     # Maps each issuer's name to the case-folded person names that gateway.yaml assigns to it (`earlier_people`).
     claimed: dict[str, list[str]] = {}
@@ -205,7 +211,7 @@ class Names(msgspec.Struct):
         """Yield a (message, hint) warning for person names whose issuer is unknown, and for each limit that was reached."""
         if undecided := self.undecided():
             yield undecided, CURE
-        # Case matters only if some address has capitals. Once the limit is reached, `spellings` holds only such addresses.
+        # Warn about the lower-casing only if some known address has capitals. At the limit, `spellings` keeps only those.
         if self.is_full and self.spellings:
             yield (
                 f"limit of {ADDRESSES_MAX:,} recorded e-mail addresses reached, so new ones are written in lower case",
@@ -243,10 +249,11 @@ class Names(msgspec.Struct):
         return urls
 
     def changes_presumption(self, url: str, subject: str) -> bool:
-        """Return whether a sign-in of `subject` through the token issuer at `url` changes a project member's presumed issuer.
+        """Return whether this sign-in changes which token issuer a project member is presumed to belong to.
 
-        This concerns only members whose issuer is unknown, and issuers in `self.staff`. The presumption changes if this issuer
-        is the first to sign the name in, or if another issuer was first and the name is not an email address.
+        `url` identifies the issuer, and `subject` is the name in the token. The member's real issuer must be unknown, and the
+        issuer at `url` must be in `self.staff`. The first such sign-in sets the presumed issuer. A later sign-in through
+        another issuer cancels the presumption, unless the name is an email address.
         """
         plain, issuer = person_of_issuer("", subject), self.issuers[url]
         first = self.presumed.get(folded(plain), issuer)
@@ -259,9 +266,10 @@ class Names(msgspec.Struct):
             self.presumed[name] = self.issuers[url]
 
     def person(self, url: str, subject: str) -> str:
-        """Return the platform's name for the person whom the token issuer at `url` calls `subject`, without normalising case.
+        """Return the platform's name for the person `subject` of the token issuer at `url`. Case is not normalised.
 
-        Return "" if an earlier AIP version may have used the name, and it is unknown which issuer's person it meant.
+        Earlier AIP versions stored names without their issuer. Return "" if such a stored name matches `subject`, but might
+        belong to another issuer's person.
         """
         issuer, plain = self.issuers[url], person_of_issuer("", subject)
         if (holder := self.holder(plain)) == UNDECIDED and issuer in self.sharing:

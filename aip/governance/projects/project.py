@@ -7,15 +7,15 @@ Each role has the rights of those before it:
     operator   also submits, steers and approves runs, and calls agents
     admin      in the project `default`, also sees the platform's own components
 
-Two more roles are outside this order. A `user` is an end user, who can only chat with the agents that are offered
-(`aip/gateway/end_users.py`). Operators and admins can chat too, but viewers cannot. An `approver` can only list and decide the
-approval requests that are addressed to them or to one of their roles.
+Two more roles are outside this order. A `user` is an end user, who can only chat with the agents opened to end users
+(`aip/gateway/end_users.py`). Operators and admins can chat too, but viewers cannot. An `approver` can only list and decide
+approval requests. Each request must be addressed to that person or to one of their roles.
 
-`default` is the data directory's own project and always exists. Runs that are submitted on the control node without a project
-belong to it.
+`default` is the data directory's own project and always exists. A run belongs to `default` if it is submitted on the control
+node without a project.
 
-`uses` are resources of the platform's owner that plans of this project may name. A plan that arrives over HTTP has none of them
-unless the owner granted them:
+The platform's owner can grant resources to a project, and `Project.uses` lists these grants. A plan that arrives over HTTP may
+use only the resources granted to its project:
 
     grant               allows
     secret:NAME         reading a secret's value
@@ -26,7 +26,7 @@ unless the owner granted them:
     image:NAME@DIGEST   using a container image on the platform's machine, with all its content
     workspace           running commands in a workspace, with the machine's programs and packages
     chat:AGENT          chatting with this agent; this applies to the project's end users, not its plans
-    rehearse:PLAN       replaying everyone's recorded turns of this plan with a deploy key, which sees only counts
+    rehearse:PLAN       testing new code on everyone's recorded turns of this plan; needs a deploy key, and shows only counts
 
 **Access keys** have the form `aip_ID_SECRET`. They are shown once and stored as a hash. The id is public, and identifies the
 key in lists and logs. The secret has 256 random bits and cannot be guessed, so a plain SHA-256 hash is enough. A key has a
@@ -99,8 +99,8 @@ class Role(IntEnum):
         return self >= needed
 
 
-# No other role includes `user` or `approver`. A policy may define its own roles with those names, and operators or admins must
-# not gain them by accident.
+# The role names that policies see for each project role. Operators and admins do not get `user` or `approver`. A policy may
+# define its own roles with those names, and they would gain that policy's rights by accident.
 _INCLUDED = {
     Role.APPROVER: ("approver",),
     Role.USER: ("user",),
@@ -250,7 +250,8 @@ class AccessKey(msgspec.Struct, frozen=True):
     attributes: dict[str, Any] = {}  # The person's attributes, for policies.
     presentation: str = ""  # The digest of the credential presentation for which the key was issued.
     code: str = ""  # For a console key, the digest of its one-time code (`sign_in.py`).
-    # The id of the key that requested the one-time code. This key is valid only while that parent key is.
+    # For a web console key, the id of the access key that requested the sign-in code. The console key is valid only while that
+    # parent key is valid.
     parent: str = ""
     # The budget for all of this key's calls through the model proxy. A key without a budget cannot use the proxy.
     budget: dict[str, int] = {}
@@ -322,7 +323,8 @@ def proven(text: str, keys: dict[str, AccessKey], now: float) -> AccessKey:
     if record is None or not hmac.compare_digest(record.digest, digest):
         raise KeyRefused("this key is not known here")
     link: AccessKey | None = record
-    # The keys that requested this key must be valid too, or a console key could outlive its expiry by requesting a new key.
+    # A console key is requested with another key, its `parent`. The whole chain of parents must be valid. Otherwise a user
+    # could escape a key's expiry by using the key to request a new one.
     while link and link.parent and link.state(now) == "good":
         link = keys.get(link.parent)
     if link is None or link.state(now) != "good":

@@ -133,7 +133,10 @@ class ProjectStore:
 
     @contextmanager
     def changed(self, record: Record) -> Iterator[Page]:
-        """Lock the file and yield its content to modify. On success, `record` audits the changes before they are written."""
+        """Lock the projects file and yield its content to modify.
+
+        If the block succeeds, the callback `record` gets the audit entries for the changes. The file is written after that.
+        """
         with self._file.changed() as page:
             before = Page(projects=dict(page.projects), keys=dict(page.keys))
             yield page

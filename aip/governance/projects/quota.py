@@ -2,15 +2,16 @@
 
     quota          limits
     agents         the live agents, and those that unfinished runs may start
-    slots          the room that the cells for those agents reserve, one slot for each agent that a cell can hold
+    slots          the capacity of the cells that host those agents; a cell with room for N agents takes N slots
     usd_a_day      the micro-dollars spent per UTC day
     stored_bytes   the records, logs and results of the project's runs, and its memories
 
-A run is checked against all four quotas when it is submitted or retried, and a call against the first three. A run's whole
-spending limit is reserved when it starts, so a project with a money quota accepts only runs that have such a limit.
+A run is checked against all four quotas when it is submitted or retried. A call outside a run is checked against the first
+three. A run's whole spending limit is reserved when the run starts. So a project with a `usd_a_day` quota accepts only runs
+that have a spending limit.
 
-**The current use** (`ProjectUsage`) is computed from the runs, which are registered as they begin and end, and from the live
-agents that the caller passes in (`LiveAgents`):
+**The current use** (`ProjectUsage`) has two sources. Runs are registered as they begin and end. The caller passes in the live
+agents (`LiveAgents`).
 
     resource   counted as
     agents     for each unfinished run, the larger of its planned and its live agents; plus all other live agents
@@ -59,7 +60,10 @@ PoolAgents = Mapping[str, tuple[int, int]]  # Maps each pool to its number of ag
 
 
 class SlotBid(msgspec.Struct, frozen=True):
-    """A run's bid: its maximum price per slot and hour on one kind of node. `deadline_s` bounds the total cost."""
+    """A run's bid for slots on nodes of one `kind`.
+
+    `usd_micro` is the maximum price per slot and hour. `deadline_s` is the run's time limit, which caps the total cost.
+    """
 
     kind: str
     usd_micro: int
@@ -136,7 +140,7 @@ def exceeded(project: str, what: str, most: int, used: int, asked: int, alone: i
     `asked` is the additional amount requested. `alone` is the amount that the run would need if it shared no cells.
     """
     needed = max(asked, alone)
-    # A request can fit later if the quota is large enough, except for storage, which runs do not free when they end.
+    # Waiting helps if the request is no larger than the whole quota. Storage is the exception: ended runs keep their data.
     fits_later = needed <= most and what != "stored_bytes"
     unit = "usd" if what == "usd_a_day" else what
     if what == "usd_a_day":
@@ -194,7 +198,7 @@ class ProjectUsage:
         self.unfinished: dict[str, Demand] = {}
         self._ended: dict[str, tuple[float, int]] = {}  # The end time and the spending of each ended run.
         self._planned = SlotUsage()
-        # A function that returns today's share of an ended run's spending, given the run, the time and its total spending.
+        # `of_today(run, now, whole)` returns how much an ended run spent today. `whole` is the run's total spending.
         self.of_today: Callable[[str, float, int], int] = lambda run, now, whole: whole
         self._day = 0.0  # The start of the current day. Runs that ended earlier are forgotten.
 

@@ -1,12 +1,12 @@
-"""One-time codes with which the browser of `aip console` gets an access key.
+"""One-time sign-in codes for the web console. `aip console` requests a code, and the browser exchanges it for an access key.
 
     function     effect
-    `new_code`   stores an access key that has no secret yet, and so is unusable, and returns a code for it
+    `new_code`   stores an access key without a secret, and returns a code for it; the key is not usable yet
     `exchange`   creates the key's secret for the first caller who presents the code within `CODE_S`
-    `end_all`    revokes all these keys, on `aip down`
+    `end_all`    revokes all keys that were created by `new_code`; called by `aip down`
 
-If a code is presented twice, it must have leaked, so its key is revoked. A key is also valid only as long as its `parent` is:
-the access key with which the code was requested.
+If a code is presented twice, it must have leaked, so its key is revoked. Each code is requested with an existing access key,
+the `parent`. The new key is valid only as long as its parent is.
 """
 
 from __future__ import annotations
@@ -58,7 +58,11 @@ def new_code(
 
 
 def exchange(page: Page, code: str, now: float, lasts_s: float = KEY_S) -> str | KeyRefused:
-    """Exchange a one-time code for an access key. A refusal is returned, not raised, so that a revocation is still saved."""
+    """Exchange a one-time code for an access key.
+
+    Reusing a code revokes its key in `page`. An exception would keep `page` from being saved, so refusals are returned, not
+    raised.
+    """
     key = page.keys.get(code[:CODE_CHARS_MAX].partition("_")[0])
     if key is None or not key.code or not hmac.compare_digest(key.code, digest_of(code)):
         return KeyRefused("this code is not known here", hint="run `aip console` again")

@@ -1,17 +1,19 @@
 """`SlotMarket` auctions the slots on one kind of node: it decides which run starts next, and what that run pays.
 
-A run bids its plan's `slot_price`, a price per slot and hour. The highest bidders start first. Each pays the highest bid that is
-still waiting, or nothing if there is room for all. A run's price stays fixed until it ends or is passivated.
+A run bids its plan's `slot_price`, a price per slot and hour. The highest bidders start first. Each pays the highest bid among
+the runs that still wait, or nothing if there is room for all. A run's price stays fixed until the run ends or is passivated.
 
-While any bidding run is waiting or running, runs without a bid must queue too, in fair order of their projects
-(`FairScheduler`). If both kinds of run are waiting, they start alternately, so neither kind starves. If there are no bids, no
-run queues.
+While any bidding run is waiting or running, runs without a bid must queue too. `FairScheduler` orders those runs fairly between
+projects. If both kinds of run are waiting, they start alternately, so neither kind starves. If there are no bids, no run
+queues.
 
-The next run waits until it fits, and no other run overtakes it. Started runs are never preempted. A run that wants one slot
-pays a price that does not depend on its own bid, so it does best by bidding its true value. This does not hold for a run that
-wants many slots, which may gain by bidding less, or for a run that can wait until fewer others bid.
+The next run waits until it fits, and no other run overtakes it. Started runs are never preempted.
 
-A bid is capped at what its project can pay until the run's deadline, so nobody can drive up prices without the money.
+The price for a single slot does not depend on the winner's own bid. So a run that wants one slot does best by bidding its true
+value. A run may gain by bidding less if it wants many slots, or if it can wait for less competition.
+
+A bid is capped, so that the run's project could pay that price until the run's deadline. So nobody can drive up prices without
+having the money.
 
 Source: Vickrey, "Counterspeculation, Auctions, and Competitive Sealed Tenders" (Journal of Finance 1961), part II: an auction
 of identical items, where each bidder wants one.
@@ -71,7 +73,7 @@ class SlotMarket:
     """Auctions slots to runs. After each call of `enqueue`, `began` or `ended`, start the runs that `start_next` returns."""
 
     def __init__(self) -> None:
-        # This queues the runs that do not bid for slots, and counts the slots of all started runs, with or without a bid.
+        # The queue for runs without a bid. It also counts the slots of all started runs, with or without a bid.
         self._line = FairScheduler(0)
         self.bidders: dict[str, Bidder] = {}  # The bidding runs that still wait.
         self.prices: dict[str, int] = {}  # The price per slot and hour of each started run that bid.
@@ -80,7 +82,7 @@ class SlotMarket:
 
     @property
     def is_open(self) -> bool:
-        """Whether any bidding run is started or waiting. Otherwise runs do not queue."""
+        """Whether any run with a bid is running or waiting. If there is none, all runs start without queueing."""
         return bool(self.bidders or self.prices)
 
     def waits(self, run: str) -> bool:

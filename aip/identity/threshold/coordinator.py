@@ -1,8 +1,8 @@
-"""Relays and verifies the messages between the holders of a key's shares, and continues without faulty holders.
+"""Relays and verifies the messages between the holders of a key's shares. Faulty holders are skipped.
 
-The coordinator has no share and stores nothing. A dealing (a distribution of shares) takes effect only once the caller has
-stored the key record that `deal` returns, and sent it to the holders with `find`. So any process may be killed at any step, and
-the stored record stays valid.
+The coordinator has no share and stores nothing. `deal` distributes new shares and returns a key record. The caller must store
+that record, and then send it to the holders with `find`. Only then do the new shares take effect. So any process may be killed
+at any step, and the stored record stays valid.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from .sharing import public_share
 
 SESSION_BYTES = 16
 REASON_CHARS_MAX = 300
-# The maximum number of retries when a holder reports an unexpected audit log size, which a late, abandoned request can cause.
+# The maximum number of attempts to send a request with an audit log proof. The proof must start at the log size that the share
+# holder last saw. A delayed earlier request can change that size, and the proof must then be rebuilt.
 CONFLICTS_MAX = 4
 DISPUTE = "has seen another history of the audit log"
 WRONG_PART = Fault("signed with a share of another epoch or key, or with none")
@@ -113,9 +114,10 @@ class Coordinator:
         ]
 
     def newest(self, record: KeyRecord) -> KeyRecord:
-        """Return a newer version of `record` if more holders report it than can be faulty; otherwise return `record`.
+        """Return the newer version of `record` that the share holders report, or else `record` itself.
 
-        `record` may be outdated after a restore from a backup.
+        `record` may be outdated after a restore from a backup. Up to `faulty_max` holders may lie, so more than that number
+        must report the same newer version.
         """
         old = record.committee
         reports = [self._presences[holder].later for holder in old.holders if holder in self.nodes]
@@ -159,10 +161,10 @@ class Coordinator:
     async def deal(
         self, committee: Committee, source: SharedKey | None, spares: Sequence[bytes] = ()
     ) -> KeyRecord:
-        """Distribute shares of the key `source`, or of a new key if it is None, to a committee. Raises `TooFewHolders`.
+        """Distribute key shares to the holders in `committee`, and return the key's record. Raises `TooFewHolders`.
 
-        `spares` are holders that can replace faulty ones. If none is left, a holder that lied but confirmed its share stays in
-        the committee.
+        `source` is the key to share again; if it is None, a new key is created. Faulty holders are replaced from `spares`. If
+        there are too few spares, a dishonest holder stays in the committee, provided that it confirmed its share.
         """
         self._faults, size = {}, len(committee.holders)
         while True:

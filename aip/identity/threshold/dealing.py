@@ -1,4 +1,7 @@
-"""A dealing (distributed key generation): each dealer shares a secret, and each new holder sums the parts into its key share.
+"""A dealing: one execution of the protocol for distributed key generation.
+
+Each *dealer* splits a secret into parts, and sends one part to each new *holder*. A holder's key share is the weighted sum of
+the parts that it received.
 
     purpose                       dealers           each dealer's secret   weights in the sum
     create a key                  the new holders   a random secret        1
@@ -6,21 +9,21 @@
     split a complete key          its only holder   that key               Lagrange coefficients
 
     step     what each participant signs and sends
-    offer    a one-time encryption key. The dealing's `Terms` list all offers, and later messages are bound to the terms
+    offer    a one-time encryption key. The dealing's `Terms` list all offers, and later signatures cover the `Terms`
     deal     Feldman's commitments, a proof that it knows its secret, and an encrypted share for each holder
     check    a receipt for each deal that it saw, and complaints about shares that do not match their commitments
-    answer   for each complaint, the share and the randomness that encrypted it, which show who lied
+    answer   for each complaint, the disputed share and its encryption randomness, so that anyone can see who lied
     sum      the resulting public key, once its own share is on disk
 
 Guarantees
   - A dealer is excluded if its deal is malformed, shares the wrong secret or exists in two versions, or if it fails to refute a
     complaint. `judge` accuses a participant of lying only on the evidence of that participant's signed messages.
   - The coordinator learns no share of an honest holder: only a holder's own complaint reveals its share.
-  - A key is valid once *all* n holders have signed the same result. If n - t were enough, t liars among them could drop their
-    shares after the old shares are erased, and the key would be lost.
-  - A participant's state is only in memory. A crash destroys its one-time key, so it cannot sign two deals in one dealing.
+  - A key is valid once *all* n holders have signed the same result. Up to t holders may lie. If n - t signers were enough,
+    t of them could drop their new shares after the old shares are erased. The key would then be lost.
+  - A participant's state is only in memory. A crash destroys its one-time key, so it cannot restart and deal twice.
 
-Limits: a dealer that drops out after it has seen the others' commitments can bias a new public key, but learns no secret by it.
+Limits: a dealer can bias a new public key by dropping out after seeing the others' commitments. This reveals no secret.
 
 Sources: Pedersen, 1991, with the proofs of Komlo and Goldberg, 2020; Desmedt and Jajodia, 1997; Wong, Wang and Wing, 2002.
 """
@@ -98,7 +101,7 @@ NO_SHARE = Fault("has no share to deal", is_lie=False)
 @dataclass(frozen=True, slots=True)
 class Verdict:
     key: SharedKey | None  # None if there were too few valid deals.
-    # Maps each accepted dealer to the factor for its contribution when holders compute their key shares.
+    # Maps each accepted dealer to a weight. A holder's key share is the weighted sum of the parts from these dealers.
     weights: Mapping[bytes, int]
     faults: Faults
 
@@ -118,9 +121,10 @@ class Participant:
         self.offer = identity.sign("offer", session, sealed_box.public_of(self._private))
 
     def deal(self, terms: Terms, share: bytes | None) -> Signed:
-        """Split this participant's secret among the new holders, and return the signed message with their encrypted shares.
+        """Split this participant's secret into a part for each new holder. Return a signed message with the encrypted parts.
 
-        `share` is its share of the key that is being reshared. If it has no share of that key, the message is empty.
+        For a new key, the secret is random. If an existing key is shared again, the secret is `share`: this participant's share
+        of that key. If `share` is then None, the message is empty.
         """
         if self.offer not in terms.offers or not _are_sound(terms):
             raise HolderRefused("the terms of the dealing are malformed, or lack this holder's one-time key")

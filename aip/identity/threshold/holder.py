@@ -1,16 +1,16 @@
 """A share holder: stores one node's key shares, and uses them only for requests that it has verified.
 
     request                          condition
-    cosign an audit log checkpoint   it extends the last checkpoint that this holder saw, and the stated time is now
+    cosign an audit log checkpoint   the checkpoint extends the last one that this holder saw, and the timestamp is current
     sign a document                  the audit log has an entry for that document, proven by such a checkpoint
     distribute (deal) new shares     the audit log has an entry for that dealing, proven by such a checkpoint
-    switch to newer shares (epoch)   all new holders have confirmed their shares; and either this holder took part in
-                                     the dealing, or so many current holders took part that one of them must be honest
+    switch to newer shares (epoch)   all new holders have confirmed their shares. Also, this holder took part in the dealing,
+                                     or enough current holders took part to include at least one honest holder
 
 Guarantees
   - A new share is on disk before it is confirmed. The same file keeps the old share until all holders have confirmed.
-  - Nonces are in memory only, bound to one message, and removed before they are used. So neither a crash nor a folder from a
-    backup can bring one back.
+  - A signing nonce exists only in memory and belongs to one message. It is removed from the list of nonces before use.
+    So neither a crash nor a restored backup can cause a nonce to be reused.
 
 Limits: a holder checks the audit log's name and history. It does not check the key that signs the log, because a restored data
 directory may have lost that key. Use of the data directory's encryption key is not logged, since that key is needed before the
@@ -54,11 +54,11 @@ from .records import (
 )
 from .requests import Entry, LogProof, Presence, Request
 
-# The maximum number of unused nonces kept. Signatures are made one at a time, so older nonces belong to signatures that did not
-# need this holder.
+# The maximum number of unused signing nonces to keep. Dropping older ones is safe: signatures are made one at a time, so those
+# signatures have already ended without this holder.
 NONCES_MAX = 16
-# The maximum number of keys per holder. A data directory has two; an interrupted first dealing, or an earlier directory at the
-# same path, may leave another.
+# The maximum number of keys for which one node holds shares. A data directory needs two keys. Unused keys may remain from an
+# interrupted key generation, or from an earlier data directory at the same path.
 KEYS_MAX = 100
 _DAMAGED = "remove this node's folder `shares`, and run `aip keys refresh`"
 
@@ -160,7 +160,10 @@ class Holder:
         return Presence(tuple(held), tuple(later))
 
     def _settle(self, record: KeyRecord) -> Holding:
-        """Adopt a newer key record if it can be trusted. Return this holder's resulting state for that key."""
+        """Switch to `record` if it is newer than the stored record of its key and can be trusted.
+
+        Return the key's stored state.
+        """
         new, holding = record.committee, self._store.read(record.committee.id)
         old, pending = holding.record.committee if holding.record else None, holding.pending
         if old is not None and new.epoch <= old.epoch:
@@ -182,9 +185,10 @@ class Holder:
         return holding
 
     def _remove_other_sharings(self, key: SharedKey) -> None:
-        """Erase this holder's obsolete shares of `key`, left from before a recovery or by an interrupted distribution.
+        """Erase this holder's obsolete shares of `key`.
 
-        They are stored under other ids, so refreshing the key's shares would never replace them.
+        A key recovery or an interrupted distribution of shares can leave such shares behind. They are stored under other ids
+        than the current share, so a refresh would never overwrite them.
         """
         for id in set(self._store.ids()) - {key.committee.id}:
             other = self._store.read(id)

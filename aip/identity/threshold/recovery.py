@@ -1,13 +1,15 @@
 """The recovery key: a key pair whose private half exists only as shares that people keep.
 
-Each node that holds a share of a platform key encrypts that share with the public recovery key, whenever it gets a new share.
-So the people's shares stay valid when the platform key is refreshed or replaced, even if that key never existed in one place.
-They are useless without the encrypted shares in the data directory. A person's share is encoded as follows:
+The platform's keys are split into shares, which nodes hold. Whenever a node gets a new share, it encrypts a copy with the
+public recovery key. Recovery decrypts and combines these copies, so it works even if a platform key never existed in one place.
+
+The people's shares therefore stay valid when a platform key is refreshed or replaced. They are useless without the encrypted
+copies in the data directory. A person's share is encoded as follows:
 
     code = format (1 byte) · id of the recovery key (4) · index (1) · share (32) · checksum (4, of SHA-256)
 
-A share file contains the code as 84 hexadecimal digits. Case, spaces, line breaks and email quote marks are ignored, and O, I
-and L are read as 0, 1 and 1.
+A share file contains the code as 84 hexadecimal digits. Case, spaces, line breaks and email quote marks are ignored. The letter
+O is read as 0, and the letters I and L as 1.
 """
 
 from __future__ import annotations

@@ -58,7 +58,11 @@ def dealing_entry(terms: Terms) -> Entry:
 
 
 class LogProof(msgspec.Struct, frozen=True):
-    """An audit log checkpoint, with proofs that it includes an entry and extends the last checkpoint that a holder saw."""
+    """An audit log checkpoint (`note`) with two Merkle proofs.
+
+    `inclusion` proves that the log contains the entry `line`. `consistency` proves that the log extends its earlier state of
+    `old_size` entries, which the share holder last saw.
+    """
 
     note: str
     log_key: str
@@ -106,9 +110,10 @@ class SumShares(_Request, frozen=True):
 
 
 class Commit(_Request, frozen=True):
-    """Requests a holder's nonce commitment, which is round one of a FROST threshold signature.
+    """Asks a share holder to commit to its nonces. This is round one of a FROST threshold signature.
 
-    `subject` is the document to sign, or the timestamp with which to cosign the audit log checkpoint in `proof`.
+    To sign a document, `subject` is that document. To cosign the audit log checkpoint in `proof`, `subject` is the timestamp
+    for the signature.
     """
 
     id: KeyId
@@ -122,7 +127,10 @@ class Sign(_Request, frozen=True):
 
 
 class Unseal(_Request, frozen=True):
-    """Requests a holder's share of the data directory's encryption key. The reply is encrypted with the public key `public`."""
+    """Asks a share holder for its part of the data directory's encryption key.
+
+    The holder encrypts its reply with `public`, the requester's public key.
+    """
 
     id: KeyId
     epoch: int
