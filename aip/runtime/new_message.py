@@ -53,7 +53,8 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
     credential: str = ""
     run: str = ""
     budget: str = ""  # The account that pays for the work, as for a call.
-    # The id to give the message. It is set if the work has already begun as a direct call, and is that call's idempotency key.
+    # The id to give the message. It is set only if the message continues a direct call, and then equals that call's idempotency
+    # key.
     id: str = ""
     conversation: str = ""
     # Set if a call continues as a durable message: that call's idempotency key. `payload` has its arguments.

@@ -246,7 +246,7 @@ class Delivery:
         try:
             while (notification := self._outbox.head(receiver)) is not None:
                 if (pause_s := notification.due_at - self._clock()) > 0:
-                    # Cap the sleep, since a different notification may become the receiver's next one in the meantime.
+                    # Wake up early to check the queue again: meanwhile another notification may move ahead of this one.
                     await asyncio.sleep(min(pause_s, LOOK_S if notification.left else BACKOFF.max_s))
                 else:
                     await self._deliver(notification)
@@ -262,7 +262,8 @@ class Delivery:
                 notification, self._clock(), self._rng, final, left, asked_in(error.details)
             )
             if notification.attempts == 0 or (left and left != notification.left):
-                # Audit only the first failure and changes in the unreached addresses: a day of retries would flood the log.
+                # Write an audit entry only for the first failure, and when the list of unreached addresses changes. A day of
+                # retries would otherwise flood the audit log.
                 detail = {"id": notification.id, "error": error.message[:ERROR_CHARS_MAX]}
                 self._note(self._failed, notification.receiver, detail)
         else:

@@ -30,13 +30,13 @@ _OUTAGES = frozenset(
 # Errors that a single request can cause by itself, and for which the endpoint may bill each attempt.
 COSTLY = frozenset({"model.cut_off", "model.garbage"})
 
-# The label that makes an attempt check first whether the outage is over (`turns/probe.py`). The constants below it are keys of
-# error details.
+# A key in `Envelope.labels`. It makes a retry first check whether the outage is over (`turns/probe.py`).
 PROBE = "aip.probe"
 CALLEE = "callee"  # The error detail with the address and capability of the innermost failed call.
-# The error detail that is set if a retry would rerun the code of agents that the error passed through: the last one's type.
+# This error detail is set if a retry would rerun an agent's code. Its value is the type of the outermost agent that the error
+# has passed through.
 RESTARTS = "restarts"
-PROBED = "is_probe"
+PROBED = "is_probe"  # This error detail is True if the error comes from a check for an outage.
 
 
 def outside_cause(error: AIPError | ErrorRecord) -> Cause | None:

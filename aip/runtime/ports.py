@@ -35,10 +35,11 @@ class Transport(Protocol):
 class Activated(msgspec.Struct, frozen=True, array_like=True):
     """A checkpoint shard's answer to `activate`: a new incarnation with its last state, or the cell that holds the agent.
 
-    `held_by` is that cell. `epoch` is the version of the list of live cells under which it got the agent; an older list cannot
-    show whether it is alive. After an upgrade, `successor` is the agent that replaces this one, and no incarnation is granted.
-    `predecessor` is the older version of this agent that is still running in `held_by`. `written_by` is the older agent type
-    that wrote the state.
+    `held_by` is the cell that holds the agent. That cell got the agent under version `epoch` of the list of live cells. An
+    older list may omit the cell although it is alive.
+
+    After an upgrade, `successor` is the address that replaces the requested agent, and no incarnation is granted. `predecessor`
+    is set if an older version of the agent still runs in `held_by`. `written_by` is the older agent type that wrote the state.
     """
 
     incarnation: int = 0
@@ -80,8 +81,9 @@ class Checkpoints(Protocol):
     ) -> EffectGrant: ...
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None: ...
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
-        """Return the stored number of failed tries of the effect `key`, first increasing it durably to `at_least` if it is
-        lower.
+        """Return how many tries of the effect `key` have failed.
+
+        If the stored count is below `at_least`, first increase it durably to `at_least`.
         """
 
 
@@ -154,7 +156,10 @@ class Resolver(Protocol):
         """
 
     async def read_file(self, work: Envelope, link: str, is_whole: bool) -> tuple[bytes, str, str]:
-        """Return a stored file's bytes, its text, and the reason if it has no text. Without `is_whole`, only images get bytes."""
+        """Return (content, extracted text, why no text could be extracted) for the stored file at `link`.
+
+        The content is empty unless the file is an image or `is_whole` is set.
+        """
 
     async def view_file(self, work: Envelope, link: str, page: int) -> bytes:
         """Return the encoded `aip.documents.view.View` of a stored file."""
@@ -172,15 +177,16 @@ class Resolver(Protocol):
         """Add a charge to the cost of the chat turn that caused this work."""
 
     async def note_effect(self, work: Envelope, id: str, name: str) -> None:
-        """Durably add the effect `name` to the list of effects of the chat turn that caused the message `work`.
+        """Durably record that a chat turn has caused the effect `name`.
 
-        An empty `name` removes the entry `id`, for an effect that was not performed after all.
+        The message `work` belongs to that chat turn, and `id` identifies the entry. An empty `name` removes the entry, for an
+        effect that was not performed after all.
         """
 
     async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
-        """Claim an event for this wait, or repeat its earlier claim, and return the payload.
+        """Claim an event called `name` for the wait with the id `wait`, and return the event's payload.
 
-        Return None if no event arrived by `until_s`.
+        A wait that has already claimed an event gets the same event again. Return None if no event arrived by `until_s`.
         """
 
     async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
@@ -219,7 +225,7 @@ class DataLabels(Protocol):
         """Return a counter that grows whenever any session gets a new label. It is 0 while there are no labels."""
 
     def keep_labels(self, envelope: Envelope) -> None:
-        """Attach the data labels that apply to `envelope` to the checkpoint of the agent that sends it."""
+        """Save the data labels of `envelope` for the sending agent, whose checkpoint may contain the labelled data."""
 
     def restore_labels(self, envelope: Envelope) -> None:
         """Apply the data labels of the sending agent's checkpoint to the run or conversation of `envelope`."""

@@ -122,7 +122,11 @@ def _add(rows: dict[K, list[int]], key: K, amounts: list[int]) -> None:
 
 
 def _of_person(person: str, tenant: str | None) -> Callable[[Key], bool]:
-    """Return a filter for a person's rows: the exact name within one project, or any spelling across all projects."""
+    """Return a filter that selects the spending rows of `person`.
+
+    Within the project `tenant`, the name must match exactly. If `tenant` is None, all projects match, and the comparison
+    ignores case and the prefix `user:`.
+    """
     if tenant is None:
         name = person_name(person)
         return lambda key: bool(key[1]) and person_name(key[1] or "") == name

@@ -1,13 +1,15 @@
 """Tracks the running totals that policy rules keep, such as money spent per day, while a call waits for approval.
 
-    on request         `WaitRequest.totals` has each total, including the call's amount
-    in a list          the row shows the current totals, and the pending calls that would add to them (`aip/client/approvals.py`)
-    on approval        the grants record the totals that the approver saw: from the decision, or else from the request
+    stage              what happens to the totals
+    on request         `WaitRequest.totals` stores each total, including the call's amount
+    while waiting      the list of approvals shows the current totals and the pending calls (`aip/client/approvals.py`)
+    on approval        the approval stores the totals that the approver saw; by default, those of the request
     on the retry       the call needs a new approval if a total has grown beyond its approved value (`turns/review.py`)
 
-Under `aip/v1`, unless the plan has rules, a decision that names no totals approves the call at any total, since released
-programs rely on that. On the retry, the totals are checked and the call's amount is reserved in one operation, so no other call
-can come between.
+Under `aip/v1`, a plan without rules is an exception. If the approver's decision names no totals, the call is approved at any
+total. Released programs rely on that.
+
+The retry checks the totals and reserves the call's amount in one operation, so no other call can come between.
 """
 
 from __future__ import annotations
@@ -60,9 +62,10 @@ def seen_totals(totals: Any) -> dict[str, int]:
 
 
 def grown(asked: WaitRequest, seen: Mapping[str, int]) -> dict[str, int]:
-    """Return {rule: approved running total}: the higher of the total in the request `asked` and the one in `seen`.
+    """Return the running totals that an approval accepts, by policy rule.
 
-    `seen` has the totals that the approver saw. A total is omitted if it caps the approval (`is_binding`) and did not grow.
+    `asked` has the totals at the time of the request, and `seen` has the totals that the approver saw. The higher value counts.
+    A binding total (`is_binding`) already limits the approval, so it is returned only if the approver saw a higher value.
     """
     return {
         counted.rule: max(seen[counted.rule], counted.total)
@@ -72,9 +75,10 @@ def grown(asked: WaitRequest, seen: Mapping[str, int]) -> dict[str, int]:
 
 
 def total_grants(asked: WaitRequest, seen: Mapping[str, int]) -> list[Grant]:
-    """Return one `Grant` (a stored permission) for each running total of a policy rule that the approval covers.
+    """Return one `Grant` (a stored permission) for each running total that limits the approval.
 
-    A grant stores the total minus the call's own amount, since the approver may correct that amount.
+    `seen` maps policy rules to the totals that the approver accepted. These replace the totals in the request `asked`. A grant
+    stores the total minus the call's own amount, since the approver may correct that amount.
     """
     return [
         Grant(
@@ -87,7 +91,10 @@ def total_grants(asked: WaitRequest, seen: Mapping[str, int]) -> list[Grant]:
 
 
 def approved_total(grants: Grants, digests: Iterable[str], counted: RuleTotal) -> int | None:
-    """Return the approved limit of the running total `counted`, from the first approval in `digests` that sets one; else None."""
+    """Return how high an approver allowed the running total `counted` to go; None if no approval limits it.
+
+    `digests` identify the approved calls. They are tried in order, and the first limit found is returned.
+    """
     start = f"{TOTAL}{counted.key[:KEY_CHARS]}:"
     for digest in digests:
         for grant in grants:

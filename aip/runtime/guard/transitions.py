@@ -3,9 +3,11 @@
     ending = decide(id, asked, Decision(approve=True, by="user:ada"), due_at_s, now_s)    # Raises if the decision is refused.
     sequel = follows(asked, ending)    # Whether the work goes on, and with which permissions and answers.
 
-`TRANSITIONS` lists the verdicts that each kind of wait accepts, and what then happens to the work. A wait ends only once: a
-decision that is repeated, late, or made by the wrong person changes nothing. A plan's gate is an approval without a call, and
-its `default` applies when it expires.
+`TRANSITIONS` lists the verdicts that each kind of wait accepts, and what then happens to the work. A wait ends only once. A
+repeated, late or unauthorised decision changes nothing.
+
+A *gate* is a task of a plan that waits for a person's decision. It counts as an approval, although it has no call to approve.
+If a gate expires, its `default` decision applies.
 
 A wait is stored with its work: in the journal of its run (`aip/orchestration/decision.py`), or of its message
 (`aip/messaging/approvals.py`). So one write both ends the wait and releases the work, and the journal's order shows whether an

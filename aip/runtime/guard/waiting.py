@@ -1,16 +1,25 @@
 """Lists the work that waits for a person or an event: defines the kinds of waits, their rows, and pagination.
 
-    kind       form of its id         is ended by                             if nothing ends the wait
-    approval   RUN/TASK               approving, editing or denying the call  it is denied on expiry (messages: seven days)
-               MESSAGE/DIGEST
-    question   RUN/TASK               an answer, a refusal to answer          a message expires after seven days
-    login      MESSAGE/QUESTION       (a login is listed as a question)
-    event      RUN/TASK, MESSAGE/…    its delivery                            the work gets `EventTimeout` at its deadline
-    doubt      e-…                    a person stating the effect's outcome   it waits indefinitely
-    budget     RUN                    `resume`, with a larger budget          it ends with the budget's period
-    failed     failed:CAUSE:AGENT     a retry, a dismissal                    it is deleted after 30 days
-    stalled    stalled:CAUSE:AGENT    the end of its cause                    the work fails after seven days
-    restored   WORK/restored          a release, cancellation or resolution   it waits indefinitely
+    kind       the work waits for                               form of its id
+    approval   a person to approve, edit or deny a call         RUN/TASK, MESSAGE/DIGEST
+    question   a person to answer, or to decline                RUN/TASK, MESSAGE/QUESTION
+    login      a person to log in; it is listed as a question   as for a question
+    event      the delivery of an external event                RUN/TASK, MESSAGE/…
+    doubt      a person to state an effect's unknown outcome    e-…
+    budget     `aip resume` with a larger budget                RUN
+    failed     a person to retry or dismiss failed messages     failed:CAUSE:AGENT
+    stalled    the end of an outage or a similar obstacle       stalled:CAUSE:AGENT
+    restored   a person to release, cancel or resolve it,       WORK/restored
+               after a backup was restored
+
+    kind              if nothing ends the wait
+    approval          the call is denied when the approval expires; in a message, by default after seven days
+    question, login   a waiting message expires after seven days
+    event             the work gets `EventTimeout` at its deadline
+    budget            the wait ends when the budget's period ends
+    failed            the messages are deleted after 30 days
+    stalled           the work fails after seven days
+    doubt, restored   the work waits indefinitely
 
 Runs and the broker use `asked_in` to read a wait from an attempt's error, `transitions.py` to end the wait, and `row_of` to
 show it. The inbox, `aip approve` and the receivers of notifications all read these rows.
@@ -253,7 +262,7 @@ def _links(arguments: Any) -> list[str]:
 
 
 def of_gate(run: str, gate: Mapping[str, Any]) -> ApprovalRow:
-    """Build the row for a gate in a run's view, with the fields that the gate provides."""
+    """Build the row of the list of waits for one waiting task of `run`. `gate` is that task's entry in the run's status."""
     if "doubt" in gate:
         return row_of(gate["doubt"], "doubt", {**gate, "run": run})
     kind = "event" if "event" in gate else "question" if "schema" in gate else "approval"

@@ -522,9 +522,10 @@ class Cell:
         self.host.moved(gone)
 
     def postpone(self, message: str, since: float, until: float) -> None:
-        """Extend default deadlines because the turn of `message` waited for a model vendor from `since` to `until` (D1).
+        """Extend default deadlines by the time that a turn has waited for a model vendor (D1).
 
-        This applies to the turn itself, to its callers, and to the messages queued behind it.
+        `message` is the id of the turn's message, and the wait lasted from `since` to `until`. The extension applies to the
+        turn, to its callers, and to the messages in its agent's mailbox.
         """
         turn = self.host.turns.get(message)
         # Overlapping waits count only once.
@@ -564,8 +565,8 @@ class Cell:
     def sweep(self) -> None:
         """Enforce deadlines and kill orders. This must run every `SWEEP_S`."""
         now = self.clock()
-        # New work is checked when it starts, so running work is re-checked only when the kill orders change. If `fence`, which
-        # holds them, has no change counter, running work is checked on every sweep.
+        # `guard.fence` holds the kill orders. Work is checked against them when it starts, so it needs another check only after
+        # they change. If `guard.fence` does not count its changes, every sweep checks the running work.
         changes = getattr(self.guard.fence, "changes", object)()
         has_new_orders, self._fence_changes = changes != self._fence_changes, changes
         self.host.enforce(now, has_new_orders)

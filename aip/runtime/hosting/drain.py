@@ -66,7 +66,11 @@ class Work(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Drained(msgspec.Struct, frozen=True):
-    """The result of a drain: the agents and unresponsive processes that were cut off or not stopped. A clean drain has none."""
+    """The result of a drain. Both fields are empty after a clean drain.
+
+    `cut_off` names the agents that did not finish their work in time. `not_stopped` names the agents that did not stop in time.
+    Both fields also name unresponsive processes.
+    """
 
     cut_off: tuple[str, ...] = ()
     not_stopped: tuple[str, ...] = ()

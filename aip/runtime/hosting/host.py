@@ -61,8 +61,8 @@ if TYPE_CHECKING:  # A client's cell has no agents, so it avoids these imports.
 
 HAND_OVER_WAIT_S = 10.0  # How long to wait for a hand-over. After that, the old owner is fenced.
 
-# How long to wait for an upgraded agent's old version to finish its turn, since model calls take minutes. After that, it is
-# fenced.
+# How long an upgraded agent waits for its old version to finish a turn. The old version's incarnation is then revoked. The wait
+# is long because model calls take minutes.
 PREDECESSOR_WAIT_S = 300.0
 PREDECESSOR_RETRY_S = 0.2
 IMPORT_S_MAX = 600.0  # Some libraries take minutes to import from a cold network disk.
@@ -181,8 +181,8 @@ class Host:
 
     def _serve(self, activation: Activation) -> None:
         """Start the task that serves this agent's mailbox. For an idle reentrant agent, start its turns directly instead."""
-        # Only an idle agent skips the task. A busy agent's mailbox must fill up, or a sender that never yields to the event
-        # loop could start unlimited turns (O3).
+        # Start turns directly only if the agent is idle. For a busy agent, messages must collect in the bounded mailbox.
+        # Otherwise a sender could start unlimited turns by never yielding to the event loop (O3).
         if activation.reentrant and activation.state is State.ACTIVE and not activation.turns:
             self._start_turns(activation)
             return
@@ -488,7 +488,8 @@ class Host:
         turn = CellTurn(cell, activation, _lifecycle_message(activation, cell.name, cause))
         if granted.state is not None:
             turn.restored = codec.decode(granted.state)
-            # Strip the data that durable work adds to a checkpoint. A sandboxed agent does that itself, inside its sandbox.
+            # Durable work stores its own bookkeeping in a checkpoint. Remove that, so that the agent gets only its state. A
+            # sandboxed agent removes the bookkeeping inside its sandbox.
             if not getattr(instance, "_is_sandboxed", False):
                 from ..durable.state_marks import restored
 
@@ -584,7 +585,8 @@ class Host:
         for envelope in activation.mailbox.queue:
             self._tally(activation, 0.0, error)
             if isinstance(error, Upgraded) and envelope.kind == Kind.TELL:
-                # A caller gets the error and calls the successor itself. A tell has no waiting sender, so forward it here.
+                # A one-way message has no waiting sender, so forward it to the upgraded agent. For a call, the sender gets the
+                # `Upgraded` error and resends the call.
                 successor = error.details["address"]
                 self._router.route(msgspec.structs.replace(envelope, recipient=successor, sequence=PASSED_ON))
             else:
@@ -602,9 +604,10 @@ class Host:
     # Hand-over ------------------------------------------------------------------------------------------------------
 
     async def _wait_for_predecessor(self, predecessor: str, holder: str, until: float) -> None:
-        """Wait briefly for the agent's older version, `predecessor`, to stop. After `until`, revoke its incarnation.
+        """Wait briefly for `predecessor`, the agent's older version, to stop. Once `until` has passed, revoke its incarnation.
 
-        Its cell, `holder`, cannot be asked for a hand-over, since such requests do not cross pools of cells (B3).
+        The older version runs in the cell `holder`. This cell cannot request a hand-over from `holder`, since such requests
+        stay within one pool of cells (B3).
         """
         cell = self._cell
         if self.closing:
@@ -616,7 +619,8 @@ class Host:
             await asyncio.sleep(PREDECESSOR_RETRY_S)
             return
         answer = await cell.checkpoints.activate(predecessor, cell.name, cell.locator.epoch, True)
-        # An older version gets an incarnation only if the upgrade was just rolled back. Release it, so that it can run again.
+        # The forced activation normally grants nothing. It grants an incarnation only if the upgrade was just rolled back.
+        # Release that incarnation, so that the older version can run again.
         if answer.incarnation:
             await cell.checkpoints.release(predecessor, answer.incarnation)
 
@@ -653,8 +657,8 @@ class Host:
     def handed_over(self, given: HandOver) -> None:
         """Receive an agent's queued messages from the cell that hosted it before.
 
-        They go to the local agent if this cell requested them, or if the agent has not started. Otherwise they are routed
-        again.
+        The messages go into the agent's mailbox in two cases: this cell requested them, or the agent has not started here yet.
+        Otherwise they are routed again.
         """
         _, future = self.claims.get(given.agent, ("", None))
         if future is not None and not future.done():
@@ -734,8 +738,8 @@ class Host:
                     await turn.load_rules()
                     await instance.on_stop(turn.context)
             if not self._next_owner(activation):
-                # If the agent is moving to another cell, do not release it. That cell then has to request the agent's queued
-                # messages before starting it (A4).
+                # Release the agent only if no other cell is taking it over. Without the release, the next cell must first
+                # request the agent from this cell. That request fetches the queued messages (A4).
                 await cell.checkpoints.release(activation.address, activation.incarnation)
         except BaseException as raised:
             if cell.tasks.ends(raised, turn.task):
@@ -853,8 +857,8 @@ def _lifecycle_message(activation: Activation, cell: str, cause: Envelope | None
         origin=cell,
         run=activation.run,
         budget=cause.budget if cause else "",
-        # If all conversations of a service share this agent, start it in none of them. Data labels that it gets while starting
-        # then apply to the service's whole run.
+        # An agent may be shared by all conversations of a service. Its `on_start` then belongs to no conversation. So if
+        # `on_start` reads labelled data, those data labels apply to the service's whole run.
         conversation=cause.conversation if cause and is_served_apart(activation.address) else "",
         labels=(*setting, (PLAN_RULES, activation.plan_rules)) if activation.plan_rules else setting,
         tenant=cause.tenant if cause else project_of(activation.address),

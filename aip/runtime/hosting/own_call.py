@@ -67,9 +67,10 @@ class OwnTurn(CellTurn):
         return self.recorder or self._caller.recording
 
     def alone(self) -> AbstractAsyncContextManager[object]:
-        """Return the lock that makes a non-reentrant agent's effect capabilities run one at a time (O2).
+        """Return a lock, so that a non-reentrant agent runs only one capability with side effects at a time (O2).
 
-        Effect capabilities called from within an effect share an inner lock, since the enclosing effect holds the outer one.
+        Such a capability may call others of its kind while it holds the agent's lock. These nested calls get a separate lock,
+        which they share with each other.
         """
         if self.activation.reentrant:
             return nullcontext()

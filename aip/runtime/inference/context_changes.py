@@ -1,19 +1,22 @@
 """Records what tools, nodes and callbacks change in the application's context, and makes those changes again in a replay.
 
-A repeated attempt builds a new context (`context`, `deps`) and skips the recorded calls. So a call's record holds the
-difference between the context at its start and at its end: the location (*place*) of each changed value, and the new value.
+A repeated attempt builds a new context (`context`, `deps`) and skips the recorded calls. So each call's record lists what the
+call changed in the context: the location (*place*) of each changed value, and the new value.
 
     if the changed object                  then a replay
-    was built anew                         sets the value, even if a later call was replayed first
-    has outlived the earlier attempt       skips it: the object has the change, and perhaps later changes by other work
-    got a value that cannot be recorded    stops
-    lost the field in a code update        stops
+    was built anew for this attempt        sets the recorded value, even if a later call was replayed first
+    remains from an earlier attempt        leaves it alone: it has the change, and perhaps later changes by other work
+    got a value that cannot be recorded    stops the work
+    lost the field in a code update        stops the work
     is shared with another person or chat  treats it as a global variable, with no recorded value (`global_variables.py`)
-    outlasts the turn                      takes the unrecorded older data from the new context, or stops (`lasting_data.py`)
+    outlasts the turn                      takes its older data from the new context, and stops the work if that data is
+                                           missing (`lasting_data.py`)
 
-Concurrent calls see each other's changes. If one of them reruns and changes a value that is also in a concurrent call's record,
-the change may be applied twice or lost, so the work stops (`repeated_changes.py`). Calls do not reach the journal in the order
-in which they end. So a record also lists an ended call as concurrent, if that call's own record may still be unwritten.
+Concurrent calls see each other's changes, so two calls may change the same value. If one call then reruns while the other is
+replayed, a change may be applied twice or lost. In that case the work stops (`repeated_changes.py`).
+
+To detect this, each record lists the concurrent calls. Records do not reach the journal in the order in which their calls end.
+So a finished call still counts as concurrent until its record is known to be written.
 """
 
 from __future__ import annotations
@@ -105,7 +108,8 @@ class Call:
 class ContextChanges:
     """Tracks the changes that one attempt's calls make to the application's context.
 
-    `behind` returns the number of calls that are still replaying their records. `party` names the person and the chat.
+    `behind` returns how many calls are still being replayed from the journal. `party` is a string that identifies the person
+    and the conversation that the attempt serves.
     """
 
     def __init__(
@@ -113,15 +117,15 @@ class ContextChanges:
     ) -> None:
         self._party, self._lasting = party, lasting
         self.outside = OutsideChanges([])
-        # Context snapshots that include no change by a call whose record may still be missing from the journal.
+        # Earlier snapshots of the context. Every change that they include is already recorded in the journal.
         self._settled: list[Any] = []
         # The context values that restoring records has overwritten, in encoded form.
         self._replaced: list[Any] = []
         # Each restored list's items before the restore, by the list's id. Old records refer to them (`with_first_items`).
         self._first_items: dict[int, list[Any]] = {}
         self._open: dict[Call, None] = {}
-        # The calls that would rerun after a crash, since their records are not yet journaled, by name. The value is the running
-        # `Call` or, once it has ended, its final `Progress.position` plus 1.
+        # The calls whose records are not yet in the journal, by name. A crash would make them rerun. A running call maps to its
+        # `Call`, and a finished call to its final `Progress.position` plus 1.
         self._unwritten: dict[str, Call | int] = {}
         self._shown: dict[str, str] = {}  # The display name of each call, for error messages.
         self._number = 0  # The number of the latest record.
@@ -200,7 +204,8 @@ class ContextChanges:
         self._added.update(
             (id(owner), key) for path, owner, key, _ in changed if not has_place(call.before, path, key)
         )
-        # Only if no unrelated call is running can we be sure that an attribute was not just added by another call.
+        # An unrelated call that is still running may have added an attribute. Without such a call, `_added` lists all added
+        # attributes.
         is_alone = not set(self._open) - set(call.lineage())
         paths, around = _known_paths(call.before, changed, memo), {outer.name for outer in call.lineage()}
         beside = (entry for entry in self._unwritten.items() if entry[0] not in around)
@@ -294,9 +299,10 @@ class ContextChanges:
         self._check()
 
     def _given(self, changes: list[dict[str, Any]], roots: Sequence[Any]) -> GivenData:
-        """Return the pre-existing context data that the records of `changes` left out, and that is needed to restore them.
+        """Collect the context data that is needed to restore `changes`.
 
-        It comes from the values that these changes overwrite or, if those do not suffice, from all values overwritten so far.
+        A change's record may omit data that the context already held. That data is first looked up in the values that `changes`
+        overwrite. If some is missing there, all values overwritten so far are used.
         """
         self._replaced += (trees := [tree for place in _places(changes, roots) for tree in _trees_at(*place)])
         partial = [change["value"] for change in changes if "is_partial" in change]
@@ -307,9 +313,10 @@ class ContextChanges:
         return given
 
     def _has_already(self, owner: Any, key: Any, change: dict[str, Any], value: Any, what: str) -> bool:
-        """Return whether `owner[key]` has outlived the earlier attempt, and already includes the items that `change` adds.
+        """Return whether `owner[key]` already has the items that the recorded `change` adds.
 
-        Raise `StepsDiverged` if setting it to `value` would drop items that other work has added since.
+        That is possible if `owner` has stayed in memory since the earlier attempt. Other work may then have added items too.
+        Raise `StepsDiverged` if restoring the recorded `value` would drop those items.
         """
         current = _value_at(owner, key)
         if "size" not in change or not isinstance(current, Collection) or not isinstance(value, Collection):
@@ -323,15 +330,16 @@ class ContextChanges:
     # Calls that run again -------------------------------------------------------------------------------------------
 
     def _watched(self) -> list[Call]:
-        """Return the running calls that rerun, and so may be making a context change that they made in an earlier attempt.
+        """Return the running calls that may be repeating a context change from an earlier attempt.
 
-        A concurrent call's restored record may already contain that change, or may overwrite it.
+        Such a repeat can conflict with the record of a concurrent call. Restoring that record may apply the change a second
+        time, or overwrite it.
         """
         if self._behind > 1:
             return list(self._open)
         named = [call for call in self._open if call.name in self._repeated.named]
         for call in () if self._behind else named:
-            # Nothing is left to replay, so a waiting call has reached a step that no earlier attempt finished.
+            # The replay is over. So if a call is waiting for a step, no earlier attempt has finished that step.
             call.is_ahead |= call.progress.is_waiting
         return [call for call in named if not call.is_ahead]
 
@@ -344,10 +352,14 @@ class ContextChanges:
             self._watch(self._look())
 
     def _look(self) -> dict[int, Any]:
-        """Register context changes since `_watch` as possible repeats by rerun calls. Return the new snapshots, by object id."""
+        """Find the context changes since `_watch` was last called. Return the new snapshots, by object id.
+
+        A rerunning call may have made these changes before, so they are registered as possible repeats.
+        """
         (roots, before), memo = self._looked, dict[int, Any]()
         if watched := roots and self._watched():
-            # If every call is waiting, suspect all watched calls: a stream's reader may have made the change for its call.
+            # The context can change even while every call is waiting: code that reads a call's stream may change it. In that
+            # case any watched call may be responsible.
             running = {call for call in self._open if call.progress.may_run} or watched
             positions = {call.name: call.progress.position for call in watched if call in running}
             for path, owner, key, _ in differences(before, snapshots(roots, memo)) if positions else ():
@@ -366,7 +378,8 @@ class ContextChanges:
 def _known_paths(before: list[Any], changes: list[Found], memo: dict[int, Any]) -> dict[int, list[Any]]:
     """Map object ids to paths in the snapshot `before`, so that a record can refer to an object instead of copying it.
 
-    An object that was moved is omitted if it also has changes that `changes` do not list.
+    A call may both move an object and modify it. If `changes` do not list those modifications, the object is left out of the
+    map.
     """
     paths, places = paths_in(before), {(id(owner), key) for _, owner, key, _ in changes}
     for *_, value in changes:
@@ -412,7 +425,8 @@ def _recorded(
 def digest_at(change: dict[str, Any], roots: Sequence[Any], removed: RemovedKeys) -> str | None:
     """Return the digest of the current value at the context location that `change` names.
 
-    Return None if the location is missing, or if its container has survived in memory and so already has the change.
+    Return None if the location is missing. Also return None if the changed object has stayed in memory, since it then already
+    has the change.
     """
     try:
         owner = _at(roots, value_of(change["path"]))
@@ -424,9 +438,9 @@ def digest_at(change: dict[str, Any], roots: Sequence[Any], removed: RemovedKeys
 
 
 def can_fill(change: dict[str, Any], changes: list[dict[str, Any]], roots: Sequence[Any]) -> bool:
-    """Return whether the data that was omitted from the record of `change` is still in the context.
+    """Return whether the context still has the data that is needed to restore `change`.
 
-    Only the locations that `changes` name are searched.
+    A change's record may omit data that the context already held. That data is looked up only at the locations of `changes`.
     """
     try:
         if "is_partial" in change and digest_at(change, roots, RemovedKeys()) is not None:

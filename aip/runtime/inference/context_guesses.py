@@ -35,7 +35,10 @@ def note_changes(
     roots: Sequence[Any],
     contexts: Sequence[Any],
 ) -> None:
-    """Report changes by the call `what` that a replay would lose: to data outside `contexts`, or to data that people share."""
+    """Report the changes that a replay of the call `what` would not restore.
+
+    These are changes to global variables, to objects outside `contexts`, and to objects shared between people.
+    """
     places = [f"the global variable {name}" for name in variables]
     for change in record["changes"] if record else ():
         root = roots[value_of(change["path"])[0]] if "path" in change else None

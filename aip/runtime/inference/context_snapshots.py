@@ -123,7 +123,8 @@ def _values(container: Any) -> Any:
 def _as_it_was(value: Any, copy: Any, memo: dict[int, Any], is_known: bool = True) -> Any:
     """Return a snapshot of `value` as it was when `copy` was made.
 
-    `is_known` means that `copy` was made from this very object. Otherwise a value that differs counts as a new object.
+    `is_known` means that `copy` is certainly a copy of the object `value`. Without that certainty, a `value` that differs from
+    `copy` is assumed to have replaced the copied object.
     """
     if _is_equal(value, copy):
         return _snapshot(value, memo)
@@ -181,7 +182,10 @@ def _is_same(old: Any, new: Any) -> bool:
 def differences(
     first: list[Any], last: list[Any], seen: Collection[Place] = ()
 ) -> Iterator[tuple[list[Any], Any, Any, Any]]:
-    """Yield each changed or `seen` place as (container's path, container, key, new value)."""
+    """Compare the snapshots `first` and `last`. Yield (container's path, container, key, new value) for each change.
+
+    `seen` lists further locations as (container's id, key). These are yielded even if they are unchanged.
+    """
     waiting = deque(([at], old, new) for at, (old, new) in enumerate(zip(first, last, strict=True)))
     visited: set[int] = set()
     while waiting:
@@ -246,7 +250,8 @@ class Earlier(NamedTuple):
     def trees(self, among: Container[int] | None = None) -> Iterator[Any]:
         """Yield this snapshot's data in encoded form. With `among`, yield only the objects that have these ids.
 
-        An object that has changed since the snapshot is not yielded itself; its earlier contents are yielded one by one.
+        An object may have changed since the snapshot was taken. In that case its parts are yielded separately, as the snapshot
+        has them.
         """
         waiting, seen, memo = [(self.node, among is None)], set[tuple[int, bool]](), dict[int, Any]()
         while waiting:

@@ -30,7 +30,7 @@ from ..transcripts.transcript import StepsDiverged
 from ..transcripts.typed_values import BY, ITEM, VALUE
 from .fingerprints import fingerprint, numbers_of, parts_of
 
-# The maximum number of times that an effect equal to a finished one counts as its retry although nothing has failed. Beyond
+# A loop may request a finished effect again although nothing has failed. That counts as a retry at most this many times. Beyond
 # that, the loop probably means to perform the effect again.
 GUESSED_RETRIES_MAX = 100
 
@@ -50,15 +50,16 @@ class _Effect:
     guessed_retries: int = 0  # How many equal effects got this result although no error was raised.
     # The integer variables and container lengths in each caller's frame, as of the latest request for this effect.
     numbers: dict[FrameType, dict[str, int]] = field(default_factory=dict)
-    # If this effect deliberately repeats an equal one: the stack frame whose source code showed that it is no retry.
+    # Set if this effect deliberately repeats an equal effect. It is the stack frame whose source code ruled out a retry.
     repeated_in: FrameType | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Callers:
-    """The call stack that requests an effect. `lines` are innermost first, and `tasks` are the tasks that it runs in.
+    """The call stack that requests an effect.
 
-    `rounds` has one value for each task. Tasks that were started together, as by `asyncio.gather`, have equal values.
+    `lines` holds the stack's (frame, bytecode offset) pairs, innermost first. `tasks` holds the asyncio tasks that the stack
+    runs in. `rounds` has one marker per task. Tasks have equal markers if they were started together, as by `asyncio.gather`.
     """
 
     lines: Sequence[tuple[FrameType, int]]
@@ -88,11 +89,15 @@ class NumberedEffects:
         self._keys = keys
         # The turn's effects, by (key scope, effect name).
         self._effects: dict[tuple[str, str], _Effects] = {}
-        # By effect name and code digest: how often that function's stored result was returned to a different function.
+        # If effects change their order in a retry, one function can get another function's stored result. For each (effect
+        # name, code digest), this counts the results given to other functions, minus the results received from them.
         self._lent: Counter[tuple[str, bytes]] = Counter()
 
     async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
-        """Call `perform` with a key derived from the effect's position; "" means the turn's own key."""
+        """Derive an idempotency key from the effect's position in the turn, and call `perform` with that key.
+
+        For the first effect of each name, `perform` may get "". That stands for the turn's own idempotency key.
+        """
 
         if self._keys.refusal is not None:
             raise self._keys.refusal
@@ -118,10 +123,12 @@ class NumberedEffects:
             self._keys.refusal = refusal
             raise refusal
         if effect is None and before.unsettled.keys and not callable(action):
-            # Reuse the interrupted effect's key, so that the gateway refuses the request if it differs.
+            # An earlier effect of this name was interrupted. Reuse its idempotency key: the gateway then refuses this request
+            # unless it equals the interrupted request.
             effect = _Effect(next(iter(before.unsettled.keys)), parts)
         if effect is None or effect.state == "done":
-            # A retry also uses up a sequence number, since earlier releases performed it as a new effect with that number.
+            # A retry uses up a sequence number too. Earlier AIP releases performed it as a new effect, and later effects must
+            # keep the keys that those releases gave them.
             before.count += 1
         if effect is None:
             key = f"{self._keys.key}:{scope}" if scope else self._keys.key if before.count > 1 else ""
@@ -132,8 +139,8 @@ class NumberedEffects:
             if refusal is not None and self._keys.branches is not None:
                 self._keys.branches.refuse(effect.key, refusal)
             if self._keys.code is None and not idempotent:
-                # Refuse while an earlier effect of this name is in doubt. Durable work skips this check here, and makes it
-                # later if the effect turns out not to be recorded.
+                # Raise if the outcome of an earlier effect of this name is unknown. Durable work makes this check later, and
+                # only if its journal has no outcome for the new effect.
                 await before.unsettled.check(perform)
             alike.append(effect)
         elif effect.state == "done":
@@ -187,7 +194,8 @@ class NumberedEffects:
 
         assert done.callers is not None
         between = self._keys.history.since(done.history)
-        # Effects of sibling tasks, as in `asyncio.gather`, are no retries. Only durable work detects nested siblings too.
+        # Effects in sibling tasks, as in `asyncio.gather`, are not retries of each other. Only durable work also recognises
+        # this for tasks that the siblings start.
         if callers.is_beside(done.callers):
             return "unknown" if between.failures and self._keys.branches is None else "again", None
         verdict, frame = judge(
@@ -204,7 +212,8 @@ class NumberedEffects:
     async def checked(self, name: str, action: Action, perform: Perform) -> Any:
         """Perform an effect that has no explicit idempotency key, in work that is not durable.
 
-        Its key comes from its position, so in a loop the stored result may belong to another item. Raise `StepsDiverged` if so.
+        The key is derived from the effect's position in the turn. If a retry loops over different items, the key may match
+        another item's stored result. In that case, raise `StepsDiverged`.
         """
 
         from .values import values_of

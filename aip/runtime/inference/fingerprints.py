@@ -33,11 +33,13 @@ def numbers_of(frame: FrameType) -> dict[str, int]:
 
 
 def fingerprint(action: Any, *, with_attributes: bool = False) -> bytes:
-    """Return a digest of a function's code followed by a digest of its values. Both are the same in every process.
+    """Return two concatenated digests: of a function's code, and of its bound values. Both are the same in every process.
 
-    A lambda or nested function is identified by the names and constants that it uses; any other function by its name, so that
-    its body may be edited. Objects that are not data count by their class and, with `with_attributes`, by the attributes that
-    the function names.
+    A lambda or nested function is identified by the names and constants that it uses. Any other function is identified by its
+    name, so that its body may be edited.
+
+    A bound object that is not plain data, such as a client, contributes only its class. With `with_attributes`, it also
+    contributes the attributes that the function's code mentions.
     """
     code, values = parts_of(action)
     if str(getattr(action, "__module__", "")).startswith("aip.") and not with_attributes:
@@ -50,7 +52,10 @@ def fingerprint(action: Any, *, with_attributes: bool = False) -> bytes:
 
 
 def parts_of(action: Any) -> tuple[Any, list[Any]]:
-    """Return a function's code and its bound values. For a request, return None and the request."""
+    """Return a function's code and its bound values.
+
+    `action` may instead be a mapping that describes a request to a connector. The result is then `(None, [that mapping])`.
+    """
     if isinstance(action, Mapping):
         return None, [dict(action)]
     if isinstance(action, functools.partial):

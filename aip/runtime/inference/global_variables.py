@@ -3,8 +3,8 @@
 All work in a process shares its global variables. Recording their values would store other people's data, and restoring them
 would overwrite other people's changes. So a call's record holds only the variable names and an id of the process.
 
-A replay in the same process continues normally. A replay in another process logs a warning and continues, unless the plan has
-the setting `repeat_framework_tools` and that setting does not list the call. In that case the work stops.
+A replay in the same process continues normally. A replay in another process logs a warning and continues. A plan can restrict
+that with the setting `repeat_framework_tools`: the work then stops for any call that the setting does not list.
 """
 
 from __future__ import annotations
@@ -45,7 +45,10 @@ class WatchedVariables:
         return sorted({name for space, name, marks in self._before if self._marks(space, name) != marks})
 
     def _marks(self, space: dict[str, Any], name: str) -> list[Any]:
-        """Return plain values that change when a variable's data changes. Creating a client lazily does not change them."""
+        """Summarise the global variable `name` in `space` as plain values, which change whenever its data changes.
+
+        None and library objects are skipped. So replacing None with a lazily created client does not count as a change.
+        """
         marks, seen, waiting = list[Any](), set[int](), deque([space.get(name)])
         while waiting and len(marks) < WATCHED_MAX:
             if (form := form_of(type(value := waiting.popleft()))) == "scalar":

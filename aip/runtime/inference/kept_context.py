@@ -1,12 +1,13 @@
 """Carries changes to the application's context from one turn of a conversation to the next, for agents built with `agent_of`.
 
-A change is stored along with the original value, which the application's context function returned at the time. That function
-may load the value from storage, so it can return something else in the next turn.
+The application supplies a function that builds the context for each turn. AIP stores each change together with the original
+value that this function returned. The function may load the value from storage, so it can return something else in the next
+turn.
 
-    the function now returns   the stored change
+    if the function returns    then the stored change
     the original value         is made again
     the changed value          is dropped, since the application has saved it
-    any other                  is dropped, and the turn stops: either value may be the right one
+    any other value            is dropped, and the turn stops: the new or the stored value may be right
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
-"""Decides which data the records of `aip/v1` omit because it may belong to other people (`turns/given_data.py`).
+"""Decides which context data `aip/v1` must not record, since it may belong to other people (`turns/given_data.py`).
 
-When a call changes a value in the context, its record omits the data that the value already held, if the application keeps that
-data beyond the turn (`turns/lasting_objects.py`). Data that lives only as long as the turn is recorded in full, so a replay
-need not find it in the new context, and a program may build its context differently in each attempt. Data that the same
-person's calls added is also recorded in full.
+Suppose that a call appends to a list in the context. If the application keeps the list beyond the turn
+(`turns/lasting_objects.py`), the call's record omits the list's earlier items. Items that the same person's calls added are
+still recorded.
+
+Data that ends with the turn is recorded in full. A replay then need not find that data in its new context. So a program may
+build its context differently in each attempt.
 """
 
 from __future__ import annotations
@@ -18,14 +20,18 @@ from ..turns.context_data import is_single
 from ..turns.given_data import digest_of_tree
 from .context_snapshots import GONE, Earlier, Place, differences, earlier_value, paths_in, snapshots, unfold
 
-# How many values that calls have set are remembered per context location. Older ones count as the application's own data.
+# Calls may set a context location many times. This many of the latest values are remembered per location. An older value is
+# treated as if the application had supplied it.
 TRAIL_DIGESTS_MAX = 256
 
 Found = tuple[list[Any], Any, Any, Any]  # A change: (container's path, container, key, new value).
 
 
 class Trail(NamedTuple):
-    """The history of one context location: the data that the application supplied, and digests of the values set by calls."""
+    """The history of one location in the context.
+
+    `given` is the data that the application put there. `digests` identify the values that the location has held since.
+    """
 
     given: list[Any]
     digests: deque[str]
@@ -37,9 +43,10 @@ def given_trees(
     trails_of: Callable[[Any], dict[Any, Trail]],
     lasting: Callable[[], set[int]],
 ) -> list[Any]:
-    """Return, encoded, the earlier contents of the changed values that outlast the turn, which records must omit.
+    """Return the data that the record of `changes` must omit, in encoded form.
 
-    Each earlier value is read from the first snapshot in `before` that contains its container.
+    That is the long-lived data which the changed locations held before. `lasting` returns the ids of the objects that outlast
+    the turn. Each earlier value is read from the first snapshot in `before` that contains its container.
     """
     unfold(before)
     paths_of, lasting = functools.cache(lambda root: paths_in([before[root]])), functools.cache(lasting)
@@ -64,12 +71,13 @@ def given_trees(
 
 
 class OutsideChanges:
-    """Detects the places in a chat's context that change while none of the turn's calls is running."""
+    """Detects changes that other code makes to a conversation's context, between the calls of a turn."""
 
     def __init__(self, roots: Sequence[Any]) -> None:
         self._roots = roots
         self._idle: list[Any] | None = snapshots(roots, {})
-        # Maps changed context locations to their containers, until it is checked whether those outlast the turn.
+        # Maps newly changed context locations to their containers. `without` later checks whether each container outlasts the
+        # turn.
         self._unsorted: dict[Place, Any] = {}
         # The changed context locations whose containers outlast the turn.
         self._places: dict[Place, Any] = {}
@@ -86,7 +94,11 @@ class OutsideChanges:
     def without(
         self, changes: list[Found], memo: dict[int, Any], lasting: Callable[[], set[int]]
     ) -> list[Found]:
-        """Filter out the `changes` that involve a long-lived object which was modified while none of this turn's calls ran."""
+        """Return `changes` without those that may carry other code's data.
+
+        Other code may modify a long-lived object between this turn's calls. A change is dropped if it sets a location that was
+        modified in that way. It is also dropped if its new value contains the modified object.
+        """
         if changes and self._idle is not None:
             self.pause(memo)
             self.resume(memo)
@@ -118,7 +130,11 @@ def includes(whole: Collection[Any], part: Collection[Any]) -> bool:
 
 
 def with_first_items(first: list[Any], change: dict[str, Any], new: list[Any]) -> list[Any] | None:
-    """Restore a list from a format 15 record, which refers to the list's original items by index; None if these changed."""
+    """Rebuild a list from `change`, a record in an older format that refers to the list's original items by index.
+
+    `first` is the list before any restore, and `new` holds the added items. Return None if `first` no longer begins with the
+    original items.
+    """
     (count, digest), added = change["given"], iter(new)
     if digest_of_value(first[:count]) != digest:
         return None

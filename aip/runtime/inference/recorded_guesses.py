@@ -14,9 +14,11 @@ from .state_notes import Seen, decode
 
 
 def guesses_in(transcript: Transcript, work_key: str, work: str) -> Iterator[Guess]:
-    """Yield a `Guess` for each point in the transcript at which AIP inferred what `aip/v2` requires the author to declare.
+    """Yield a `Guess` for each inference that AIP made in this transcript.
 
-    `work` names the agent and capability. It is reported as the location if no source line was recorded.
+    Under `aip/v2`, the author must declare these things.
+
+    `work` names the agent and the capability. A guess gives `work` as its location if no source line was recorded.
     """
     keyless: set[tuple[Any, ...]] = set()
     for step in transcript.steps.values():

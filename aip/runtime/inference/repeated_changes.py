@@ -1,15 +1,15 @@
 """Checks whether a rerun call leaves a context value as its first run did (`context_changes.py`). Pure.
 
-A tool that contains a wait, or that a crash interrupted, reruns from its start and repeats its own changes. The record of a
-concurrent call may contain the same value. That record also stores how far each concurrent call had progressed
-(`Progress.position`).
+A tool reruns from its start after a wait or a crash, and so repeats its changes to the context. A concurrent call may have
+finished and recorded the same value. The replay restores that record, and must do so at the right moment. For this purpose, the
+record stores how far the tool had got when the concurrent call ended (`Progress.position`).
 
-    when the rerun call first made its change  when the concurrent call's record must be restored
+    the tool first made its change             so the concurrent call's record must be restored
     before the concurrent call ended           after the change is repeated, since the recorded value includes that change
     after the concurrent call ended            before the change is repeated
-    at the position stored in that record      unknown: either order may be wrong
+    exactly at the recorded position           at an unknown moment: either order may be wrong
 
-Snapshots do not show which call has made a change, so the order must be right for each call that may have made it.
+Snapshots do not show which call has made a change. If several calls may have made it, the order must be right for all of them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ from .context_snapshots import Place
 
 @dataclass(slots=True)
 class Repeated:
-    """A change to the context that a rerun call has made. `positions` maps each call that may have made it to its progress."""
+    """A change to the context that was made while calls were rerunning.
+
+    Any of those calls may have made the change. `positions` maps their names to how far each had got (`Progress.position`).
+    """
 
     shown: str
     owner: Any  # The changed container. This reference keeps it alive, so that its `id()` is not reused.
@@ -39,7 +42,8 @@ class RepeatedChanges:
     def __init__(self) -> None:
         self.named: set[str] = set()  # The calls that the restored records list as concurrent.
         self._changes: defaultdict[Place, list[Repeated]] = defaultdict(list)
-        # For each context location: {call name: how far that concurrent call had got when the location was recorded}.
+        # A restored record stores how far its concurrent calls had got. This maps each restored context location to {name of a
+        # concurrent call: its `Progress.position`}.
         self._reached: dict[Place, dict[str, float]] = {}
 
     def add(self, place: Place, change: Repeated) -> None:
@@ -57,9 +61,10 @@ class RepeatedChanges:
         self.named.update(beside)
 
     def overwritten(self, place: Place, around: Iterable[str]) -> None:
-        """Note that restoring a call's record has overwritten the context location `place`.
+        """Register that a replay has overwritten the context location `place` with a call's recorded value.
 
-        `around` names the calls that enclose that call. Their changes are not lost, since the record includes them.
+        The replayed call may be nested in other calls, which `around` names. The recorded value includes their changes, so
+        those changes are not lost.
         """
         for change in self._changes.get(place, ()):
             change.is_overwritten = True
@@ -69,7 +74,7 @@ class RepeatedChanges:
     def fault(self, but: Container[str] = ()) -> tuple[str, str, str] | None:
         """Return (call name, context location, reason) if a rerun call may have lost a change or made it twice; else None.
 
-        Skip the calls named in `but`, which cannot be judged yet.
+        `but` names calls to skip, since it is too early to check them.
         """
         for place, changes in self._changes.items():
             for change in changes if place in self._reached else ():

@@ -1,4 +1,4 @@
-"""Decides whether an effect without an explicit key that equals a finished effect is a retry, or a new effect (semantics E2′).
+"""Decides whether a repeated effect is a retry or a new effect, if it has no explicit idempotency key (semantics E2′).
 
     for month in range(3):                for attempt in range(3):
         await ctx.effect("pay", pay)          try:
@@ -6,9 +6,12 @@
                                                   return await ctx.call("depot", "ship")
                                               except AgentFailed: ...
 
-The innermost frame that both effects share contains the code that led from the first to the second. Its source shows whether a
-failure can have caused the repetition. A `try` is a *retry block* if its success leaves the loop, or sets a variable that the
-loop tests. The second effect is then *performed*, *reuses* the first effect's result, or *stops* the work as ambiguous:
+The left loop means to pay three times, and the right loop only once. To tell them apart, AIP finds the innermost frame that
+both effects share. That frame's source shows whether a failure can have caused the repetition.
+
+A `try` is a *retry block* if its success leaves the loop or sets a variable that the loop tests. The second effect is
+performed, or it reuses the first effect's result. In an ambiguous case the work stops. An empty cell below means that run-time
+events do not matter:
 
     the code between the two effects has          at run time                       the second effect
     no retry block                                                                  is performed
@@ -17,9 +20,9 @@ loop tests. The second effect is then *performed*, *reuses* the first effect's r
     a retry block in which only steps can fail    no step failed                    is performed
     a retry block in which other code can fail                                      stops the work
     a step whose result can end the loop          there was no wait                 reuses the result
-    a step whose result can end the loop          it slept for less than an hour    stops the work
+    a step whose result can end the loop          code slept for less than an hour  stops the work
     a retry block                                 a wait timed out or was cancelled stops the work: it may be a recurring effect
-    a retry block that may not end its loop       it slept for an hour or more      stops the work: it may be a recurring effect
+    a retry block that may not end its loop       code slept for an hour or more    stops the work: it may be a recurring effect
 """
 
 from __future__ import annotations
@@ -71,10 +74,10 @@ def judge(
     between: Between,
     numbers: Mapping[FrameType, Mapping[str, int]],
 ) -> tuple[Verdict, FrameType | None]:
-    """Return the verdict on the second of two equal effects, and the frame whose source decided it.
+    """Decide whether the second of two equal effects is a retry. Return the verdict, and the frame whose source decided it.
 
-    `first` and `second` are the callers of each effect, innermost first. `numbers` holds each frame's `numbers_of` at the first
-    effect.
+    `first` and `second` are the call stacks of the two effects, innermost first. `numbers` holds each frame's integer variables
+    and container lengths at the time of the first effect.
     """
     offsets = dict(first)
     shared = [(frame, offsets[frame], offset) for frame, offset in second if frame in offsets]
@@ -141,7 +144,7 @@ def _judge(
                 isinstance(node, ast.Continue) and node not in walk(handlers) for node in walk(outer)
             )
             if is_within and (there is not here or start(loops[-1]) > start(block)):
-                # The `try` body performs several effects, so after a failure it is unclear which of them this effect retries.
+                # The `try` body performs several effects. After a failure, it is unclear which of them is being retried.
                 if has_failed:
                     return "unknown"
             elif has_failed or is_certain:
@@ -155,7 +158,8 @@ def _judge(
             if any(map(_may_fail, rest)) or (is_inside and not any(name in _STEPS for name in awaited)):
                 verdicts.add("unknown")
         elif has_failed and (flags := {ast.unparse(node) for node in walk(handlers) if _sets(node, tested)}):
-            # If the handler only counts errors, the loop may go on to its next item, so that does not prove a retry.
+            # The handler sets a variable that the loop tests, which suggests a retry. But if that variable is a counter, it may
+            # just count errors while the loop moves to its next item.
             verdicts.add("unknown" if flags & counted else "retry")
     if not loops:
         return "unknown" if verdicts else "again"
@@ -168,7 +172,7 @@ def _judge(
         verdicts = {"unknown" if between.pause else "retry"}
     if verdicts <= {"again"}:
         return "again"
-    # A retry is certain only in a single loop that repeats the same `await`, with no long sleep in between.
+    # A retry is certain only if a single loop repeats the same `await`, and no long sleep came between the two effects.
     is_plain = len(loops) == 1 and there is here and not between.period
     return "retry" if verdicts == {"retry"} and is_plain else "unknown"
 
@@ -176,9 +180,10 @@ def _judge(
 def _by_progress(
     loop: ast.AST, tested: set[str], counted: frozenset[str], measured: frozenset[str], is_periodic: bool
 ) -> Verdict:
-    """Return "retry", "again" or "unknown" for the iteration of `loop` that follows a failed step, judging by its progress.
+    """Decide whether `loop` is retrying after a failed step, or has moved on. Return "retry", "again" or "unknown".
 
-    It is a retry if the list that the `while` condition tests has not changed in length.
+    For example, `while queue:` is retrying if the length of `queue` has not changed. `tested` names the variables in the loop's
+    exit conditions. `measured` names the tracked integers and lengths, and `counted` names those that have changed.
     """
     lengths = {f"len({name})" for name in tested} & measured
     is_stuck = bool(lengths) and not lengths & counted
@@ -248,10 +253,10 @@ def _may_fail(node: ast.AST) -> bool:
 
 
 def _goes_on_by_result(loop: ast.AST, counted: frozenset[str], after: ast.AST | None = None) -> bool:
-    """Return whether the result of an `await` decides when `loop` ends. Variables in `counted` are ignored.
+    """Return whether the result of an `await` decides when `loop` ends. The loop's counters, named in `counted`, are ignored.
 
-    With `after`, only awaits after that node count. Without it, only awaits of the author's helper functions count, since a
-    helper may catch a step's failure and report it in its result.
+    If `after` is given, only an `await` behind that node counts. Otherwise only an `await` of an author's helper function
+    counts. Such a helper may catch a step's failure and report the failure in its result.
     """
 
     def decides(awaited: ast.Await) -> bool:

@@ -1,7 +1,8 @@
-"""Finds the values that an author's function shares with surrounding code, whose changes a replay would skip.
+"""Finds the values that an author's function shares with surrounding code, such as its closure variables.
 
-Records refer to these values by index, so their order must be the same in each attempt. The search therefore follows only what
-is fixed when a framework's object is built, and none of its caches.
+A replay skips the function, so changes to these values must be recorded. The records refer to the values by index, so each
+attempt must find them in the same order. In a framework's object, the search therefore follows only the references that are set
+at construction. It ignores caches.
 """
 
 from __future__ import annotations
@@ -22,9 +23,12 @@ class GlobalsOf(NamedTuple):
 
 
 def closure_of(holder: Any) -> list[Any]:
-    """Return a function's closure variables, the arguments of its `partial`, and the object of a method or callable.
+    """Return the values that the callable `holder` shares with other code.
 
-    The values of the functions, tools, agents and graphs that it refers to are included, since a replay skips their calls too.
+    These are its closure variables, the arguments of a `partial`, and the object behind a method or callable.
+
+    `holder` may refer to other functions, tools, agents and graphs. Their shared values are included, since a replay skips
+    their calls too.
     """
     values, seen, waiting = [], {}, deque([holder])
     while waiting:

@@ -1,10 +1,12 @@
 """Analyses the source around a line of the agent's code, for facts that frames and values do not show.
 
-    `site_of`     whether the line is in a loop, and which variables its step and the rest of its function depend on
-    `reads_map`   whether the line uses the result of its step as a dict
-    `tested`      the attributes in the conditions that led to a `raise` or a failed `assert`
-    `stored_names`, `restored_attributes`    the variables stored in attributes; the attributes that `on_start` restores
-    `ways_of_change`    whether the code adds to a number in the agent's state, or overwrites it
+    function                what it finds out
+    `site_of`               whether the line is in a loop, and which variables its step and the later code depend on
+    `reads_map`             whether the line uses the result of its step as a dict
+    `tested`                which attributes were tested before a `raise` or in a failed `assert`
+    `stored_names`          which variables a function stores in attributes
+    `restored_attributes`   which attributes `on_start` restores from a checkpoint
+    `ways_of_change`        whether the code adds to a number in the agent's state, or overwrites it
 
 For code without a source file, the answers are conservative: a replay stops rather than risk using the wrong record.
 """
@@ -51,11 +53,13 @@ class Site:
     names_step: bool = False  # True if this line requests the step itself, not through a helper function.
     items: tuple[str, ...] = ()  # The variables that the enclosing loops set in each round.
     live: tuple[str, ...] = ()  # The variables read later, other than for logging or timing.
-    # The call's arguments that contain a timestamp or a fresh id, by position or name, each with its other input variables.
+    # The call's arguments that are computed from a timestamp or a fresh id. Each entry holds the argument's position or
+    # keyword, and the other variables in that computation.
     passed: tuple[tuple[int | str, tuple[str, ...]], ...] = ()
     # The step's input variables. Timestamps, fresh ids, and variables that the step appends to or increments are left out.
     inputs: tuple[str, ...] | None = None
-    # True if `inputs` leaves something out: the step uses the clock or a fresh id, or appends to or increments a variable.
+    # True if the step depends on more than `inputs`. That is so if it uses a timestamp or a fresh id, appends to a variable, or
+    # increments one.
     has_others: bool = False
     sinks: tuple[str, ...] = ()
     is_fresh_used: bool = False  # True if other lines also use the step's timestamp or fresh id.
@@ -172,7 +176,7 @@ def _passed(here: ast.AST, sources: _Sources) -> tuple[tuple[int | str, tuple[st
 
 @functools.lru_cache(FILES_MAX)
 def _fresh_functions(module: ast.Module | None) -> frozenset[str]:
-    """Return the names of a module's functions that only return a timestamp or a fresh id."""
+    """Return the names of a module's functions that do nothing but return a timestamp or a fresh id."""
     names = set()
     for node in ast.walk(module) if module else ():
         if isinstance(node, ast.FunctionDef) and isinstance(last := node.body[-1], ast.Return) and last.value:
@@ -210,7 +214,10 @@ class _Sources:
         return [value for name in names for value in self._values[name]]
 
     def fresh_in(self, names: set[str]) -> set[str]:
-        """Return the variables that hold a timestamp or a fresh id, among `names` and the variables that they derive from."""
+        """Return the variables in `names` that are computed from a timestamp or a fresh id.
+
+        If such a variable is computed from another variable of this kind, the other variable is included too.
+        """
         fresh: set[str] = set()
         while more := {name for name in names - fresh if self.of(name) != {name}}:
             fresh |= more
@@ -229,7 +236,11 @@ class _Sources:
         return {name} if inputs is None else inputs
 
     def inputs_of(self, values: Sequence[ast.expr], seen: tuple[str, ...] = ()) -> set[str] | None:
-        """Return the input variables of expressions that contain a timestamp or a fresh id; None for other expressions."""
+        """If the expressions `values` use a timestamp or a fresh id, return their other input variables. Otherwise return None.
+
+        For `f"{order}-{uuid4()}"` the result is `{"order"}`. `seen` names the variables that are already being traced, which
+        prevents endless recursion.
+        """
         nodes = list(walk(values))
         calls = {called(node) for node in nodes if isinstance(node, ast.Call)}
         others = {call for call in calls if not self.is_fresh(call)}
@@ -315,7 +326,7 @@ def reads_map(code: CodeType, file: str, offset: int) -> bool:
 
 
 def tested(code: CodeType, offset: int) -> set[str]:
-    """Return the attributes that the conditions guarding this `raise` or `assert` test."""
+    """Find the conditions that lead to the `raise` or `assert` at `offset`. Return the attribute names in those conditions."""
     path = in_function(path_to(code, offset))
     if not any(isinstance(node, ast.Raise | ast.Assert) for node in path):
         return set()
@@ -340,7 +351,10 @@ def stored_names(code: CodeType) -> tuple[str, ...]:
 
 @functools.lru_cache(CODES_MAX)
 def restored_attributes(kind: type) -> frozenset[str] | None:
-    """Return the attributes that `on_start` may set from `ctx.restored`; None for all. The others reset at each start."""
+    """Return the attributes that the agent's `on_start` may set from `ctx.restored`, or None if it may set any attribute.
+
+    Every other attribute loses its value when the agent restarts.
+    """
     restored: set[str] = set()
     starts = [
         vars(base).get("on_start")
@@ -399,7 +413,10 @@ def statement_at(code: CodeType, offset: int) -> ast.AST | None:
 
 
 def _named_by(kind: type, names: set[str]) -> set[str]:
-    """Return these names, plus all names that the methods among them use, transitively."""
+    """Extend `names` with the names that methods of the class `kind` use.
+
+    Each name of a method adds all names in that method's code. This is repeated for the added names.
+    """
     waiting = list(names)
     while waiting:
         member = inspect.getattr_static(kind, name := waiting.pop(), None)

@@ -1,7 +1,7 @@
-"""Caches the attribute values that unfinished work has read but cannot record, for a replay in the same process.
+"""Caches attribute values that cannot be journaled, so that a replay in the same process can still read them.
 
-Secrets, oversized values, and data stored next to a client are never written to the journal. A restart loses this cache, and
-with it any changes that no checkpoint includes.
+Secrets, oversized values, and values that contain a client object are never written to the journal. A restart loses this cache.
+Changes to those attributes are then lost too, unless a checkpoint includes them.
 """
 
 from __future__ import annotations

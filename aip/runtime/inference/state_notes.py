@@ -79,7 +79,8 @@ decode: Callable[[bytes], Note] = msgspec.msgpack.Decoder(Note).decode
 class Read:
     """One use of an agent attribute by a code segment, which is the code between two steps.
 
-    If the segment changed the attribute, `number` is the record of that change, and `memory` the id of the agent instance.
+    If the segment changed the attribute, `number` is the number of the note that records the change. `memory` then identifies
+    the agent instance that was changed.
     """
 
     attempt: int
@@ -114,7 +115,8 @@ class History:
                 for name, value in note.values.items():
                     reads = self.reads.setdefault(name, {})
                     read = reads.get(note.at)
-                    # A replay that ends inside a code segment records it again. Keep the first record while its change holds.
+                    # If a replay ends inside a code segment, the segment is recorded a second time. The first record stays
+                    # valid unless its change was undone or lost.
                     stands = read and read.number and (read.number, name) not in self._gone
                     if read is None or (read.attempt != note.attempt and not stands):
                         read = reads[note.at] = Read(note.attempt, value)
@@ -138,8 +140,10 @@ class History:
     ) -> tuple[Reset, list[Change]]:
         """Invalidate the recorded changes that this attempt will make again. Return a `Reset`, and the changes to undo first.
 
-        `memory` identifies the agent instance. `places` are the record indexes of the replayed step outcomes. `has(number,
-        memory, name)` returns whether the agent's state includes the change that record `number` made to the attribute `name`.
+        `memory` identifies the agent instance. `places` holds the journal indexes of the step outcomes that will be replayed.
+
+        The callback `has(number, memory, name)` tests whether the agent's state still includes a change. Its arguments are the
+        number of the change's note, the id of the changed instance, and the attribute's name.
         """
         void = {pair for reset in self._resets for pair in reset.void}
         lost = {pair for reset in self._resets for pair in reset.lost}
@@ -155,7 +159,8 @@ class History:
             ]
             if not earlier:
                 changes = [change for change in changes if (change.number, change.name) not in void]
-            # Find the changes to undo. One that was undone before is back if a restart loaded a checkpoint older than the undo.
+            # Find the changes to undo. A change may need undoing twice, since a restart can load a checkpoint from before the
+            # first undo.
             left = [
                 change
                 for change in changes

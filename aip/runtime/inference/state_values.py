@@ -60,7 +60,10 @@ def is_data_class(kind: type) -> bool:
 
 @by_class
 def _may_be_service(kind: type) -> bool:
-    """Return whether copying an instance that holds a client is unsafe: it is a library's model, or it has a finalizer."""
+    """Return whether instances of `kind` may be unsafe to copy when they hold a client object.
+
+    That applies to a library's pydantic models and dataclasses, and to any class with `__del__`.
+    """
     has_fields = hasattr(kind, "model_construct") or typed_values.field_names(kind) is not None
     return (has_fields and not is_authors_class(kind)) or hasattr(kind, "__del__")
 
@@ -139,7 +142,10 @@ def _nodes(value: Any) -> Iterator[Any]:
 
 
 def _take_factories(node: Any, sample: Any) -> None:
-    """Copy each missing `defaultdict` factory from the same place in `sample`. Raise `LookupError` if it has none."""
+    """Give each `defaultdict` in `node` its missing factory, taken from the matching `defaultdict` in `sample`.
+
+    Raise `LookupError` if `sample` has no matching `defaultdict`.
+    """
     if type(node) is defaultdict and node.default_factory is None:
         if type(sample) is not defaultdict:
             raise LookupError("the agent has no such defaultdict any more")
@@ -354,7 +360,10 @@ def emptied(value: Any) -> Any:
 
 @dataclass(slots=True, eq=False)
 class Twin:
-    """A part of the agent's state that a replay's `copy` has temporarily replaced. Other turns may still hold the `original`."""
+    """Pairs an object of the agent's state, `original`, with the `copy` that a replay has temporarily put in its place.
+
+    Other turns may still refer to `original`.
+    """
 
     parent: Any
     original: Any
@@ -410,12 +419,12 @@ _UNSHARED = _references([[]])[0][1]
 class Graft:
     """Reconnects a replay's local variables to the agent's real state, after the replay has worked on a copy of an attribute.
 
-    After `row = self.rows["a"]` and a wait, `row` must be that row of the agent's state, including changes by other turns. A
-    variable cannot be rebound from outside. So the copied row receives the real row's contents, and replaces the real row in
-    the state.
+    Suppose that the code runs `row = self.rows["a"]` and then waits. After the replay, `row` must be the agent's real row,
+    including changes by other turns. But a local variable cannot be rebound from outside. So the copied row receives the real
+    row's contents, and replaces the real row in the state.
 
-    `own` holds the ids of objects that this work has stored in the state. If it is unclear whether another turn has replaced or
-    edited such an object, the variable keeps its object unchanged, and the object is listed in `unsure`.
+    `own` holds the ids of the objects that this work has stored in the state. Another turn may have replaced or edited such an
+    object, and the two cases can look alike. The variable then keeps its unchanged object, which is added to `unsure`.
     """
 
     def __init__(self, own: Container[int]) -> None:
@@ -429,7 +438,11 @@ class Graft:
             self._carry(holder, values, held, False)
 
     def _held(self, node: Any, seen: set[int]) -> dict[Any, tuple[bool, Any]]:
-        """Return the children of `node` that a variable refers to, directly or through one of their descendants."""
+        """Return the children of `node` that are also referenced from elsewhere, as by a local variable of the agent's code.
+
+        A child also counts if one of its descendants is referenced. Each child's key maps to (whether the child itself is
+        referenced, this result for the child). `seen` holds the ids of the visited nodes.
+        """
         children = {}
         seen.add(id(node))
         for key, count in _references(node):

@@ -5,15 +5,18 @@
     await ctx.sleep("3d")                 meanwhile another message adds 5
     return self.balance                   the replay has changed a copy of 100; here it reads the agent's 95
 
-A *code segment* is the code between two steps. Each segment records the attributes that it reads, except those that are
-unchanged since this work last used them (`state_notes.py`). A replay of the segment gets copies of these values. From the first
-segment that is new, or that failed and was undone, the code gets the agent's real attributes. A change that a restart has lost
-is reapplied from the copy.
+A *code segment* is the code between two steps. Each segment records the values of the attributes that it reads
+(`state_notes.py`). A value is skipped if it is unchanged since this work last used it.
+
+A replayed segment works on copies of the recorded values. If a restart has lost the segment's change, the change is also
+applied to the agent. The replay ends at the first new segment, or at a failed segment whose changes were undone. From there on,
+the code gets the agent's real attributes.
 
 A value that must not be journaled, such as a secret, is copied from an in-memory cache (`state_cache.py`). If a value cannot be
 copied, as with an array, the replay works on the agent's real value, and stops if it repeats a change (`state_watch.py`).
 
-Only the capability's own tasks see copies. Step functions, other turns, threads and AIP itself see the real attributes.
+Only the asyncio tasks of the replayed capability see copies. Step functions, other turns, threads and AIP itself see the real
+attributes.
 
 Source: Restate, a durable execution engine, journals each read and write of an object's state, and replays the reads. Unlike
 agents, its objects handle no other message while they wait, and no local variable can refer into their state.
@@ -64,9 +67,11 @@ from .state_values import (
 from .state_watch import Watch, is_outside
 from .values import SECRET, has_methods
 
-# A value above this size is recorded only before a wait, a failure, or a checkpoint that changes it.
+# Recording an attribute value above this size is postponed until the work waits or fails. If the work has changed the
+# attribute, a checkpoint records the value too.
 SMALL_BYTES = 16 * 2**10
-# The size limit of all attribute values that one task or message records, compressed. A sandbox receives them in one message.
+# The limit on the total compressed size of the attribute values that one task or message records. A sandboxed agent must
+# receive all these values in one transfer.
 NOTES_BYTES_MAX = 6 * 2**20
 CHANGES_MAX = 32  # The maximum number of recent attribute changes that can be undone before a retry.
 LARGE_CHANGES_MAX = 2
@@ -74,7 +79,10 @@ LARGE_CHANGES_MAX = 2
 
 @dataclass(slots=True, eq=False)
 class _Views:
-    """The attempts running on one agent. Only one has an open code segment, so each change belongs to a known attempt."""
+    """The `StateView` of each attempt that is running on one agent.
+
+    Only one view, `open`, tracks the attributes at a time. So each change can be assigned to one attempt.
+    """
 
     current: Callable[[], StateView | None]
     all: dict[StateView, None] = field(default_factory=dict)
@@ -88,7 +96,8 @@ _VIEWS: dict[int, _Views] = {}
 class StateView:
     """One attempt's view of its agent's attributes.
 
-    `current` returns the view whose code is running, and `write` appends a note to the work's records.
+    `current` returns the view of the attempt that is executing right now. `write` adds an encoded note about attributes
+    (`state_notes.py`) to the journal of the task or message.
     """
 
     def __init__(
@@ -106,7 +115,8 @@ class StateView:
         self._memory = state_marks.memory_of(agent)
         self._history = history = History(records.notes)
         if (mark := self._memory.mark_of(records.work)).number > history.number:
-            # Another turn's checkpoint includes attribute changes by this work, whose record a crash lost. Write a substitute.
+            # Another turn has checkpointed attribute changes that this work made. A crash then lost the record of those
+            # changes, so write a substitute record.
             names = dict.fromkeys(filter(self._is_kept, self._attributes), b"")
             history.apply(lost := Seen(mark.number, b"", 0, (mark.place, mark.steps), names, (*names,)))
             self._write(lost)
@@ -128,7 +138,8 @@ class StateView:
         self._copies: dict[str, Any] = {}
         self._open: dict[str, Snapshot] = {}  # The attribute values at the start of the open code segment.
         self._left: dict[str, Snapshot] = {}  # The attribute values as the work last left them.
-        # The attributes whose latest value, as this work left it, follows from the records and need not be recorded again.
+        # The attributes whose values a replay can derive from the existing records. They need no new record until other code
+        # changes them.
         self._on_record: set[str] = set()
         self._unwritten: list[tuple[Position, str, Snapshot]] = []
         self._changed: set[str] = set()
@@ -166,7 +177,8 @@ class StateView:
         if changes:
             memory.mark(self._records.work, Mark(note.number, -1))
         elif saved > history.saved:
-            # Only the checkpoint's `Mark` shows that these changes were saved, so stop that mark from expiring.
+            # The checkpoint includes changes that the journal does not list as saved. The only evidence is the `Mark` stored
+            # with the checkpoint, so stop that mark from expiring.
             memory.mark(self._records.work, mark._replace(starts_left=0))
 
     def _take_back(self, change: Change) -> bool:
@@ -193,7 +205,8 @@ class StateView:
             changes = {at: read for at, read in reads.items() if read.number}
             is_restarted = any(read.memory != self._memory.id for read in changes.values())
             if is_restarted and SECRET.search(name) and not any(read.value for read in reads.values()):
-                # Secrets are never journaled, so after a restart there is no earlier value to replay. Use the real value.
+                # This attribute holds a secret, so its earlier value was never journaled. The restart has lost that value, so
+                # the replay must use the agent's current value.
                 self._live.add(name)
                 self._unrecorded.add(name)
             if name in self._unrecorded | standing and name not in self._history.tested:
@@ -363,7 +376,7 @@ class StateView:
         """
 
         def merge(live: Any, old: Any, new: Any, key: object) -> Any:
-            # The lost change created this list or counter, and another turn has since created it too. Merge the two.
+            # This work created a list or counter, but a restart lost it. Another turn has since created its own. Merge the two.
             if old is ABSENT and type(live) is type(new):
                 if content(new) is new:
                     return changed(live, emptied(new), new, merge)
@@ -418,7 +431,8 @@ class StateView:
 
         Attributes used earlier are tracked again, since the code may change them through local variables.
         """
-        # Advance only for a recorded step. A step that a code edit inserted has a fractional `place`, which is no position.
+        # Advance the position only if the step has a record. If a code edit has inserted the step, it has no record and `place`
+        # is fractional.
         if place and place == int(place) and not self._stopped():
             self.flush()
             self._at = place, 0
@@ -516,12 +530,16 @@ class StateView:
         return [] if self._stopped() == "waiting" else changes
 
     def _ends_use(self, name: str, before: Snapshot, after: Snapshot) -> bool:
-        """Stop tracking attribute `name` at a step. Return whether a replay must change its real value rather than a copy."""
+        """Stop tracking the attribute `name` when the code reaches a step.
+
+        Return True if the code's change cannot be replayed on a copy. A replay must then use the agent's real attribute.
+        """
         is_changed = not before.equals(after)
         is_shared = self._end_watch(
             name, before, is_changed and (name in self._unrecorded or not after.is_data)
         )
-        # A replay needs the real value if the code added or removed an object such as a lock, or if the value wraps a client.
+        # The change cannot be replayed on a copy if the code added or removed an object such as a lock. The same holds if the
+        # value wraps a client object.
         needs_agent = before.foreign != after.foreign or (after.has_service and not after.is_data)
         return is_shared or (is_changed and needs_agent and not self._is_kept(name))
 
@@ -567,7 +585,7 @@ class StateView:
                 self._cache.keep((name, at, self._attempt), snapshot)
 
     def _is_cached(self, name: str) -> bool:
-        """Return whether a replay copies this attribute from the in-memory cache when the records lack its value."""
+        """Return whether the attribute `name` is cached in memory for a replay, in case its value cannot be journaled."""
         return self._has_changed(name) and name not in self._unrecorded
 
     def _check_unsure(self) -> None:
@@ -603,7 +621,7 @@ class StateView:
         self.flush(is_saving=True)
         self._write_large(only_changed=True)
         at, restored = self._at, [name for name in self._copies if self._is_kept(name)]
-        # During a replay, `state` may come from copies of older values. Detect that, so that it does not overwrite a newer
+        # During a replay, `state` may be built from copies of older attribute values. Such a state must not overwrite a newer
         # checkpoint.
         is_outdated = (at in self._history.saved_at and at[0] < self._last_place) or any(
             not self._snapshot(name).equals(Snapshot.of(self._of_agent(name))) for name in restored
@@ -625,9 +643,10 @@ class StateView:
             memory.forget(work)
 
     def _undo_older(self) -> None:
-        """Undo the changes that this replay has repeated, since a checkpoint from an earlier AIP release already includes them.
+        """Undo the attribute changes that this replay has applied a second time.
 
-        That release did not record attribute values, so the replay has changed the real attributes.
+        This concerns work that began under an earlier AIP release. That release recorded no attribute values, so the replay had
+        no copies and changed the real attributes. But the agent's checkpoint already included those changes.
         """
         self.flush()
         at = self._at

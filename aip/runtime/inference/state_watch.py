@@ -1,13 +1,14 @@
-"""Stops a replay that repeats a change to an attribute that cannot be copied (semantics W21).
+"""Stops a replay if it applies an attribute change a second time. This covers attributes that cannot be copied (semantics W21).
 
-An array, a library's container, a class-level list, or a list in which the work stores a lock cannot be recorded, so a replay
-works on the agent's real value. That is correct if the replay leaves the value unchanged, apart from these cases:
+Some values cannot be recorded: an array, a library's container, a class-level list, or a list with a lock in it. A replay then
+works on the agent's real value, and must leave that value unchanged. Only these changes are allowed:
 
-    a new lock, event or client replaces the earlier attempt's          self.waiters[key] = asyncio.Event()
+    allowed change                                                      example
+    a new lock, event or client replaces that of the earlier attempt    self.waiters[key] = asyncio.Event()
     the work sets a key again that was removed in the meantime          self.cache[key] = price
-    the work redoes a change that its `finally` block had undone         self.busy[0] += 1
+    the work redoes a change that its `finally` block had undone        self.busy[0] += 1
 
-Any other difference (`state_diffs.py`) is a change that was applied twice. It is undone, and the work stops.
+Any other difference (`state_diffs.py`) means that a change was applied twice. The second change is undone, and the work stops.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ from .state_notes import Position, Read
 from .state_values import ABSENT, IMMUTABLE, Snapshot, of_class
 from .values import SECRET
 
-# A value whose comparison costs at most this much (`Picture.weight`) is compared after each step, since the code may change it
-# through a local variable. A larger value is compared only when the code accesses its attribute.
+# The code may change an attribute's value through a local variable. So small values are compared after every step, up to this
+# comparison cost (`Picture.weight`). A larger value is compared only when the code accesses the attribute.
 LIGHT_WEIGHT_MAX = 1_024
 _CURE = (
     "make the change in the function of a `ctx.step`; or keep the value as lists, dicts, numbers and dataclasses, in an "
@@ -52,7 +53,10 @@ def is_outside(kind: type, name: str) -> bool:
 
 @dataclass(slots=True, eq=False)
 class _Replay:
-    """Tracks the replay of one attribute whose real value already includes the work's changes up to the position `until`."""
+    """Tracks the replay of one attribute that cannot be copied.
+
+    The agent's real value already includes this work's changes up to the code position `until`.
+    """
 
     until: Position
     earlier: Trace
@@ -61,7 +65,10 @@ class _Replay:
 
 
 class Watch:
-    """Tracks one attempt's changes to attributes that cannot be copied. `places` are the record indexes of replayed steps."""
+    """Tracks one attempt's changes to attributes that cannot be copied.
+
+    `places` holds the journal indexes of the step outcomes that will be replayed.
+    """
 
     def __init__(self, agent: object, work: str, places: Container[float]) -> None:
         self.refusal: StepsDiverged | None = None
@@ -79,9 +86,10 @@ class Watch:
         self._pictures: dict[str, Picture] = {}  # The values at the start of the open code segment.
 
     def expect(self, name: str, changes: Mapping[Position, Read], is_kept: bool) -> None:
-        """Prepare to detect whether the replay repeats any of the earlier `changes` that the attribute `name` still includes.
+        """Watch the attribute `name`, to detect whether the replay changes it a second time.
 
-        `is_kept` means that `on_start` may restore the attribute from a checkpoint.
+        `changes` are the changes of earlier attempts. A change is ignored if a restart has lost it. `is_kept` means that
+        `on_start` may restore the attribute from a checkpoint.
         """
         trace = self._cache_of(name).trace(name)
         positions = [
@@ -105,18 +113,20 @@ class Watch:
         """Start watching an attribute that a code segment begins to use."""
         self._pictures.pop(name, None)
         if not snapshot.is_data or name in self._replays:
-            # A change that a replay repeats must be undone, which needs the whole value and not just its checksum.
+            # If the replay repeats a change, the value must be restored. So keep the whole value during a replay, not just a
+            # checksum.
             kept_bytes_max = math.inf if name in self._replays else PICKLE_BYTES_MAX
             self._pictures[name] = picture = picture_of(self.value_of(name), kept_bytes_max)
             is_light = not picture.is_opaque and picture.weight <= LIGHT_WEIGHT_MAX
             (self.light.add if is_light else self.light.discard)(name)
 
     def end(self, name: str, before: Snapshot, at: Position | None, is_followed: bool, undoes: bool) -> bool:
-        """Stop watching the attribute `name` at the end of the code between two steps.
+        """Stop watching the attribute `name` at the end of a code segment, which is the code between two steps.
 
-        Return whether that code changed an object that cannot be copied for a replay. With `undoes`, such a change is reverted.
-        `at` is the code's position, or None if the attempt was stopped. `is_followed` forces a comparison even if the value was
-        plain data at the start.
+        Return whether the segment changed an object that cannot be copied for a replay. If `undoes` is set, such a change is
+        reverted. `at` is the segment's position, or None if the attempt was stopped.
+
+        A value is normally not compared if it was plain data when the segment began. `is_followed` forces that comparison.
         """
         old = self._pictures.pop(name, None)
         if old is None and not is_followed:
@@ -135,7 +145,7 @@ class Watch:
         elif changes or not has_same_objects:
             trace = self._cache_of(name).growing_trace(name)
             trace.add_objects(old, new)
-            # Keep a replay's own changes out of the trace, or the next replay would take them for the first attempt's.
+            # Do not log changes made during a replay. The next replay would mistake them for changes by the first attempt.
             trace.add([] if replay else changes, at)
         if replay:
             if replay.latest is not None and replay.latest.digest != old.digest:

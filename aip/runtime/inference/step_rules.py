@@ -81,7 +81,10 @@ class InferredSteps:
         return self._edits.by(action) if self._edits and is_watched else contextlib.nullcontext()
 
     def wants_map(self, value: Any, origin: Origin, lines: Sequence[Line], is_declared: bool) -> bool:
-        """Return whether the code expects the step result `value` as a dict, as early releases returned all objects."""
+        """Return whether the agent's code expects the step result `value` to be a dict.
+
+        Early AIP releases converted objects in step results to dicts, and some programs rely on that.
+        """
         from .source import reads_map
 
         if is_declared or not (origin.values and origin.values.held):

@@ -82,14 +82,16 @@ def values_of(
     live = _of([*((frame, site.live) for frame, site in sites), *arguments]) if sites else b""
     code = b"".join(_code_digest(frame.f_code) for frame, _ in lines[:CALLERS_MAX])
     if action is not None and not (sites and sites[0][1].names_step):
-        # The step is requested through a helper, so the calling code does not identify it. Omit the code's digest.
+        # The calling code requests this step through a helper function, so that code does not identify the step. Omit its
+        # digest.
         code = b""
     if action is None:
         return Values(where(lines), code, live=live, is_in_loop=is_repeated)
     bound = [*parts_of(action)[1]]
     items = _of([(frame, site.items) for frame, site in sites])
     digests = {(edits or Edits()).digest(value) for value in bound if _may_identify_item(value)}
-    # True if `digests` may not tell loop items apart, for example because the function reads its item from the agent.
+    # True if `digests` may be the same in every iteration of a loop. For example, the step's function may read the current item
+    # from an attribute of the agent.
     is_blind = not digests or (any(map(is_of_turn, bound)) and any(site.items for _, site in sites))
     held = sorted(digests | {items} if is_blind else digests)
     if len(held) > HELD_MAX:

@@ -1,17 +1,20 @@
 """Handles a full disk under the data directory: recognises its errors, waits for free space, and keeps an emergency reserve.
 
-Deleting data needs space too, for its records in the journal and the audit log. So a platform keeps a reserve of files in
-`reserve/`, and releases it in steps:
+Even deleting data needs space, because the deletion is written to the journal and the audit log. So a platform keeps a reserve
+of files in `reserve/`, and releases it in steps:
 
-    state    free space                            the reserve
-    room     at least an eighth of the reserve     complete
-    full     has fallen below that                 half is removed, so that running work can finish and processes can start
+    state    free space                            what happens to the reserve
+    room     at least an eighth of the reserve     it stays complete
+    full     less than an eighth of the reserve    half is removed, so that running work can finish and processes can start
     full     too little for a cleanup              `make_room` removes more, for `aip gc`, `aip run rm`, `aip up`, `aip down`
-    room     the removed part plus a quarter       refilled
+    room     enough for the removed part, and a    it is refilled
+             quarter of the reserve on top
 
-New work is refused for as long as the state is `full` (`actors/root/readiness.py`), so it cannot use up the released space.
-Another program that keeps writing can. The reserve consists of many files, since a disk may run out of inodes first. It holds
-no space on a file system that compresses zeros, such as ZFS.
+New work is refused while the state is `full` (`actors/root/readiness.py`), so new work cannot use up the released space. Other
+programs can still fill that space.
+
+The reserve consists of many files, since a disk may run out of inodes before it runs out of bytes. The files contain zeros, so
+they reserve nothing on a compressing file system such as ZFS.
 """
 
 from __future__ import annotations
@@ -112,7 +115,10 @@ class Reserve:
         return 0 if is_out_of_inodes else disk.f_bavail * disk.f_frsize
 
     def _has_room(self, size_bytes: int, tried_bytes: int = 0) -> bool:
-        """Return whether `size_bytes` are free. Also try an allocation, since the reported free space ignores a user's quota."""
+        """Return whether at least `size_bytes` are free on the disk.
+
+        The reported free space ignores a user's quota, so this also allocates a test file. `tried_bytes` overrides its size.
+        """
         if self._free_bytes() < size_bytes:
             return False
         try:

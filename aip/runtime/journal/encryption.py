@@ -67,7 +67,7 @@ def is_wanted(folder: Path) -> bool:
 
 
 def is_open_file(path: Path) -> bool:
-    """Return whether a journal file is unencrypted. A file with a damaged first byte counts as neither kind."""
+    """Return whether a journal file is unencrypted. Return False if its first bytes are damaged."""
     with path.open("rb") as file:
         return file.read(len(FAMILY)) == FAMILY
 

@@ -197,7 +197,10 @@ class Journal:
 
     @property
     def position(self) -> Position:
-        """The current end of the journal. Pass it to `snapshot` with a copy of the state to run that off the event loop."""
+        """The current end of the journal.
+
+        To write a snapshot in another thread, copy the state and read this position together. Then pass both to `snapshot`.
+        """
         return Position(self._end.term, self._end.index)
 
     def advance_term(self, term: int) -> None:
@@ -378,7 +381,10 @@ class Journal:
             self._storage.rename(name, name + _DAMAGED)
 
     def _find_snapshot(self) -> tuple[Snapshot | None, tuple[str, ...]]:
-        """Return the newest valid snapshot, and the names of newer damaged ones, whose records must then be replayed."""
+        """Return the newest valid snapshot, and the file names of any newer snapshots that are damaged.
+
+        The records after the valid snapshot must then be replayed.
+        """
         damaged: list[str] = []
         for index, name in reversed(snapshots(self._storage.names()).items()):
             snapshot = decode_snapshot(self._storage.read(name), index, self._form.version)
@@ -441,7 +447,8 @@ class Journal:
         has_records = self._size_bytes > SEGMENT_HEAD_BYTES
         is_full = has_records and (self._turn_page or self._size_bytes + batch_bytes > room_bytes)
         if is_full or self._is_earlier:
-            # This blocks the event loop for one fdatasync per segment; group commit has already synced most of it.
+            # Switching segments blocks the event loop for one fdatasync. That is brief, since most of the segment is already
+            # synced.
             with self._switching:
                 self.check()
                 self._sync_locked()
@@ -527,13 +534,14 @@ class Journal:
 class GroupCommit:
     """Lets many callers wait for durability, and serves them all with one fsync.
 
-    An idle journal pays one fsync per record; under load the groups grow with the disk's latency (`batcher.py`). The fsync runs
-    in `executor`, so that the event loop is not blocked. If it fails, all current and later callers get `JournalFailed`. Use it
-    only on the loop whose thread appends to the journal. Source: DeWitt et al., "Implementation Techniques for Main Memory
-    Database Systems" (SIGMOD 1984), section on group commit.
+    An idle journal needs one fsync per record. Under load, a slower disk means that more records share an fsync (`batcher.py`).
+    The fsync runs in `executor`, so that the event loop is not blocked. After a failed fsync, all current and later callers get
+    `JournalFailed`. Use this class only on the event loop that appends to the journal.
 
-    With `may_block` the event loop syncs by itself while the disk is fast, after running all ready tasks, as Redis does. After
-    a slow fsync it uses the executor until an fsync is fast again.
+    With `may_block`, the event loop calls fsync itself while the disk is fast. It runs all ready tasks first, as Redis does.
+    After a slow fsync, the executor takes over until an fsync is fast again.
+
+    Source: DeWitt et al., "Implementation Techniques for Main Memory Database Systems" (SIGMOD 1984), section on group commit.
     """
 
     def __init__(self, journal: Journal, executor: Executor, *, may_block: bool = False) -> None:

@@ -1,14 +1,15 @@
 """A sorted map of bytes in the pages of a journal (`pages.py`): a B-tree of two levels, copied on write.
 
-    page        magic 8s | number u64 | zero 8 | checksum u32 | the entries of a range of keys, as a map of MessagePack
+    file        contents
+    page        magic 8s | number u64 | zero 8 | checksum u32 | the entries of one range of keys, as a MessagePack map
     snapshot    the first key and the number of each page, and the changes that are not yet in a page
 
-Memory holds only what the `snapshot` row lists, and a few cached pages. No key is in two pages, so compacting the journal
-erases removed entries from disk. The cost is that a changed page is rewritten in full at each snapshot. `passivated_agents.py`
-writes less, but keeps an index line in memory for each key.
+Memory holds only the snapshot's contents and a few cached pages. No key is in two pages, so compacting the journal erases
+removed entries from disk. The cost is that each snapshot rewrites every changed page in full. The store in
+`passivated_agents.py` writes less, but needs memory for every key.
 
-If the map has a write buffer, a page is rewritten only when a key is removed from it, or when its pending changes fill its
-share of the buffer. Other changes stay in the snapshot, and the old values stay in their pages.
+The map can have a write buffer, which is divided equally among the pages. A page is then rewritten only if it loses a key, or
+if its part of the buffer is full. Until then, its changes are stored in the snapshot, and the old values stay in the page.
 """
 
 from __future__ import annotations
@@ -61,7 +62,8 @@ class PagedMap:
         self._changed = sorted(root.changes)
         # Changed keys not yet in the sorted list `_changed`. Sorting waits, since a migration can add a million keys.
         self._unsorted: list[bytes] = []
-        # The indexes of the key ranges whose pages `page_out` must rewrite, at first those with removed entries.
+        # Each page covers one range of keys. These are the indexes of the ranges that `page_out` must rewrite. The set starts
+        # with the pages from which `clear` has removed entries.
         self._touched = {place for place, number in enumerate(root.numbers) if number in root.cleared}
         self._buffered_bytes: Counter[int] = Counter()  # Keyed by the index of the key range.
         self._size_bytes = 0
@@ -154,7 +156,7 @@ class PagedMap:
         return list(entries), entries
 
     def waiting_bytes(self) -> int:
-        """Estimate the bytes that writing the pending changes to pages (`page_out`) would free in memory and rewrite on disk."""
+        """Estimate how many bytes `page_out` has to handle: the pending changes in memory, plus the pages to rewrite."""
         return self._size_bytes + len(self._touched) * PAGE_BYTES // 2
 
     def named_pages(self) -> frozenset[int]:

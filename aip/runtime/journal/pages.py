@@ -1,13 +1,13 @@
 """Pages: parts of a journaled state that stay on disk, in files next to the snapshot that refers to them.
 
 Guarantees
-  - A page never changes. It is durable before the snapshot that names it, and is removed when no kept snapshot does. So a crash
-    at any step leaves a snapshot with all its pages, and at most some pages that the next snapshot removes.
-  - A page can be read from the moment it is added, from memory until the disk has it.
-  - After `compact` the folder has no page but those of the one snapshot.
+  - A page never changes. It is durable before any snapshot refers to it, and is removed once no snapshot needs it. So a crash
+    at any step leaves a snapshot with all its pages, and perhaps some unused pages. The next snapshot removes those.
+  - A page can be read as soon as it is added. It is served from memory until it is on disk.
+  - After `compact` the folder holds one snapshot, and only that snapshot's pages.
 
-Pages are files of the journal, so they are encrypted, replicated and copied with it. The state defines their contents
-(`passivated_agents.py`).
+Pages are files of the journal, so they are encrypted, replicated and copied with it. The journaled state defines what its pages
+contain (`passivated_agents.py`).
 """
 
 from __future__ import annotations
@@ -19,12 +19,16 @@ from .log import Journal
 
 
 class Pages:
-    """The pages of one journal. Use it only from the appending thread; the function that `storing` returns may run in another."""
+    """The page files of one journal.
+
+    Call all methods from the thread that appends to the journal. Only the function returned by `storing` may run in another
+    thread.
+    """
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        # The existing pages do not show which numbers removed pages had. Start above the last record's index too, to avoid
-        # reusing those numbers after a restart.
+        # A restart must not reuse the number of a removed page, but removed pages leave no trace. So start above the index of
+        # the last record, as well as above all existing pages.
         self.next_number = 1 + max([journal.last_index, *journal.pages()])
         self.named: frozenset[int] = frozenset()  # The pages that the newest snapshot on disk refers to.
         self._unwritten: dict[int, bytes] = {}

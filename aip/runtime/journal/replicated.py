@@ -138,7 +138,11 @@ def open_journal(storage: Storage, name: str = "", form: Form = FIRST) -> Journa
 
 
 def commit_of(journal: Journal, executor: Executor, *, may_block: bool = False) -> GroupCommit:
-    """Return a group commit for a journal. A replicated journal never blocks the loop, so replicas can write meanwhile."""
+    """Return a `GroupCommit` for a journal.
+
+    A replicated journal ignores `may_block`. Its event loop must stay free, so that the replicas can write during the local
+    fsync.
+    """
     if isinstance(journal, ReplicatedJournal):
         return MajorityCommit(journal, executor)
     return GroupCommit(journal, executor, may_block=may_block)

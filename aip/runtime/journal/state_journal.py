@@ -37,12 +37,12 @@ from .records import FIRST, Form, Record
 from .replicated import commit_of, open_journal
 
 SNAPSHOT_RECORDS = 10_000
-# The size of the new records that triggers a snapshot. A folder holds up to three times as many bytes of records.
+# A snapshot is due after this many bytes of new records. The records in a journal's folder take up to three times this size.
 SNAPSHOT_BYTES = 16 * 2**20
 SYNC_EVERY_S = 0.05
 SYNC_LATE_S = 1.0
-# The delay before the first purge. One is needed soon, since the previous process may have exited before its own purge, but
-# startup work goes first.
+# The delay before the first purge. It is short, since the previous process may have exited before it could purge. It is not
+# zero, so that startup work goes first.
 FIRST_PURGE_S = 60.0
 PURGE_EVERY_S = 86_400.0  # Purges are rare, since the event loop blocks while the whole state is written.
 PURGE_AGAIN_S = 60.0  # The delay before retrying a purge that failed on a full disk.
@@ -66,7 +66,10 @@ class PagedState(JournaledState, Protocol):
     pages: Pages | None  # The journal sets this before it calls `restore`.
 
     def waiting_bytes(self) -> int:
-        """Estimate the memory and disk bytes that `page_out` would free. They count towards the next snapshot."""
+        """Estimate how many bytes `page_out` would free in memory and on disk.
+
+        A snapshot is due when this number plus the size of the new records reaches a threshold.
+        """
 
     def page_out(self) -> None:
         """Move the data that need not stay in memory to new pages. This is called right before `snapshot`."""
@@ -177,7 +180,8 @@ class StateJournal:
         """Sync the journal in the background, and take snapshots when due, until no new records arrive."""
         try:
             while self.journal.durable_index < self._due_index:
-                # Delay the fsync, or a caller that waits for the next record would have to wait for this fsync too.
+                # Delay this background fsync. A caller may soon append a record and wait for it. That caller would otherwise
+                # wait for two fsyncs in a row.
                 await asyncio.sleep(SYNC_EVERY_S)
                 await self._commit.synced()
                 if self._state is not None and self._takes_snapshots and self._is_snapshot_due():
@@ -209,8 +213,8 @@ class StateJournal:
         async with self._is_taking_snapshot:
             at = self.journal.position
             if self._paged is not None and at.index == self.journal.snapshot_index:
-                # No record was added since the newest snapshot. Rewriting it would remove the pages that the older, fallback
-                # snapshot needs.
+                # No record was added since the newest snapshot, so do not write that snapshot again. Doing so would remove the
+                # pages of the previous snapshot, which is kept as a fallback.
                 return
             store, size_bytes = self._prepare(
                 state, lambda data: self.journal.snapshot(data, at), is_alone=False

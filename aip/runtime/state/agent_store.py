@@ -25,7 +25,8 @@ from .passivated_agents import BEFORE, HELD, PAGE_BYTES, STATE, Directory, Sleep
 if TYPE_CHECKING:
     from ..journal.pages import Pages
 
-# Loading an agent from disk brings the next snapshot closer by at least this many bytes, since a restart would reread its page.
+# Each agent loaded from disk counts as at least this many bytes towards the size that triggers a snapshot. Until that snapshot,
+# a restart would have to read the agent's page again.
 WAKING_BYTES = 4_096
 # The maximum number of page bytes to repack in one snapshot, which blocks the event loop.
 DISSOLVED_BYTES_MAX = 64 * 2**20
@@ -53,7 +54,7 @@ _decode = msgspec.msgpack.Decoder(StoredAgent).decode
 
 
 class AgentStore:
-    """Maps addresses to stored agents. It offers searches that read no page instead of iteration.
+    """Maps addresses to stored agents. It is not iterable; use its search methods, which read nothing from disk.
 
     Without `pages` all agents stay in memory.
     """
@@ -69,7 +70,7 @@ class AgentStore:
         self._resting = awake or {}
         self._sleepers = Sleepers(pages, directory or Directory())
         self._waiting_bytes = 0
-        # An older version's snapshot contains all agents, so count them as waiting to be paged out.
+        # An older AIP release stored all agents in the snapshot itself. Count their bytes as waiting to be moved to disk.
         if directory is None:
             self._waiting_bytes = sum(
                 len(agent.state or b"") + WAKING_BYTES for agent in self._resting.values()
@@ -113,7 +114,10 @@ class AgentStore:
         return agent is not None and agent.forgets
 
     def released(self, agent: StoredAgent) -> None:
-        """Count a released agent's size towards the threshold for the next snapshot, which can page the agent out."""
+        """Register that no cell holds `agent` any longer, so that the next snapshot can move it to disk.
+
+        The size of its state counts towards the threshold that triggers that snapshot.
+        """
         self._waiting_bytes += len(agent.state or b"")
 
     # Searches
@@ -127,9 +131,9 @@ class AgentStore:
         return [*awake, *self._sleepers.held()] if sleepers_too else awake
 
     def of_lineages(self, lineages: Set[str], flag: int = 0) -> Iterator[str]:
-        """Yield the addresses of the agents with the status bit `flag` whose `TYPE`, or `TYPE/RUN` in a run, is in `lineages`.
+        """Yield the addresses of the agents in `lineages` that have the status bit `flag`.
 
-        Do not load an agent while iterating.
+        A *lineage* is `TYPE/RUN` for an agent of a run, and `TYPE` for any other agent. Do not load an agent while iterating.
         """
         sources: list[Iterable[tuple[str, int]]] = [
             ((address, agent.flags) for address, agent in self._awake())
@@ -176,12 +180,11 @@ class AgentStore:
                 yield address, incarnation
 
     def take_from_disk(self, is_meant: Callable[[str], bool], containing: str) -> list[str]:
-        """Load the agents whose address satisfies `is_meant`, and discard every page with a copy of them.
+        """Load the agents whose address satisfies `is_meant` into memory, and return their addresses.
 
-        Return their addresses.
+        Every page file with a copy of such an agent is discarded, even if the agent was already deleted.
 
-        Pages with copies of matching agents that were already deleted are discarded too. `containing` is a substring of every
-        matching key.
+        `containing` speeds up the search. It must be a substring of the key of every matching agent.
         """
         for address in [address for address, _ in self._sleepers.containing(containing) if is_meant(address)]:
             self.get(address)

@@ -1,44 +1,51 @@
 """Checkpoints, incarnations and effects of agents: the state machine of a checkpoint shard (semantics A2, A3, A5, E1-E4).
 
-For each agent it stores the highest incarnation ever granted, the cell that holds it, its last state, and its effects. The
+For each agent, the shard stores the highest incarnation ever granted, the holding cell, the last state, and the effects. The
 `decide_*` methods validate a request and return the record to journal, or raise; `apply` applies a record. The shard's actor
-journals between the two, so a restarted shard agrees with every answer that a cell has received.
+journals the record between these two calls. So a restarted shard agrees with every answer that a cell has received.
 
-    request    the agent is                     → result
-    activate   free, or held by the asking cell → incarnation + 1, held by the asking cell
-               held by another cell             → nothing changes, the answer names the holder
-               held by another cell, forced     → as if free, unless the holder got the agent under a newer list of live cells
-                                                  than the asking cell has: an outdated list may omit a holder that is alive
+    when a cell activates an agent that is     the result is
+    free, or held by the asking cell           the asking cell holds the agent, under the next incarnation
+    held by another cell                       nothing changes, and the answer names the holder
+    held by another cell, and `force` is set   as for a free agent, unless the asking cell's list of live cells is outdated
 
-Saving a state and beginning an effect need the current incarnation; a lower one raises `Fenced`, and its release is ignored.
+That list is outdated if the holder got the agent under a newer list. An outdated list may omit a holder that is alive.
 
-An effect is first `begun`, and then `done`, with its result, or `failed`, which is as if it had never begun. Beginning a `begun`
-effect again answers `doubt`, unless its author has declared it idempotent. It is then listed for people to resolve (`doubt.py`)
-until its status is next recorded. `made` means done after a backup that was since restored; it counts as `begun`, since the
-result is lost. An agent's record has its newest `done` effects; older ones stay on disk for 90 days (`effect_archive.py`).
+Saving a state and beginning an effect need the current incarnation; a lower one raises `Fenced`. A request to release the agent
+is ignored if its incarnation is outdated.
 
-An upgrade (`version_routing.py`) is one record, and moves no state: it names the successor of older versions, and each agent
-moves when it is next activated.
+An effect is first `begun`. It then becomes `done`, with its result, or `failed`. A failed effect is treated as if it had never
+begun. Beginning a `begun` effect again answers `doubt`, unless the effect is declared idempotent. People then see the effect in
+a list to resolve (`doubt.py`), until its next status is recorded.
 
-    activate   an older version, held by its cell        → as above: the agent finishes its work in that cell
-               an older version, free or forced          → refused, the answer names the successor
-               the successor, an older one is held       → nothing changes, the answer names the older version and its holder
-               the successor, the older ones are free    → it gets their newest state, and a higher incarnation than theirs;
-                                                           they are removed, and any instance that still runs is Fenced
-               the successor, which has a state already  → it keeps its own state
-    save       by a successor that started before the upgrade and has no state: Fenced, so that it restarts with the
-               inherited state
+Restoring a backup loses the results of later effects. Those effects get the status `made`, which is treated like `begun`. An
+agent's record has its newest `done` effects; older ones stay on disk for 90 days (`effect_archive.py`).
+
+An upgrade (`version_routing.py`) is one record, which names the successor of older versions. The record moves no state. Each
+agent moves to the new version when it is next activated.
+
+    when a cell activates                       the result is
+    an older version that this cell holds       as above, so the agent finishes its work in that cell
+    an older version that is free, or by force  a refusal, which names the successor
+    the successor, while an older one is held   nothing changes, and the answer names the older version and its holder
+    the successor, with all older ones free     the successor gets their newest state and a higher incarnation; the older
+                                                versions are removed, and their running instances get `Fenced`
+    the successor, if it already has a state    the successor keeps its own state
+
+A successor may have started before the upgrade, without a state. Saving then raises `Fenced`, so that the successor restarts
+with the inherited state.
 
 An upgrade can be rolled back until a day after all agents have moved. Meanwhile each agent keeps a copy of the state that it
 inherited. After a rollback the agent continues as the older version, with either its current state or that copy. Incarnations
-and effects are never rolled back, so a completed effect is not repeated. A busy agent finishes its turn; if the copy is
-restored, the agent's further saves are accepted and discarded.
+and effects are never rolled back, so a completed effect is not repeated. A busy agent finishes its turn. If the rollback
+restores the copy, that turn's further saves are accepted but discarded.
 
 An agent can be *forgotten* (deleted) with its run or its conversation. Any instance that still runs is Fenced, and a new agent
 at the same address gets a higher incarnation than the forgotten one.
 
-A state is journaled in full or, if that is much shorter, as the one range in which it differs from the previous state: an agent
-whose state grows at one end writes only the addition. Idle agents are paged out of memory (`agent_store.py`).
+A state is normally journaled in full. If it differs from the previous state only in a short range, just that range is
+journaled. So an agent whose state grows at one end writes only the addition. Idle agents are paged out of memory
+(`agent_store.py`).
 """
 
 from __future__ import annotations
@@ -194,7 +201,10 @@ decode_record: Callable[[bytes], Record] = msgspec.msgpack.Decoder(Record).decod
 
 
 class _Forgotten(msgspec.Struct, array_like=True):
-    """Upper bounds on the incarnations of deleted agents, stored in a size that does not grow with the number of agents."""
+    """Remembers how high the incarnation numbers of deleted agents went, so that a new agent gets a higher number.
+
+    It stores only maxima, so its size does not grow with the number of agents.
+    """
 
     # The highest incarnation of a deleted agent that belonged to no run, by type.
     by_type: dict[str, int] = {}
@@ -210,7 +220,7 @@ class _Forgotten(msgspec.Struct, array_like=True):
             self.by_type[kind] = max(self.by_type.get(kind, 0), incarnation)
 
     def incarnation(self, agent: str) -> int:
-        """Return an upper bound on the incarnation of any deleted agent with this address."""
+        """Return a number that no deleted agent at this address has exceeded as its incarnation."""
         if not self.by_type and not self.last_run:
             return 0
         kind, _, run = lineage(agent).partition("/")
@@ -317,7 +327,10 @@ class CheckpointTable:
         return EffectRecord(agent, key, "failed" if result is None else "done", result)
 
     def decide_logged(self, agent: str, key: str, is_done: bool) -> EffectRecord | None:
-        """Return the record for an effect that the audit log shows to be newer than a restored backup; None if already stored."""
+        """Return the record that adds an effect to a restored backup; None if the backup already has the effect.
+
+        The audit log shows that the effect began after the backup was taken. `is_done` means that the effect also finished.
+        """
         agent, status = self._keeper(agent), MADE if is_done else "begun"
         stored = self._agents.get(agent)
         entry = stored and (stored.effects.get(key) or self.archive.find(agent, key))
@@ -326,9 +339,10 @@ class CheckpointTable:
     def decide_count(
         self, agent: str, incarnation: int, key: str, at_least: int
     ) -> tuple[int, EffectRecord | None]:
-        """Raise the stored count of failed tries of the effect `key` to `at_least`. Return (count, record to journal or None).
+        """Increase the stored count of failed tries of the effect `key` to `at_least`.
 
-        The count is stored like an effect's result, and is kept for as long.
+        Return the count and the record to journal. The record is None if the count was already high enough. The count is stored
+        as if it were an effect's result, so it has the same retention period.
         """
         current = self._check(agent, incarnation)
         _, stored = current.effects.get(key) or self.archive.find(agent, key) or ("", None)
@@ -495,9 +509,10 @@ class CheckpointTable:
     def decide_watch(
         self, successor: str, duration_s: float, before: bool, now: float, *, is_new: bool
     ) -> WatchRecord:
-        """Return the record that has the canary `successor` evaluated for `duration_s`.
+        """Return the record that starts or adjusts the evaluation of the canary version `successor`.
 
-        A running evaluation keeps its start time unless `is_new`. With `before`, a rollback also restores the earlier states.
+        The evaluation lasts `duration_s`. A running evaluation keeps its start time unless `is_new` is set. If `before` is set,
+        a rollback also restores the agents' states from before the upgrade.
         """
         upgrade = self._succession.upgrades.get(successor)
         if upgrade is None or upgrade.watch is None or is_new:
@@ -527,7 +542,10 @@ class CheckpointTable:
         return dict(self._succession.upgrades)
 
     def version_beside(self, successor: str, older: Sequence[str], share: int) -> str:
-        """Return the version that keeps the agents outside the canary's share; "" if the successor has or gets all agents."""
+        """Return the version that runs the remaining agents while the canary `successor` runs `share` percent of them.
+
+        Return "" if `share` is 100, or if `successor` already runs all agents.
+        """
         upgrade = self._succession.upgrades.get(successor)
         is_whole = set(self.in_charge(older).values()) <= {successor} and (
             upgrade is None or upgrade.share == ALL
@@ -554,7 +572,10 @@ class CheckpointTable:
         return max(in_charge, key=sizes.__getitem__)
 
     def _predecessors(self, agent: str) -> list[str]:
-        """Return the older versions of this agent whose state it has yet to inherit; [] once it has its own state."""
+        """Return the addresses of this agent's stored older versions, from which it will inherit a state.
+
+        Return [] if the agent already has a state of its own.
+        """
         predecessors = self._succession.predecessors(agent)
         if not predecessors:
             return []
@@ -598,7 +619,8 @@ class CheckpointTable:
             successor, last = self._inherited(agent, predecessors), self._last(predecessors)
             self.archive.inherit(agent, predecessors)
             for predecessor in predecessors:
-                # Delete only versions whose state was inherited or is empty. A rollback may need the states of the others.
+                # Delete an older version only if it has no state, or if the successor has just inherited its state. A rollback
+                # may need the states of the other versions.
                 if predecessor == last or self._agents[predecessor].state is None:
                     del self._agents[predecessor]
                     self.archive.forget(predecessor)
@@ -613,7 +635,8 @@ class CheckpointTable:
             if left is not None and left.state is not None:
                 if stored.state is None:
                     continue  # This agent has not moved to the new version yet.
-                # The agent had a state under both versions and inherited nothing, so the older state is its pre-upgrade state.
+                # The agent has a state under both versions, so the new version has inherited nothing. The older version's state
+                # is thus the state from before the upgrade.
                 stored.before, left.state = (left.state, left.written_by or older), None
             if record.before and not self._succession.successor(agent):
                 stored.state, stored.written_by = stored.before or (None, "")
@@ -638,9 +661,10 @@ class CheckpointTable:
             self._agents[agent].before = None
 
     def outdated(self, among: Iterable[str] | None = None) -> dict[str, dict[str, int]]:
-        """Return, for each cell, the agents and incarnations that must stop so that their successors can start.
+        """Return the running agents that must stop so that their successors can start, as {cell: {address: incarnation}}.
 
-        After an upgrade this set only shrinks, so `among` can limit the search to the agents found earlier.
+        `among` limits the search to these addresses. After an upgrade the result only shrinks, so a caller can pass the agents
+        that it found last time.
         """
         by_cell: dict[str, dict[str, int]] = {}
         if among is None:
@@ -655,7 +679,10 @@ class CheckpointTable:
         return by_cell
 
     def count_inherited(self, successor: str) -> tuple[int, int]:
-        """Count this type's agents that inherit a state from an older version, and those that have their own state instead."""
+        """Count the agents that the version `successor` takes over from older versions.
+
+        Return (agents that will inherit the older state, agents that already have a state under `successor`).
+        """
         versions = self._succession
         head = versions.in_charge(successor)
         others = self._agents.of_lineages({head, *versions.older(head)} - {successor})
@@ -664,7 +691,7 @@ class CheckpointTable:
         return len(heirs) - with_state, with_state
 
     def count_staying(self, types: Container[str]) -> int:
-        """Count the agents of these types that a cell still holds although another version replaces them."""
+        """Count the agents of these types that are still running in a cell, but must stop for another version to take over."""
         return sum(type_of(agent) in types for agents in self.outdated().values() for agent in agents)
 
     def standing(self) -> dict[str, list[int]]:
@@ -746,11 +773,11 @@ class CheckpointTable:
     def erase(self, is_meant: Callable[[str], bool], containing: str = "") -> list[str]:
         """Erase the states and effect results of the agents whose address satisfies `is_meant`. Return their addresses.
 
-        The erasure is not journaled: only a snapshot persists it. `containing` is a substring of every matching key, which
-        speeds up the search.
+        The erasure is not journaled: only a snapshot persists it. `containing` speeds up the search. It must be a substring of
+        the key of every matching agent.
 
-        If an erased agent is running, its further saves are ignored, and `outdated` lists it until it has stopped. Completed
-        effects still count as done.
+        An erased agent may still be running. Its further saves are then ignored, and the method `outdated` reports the agent
+        until it stops. Completed effects still count as done.
         """
         self._blank_doubts(is_meant)
         erased = self._agents.take_from_disk(is_meant, containing)

@@ -87,8 +87,8 @@ async def report(ledger: object, doubt: Doubt, *, is_audited: bool = False) -> E
         try:
             id = await ledger.doubt_effect(doubt, is_audited)
         except AIPError:
-            # The shard is unavailable, so use an id that it has not listed. Work that waits on an unlisted id is resent once
-            # the shard is back, and then reports the effect again.
+            # The shard is unavailable, so use an id that is not in its list of effects in doubt. When the shard is back, the
+            # run or broker finds the id missing and retries the work. That retry reports the effect again.
             id = doubt.id
     error = EffectInDoubt(
         f"effect {doubt.key!r} was begun and its outcome is not known: {doubt.why}", key=doubt.key

@@ -1,4 +1,4 @@
-"""Archives on disk, for at least `KEPT_DAYS`, the completed effects that no longer fit their agent's record (semantics E2).
+"""Archives an agent's older completed effects on disk, for at least `KEPT_DAYS` (semantics E2).
 
 An agent's record permanently holds its unfinished effects and its newest completed effects (`checkpoint.py`). Older effects
 move into a *generation*, which is a key range of one `PagedMap`. Each effect has two entries there:
@@ -6,15 +6,17 @@ move into a *generation*, which is a key range of one `PagedMap`. Each effect ha
     GENERATION k KEY        maps the effect's key to the number of its result
     GENERATION r NUMBER     maps that number to the result
 
-A generation receives an agent's effects for `GENERATION_DAYS`, and is removed as a whole `KEPT_DAYS` later. An upgrade gives
-the new version the names of the old version's generations, and moves no entry. Results are stored in order, apart from the
-keys. So looking up an unknown key reads no result, adding keys rewrites no result, and an erasure removes one key range.
+A generation receives an agent's effects for `GENERATION_DAYS`, and is removed as a whole `KEPT_DAYS` later. An upgrade moves no
+entry: the agent's new version just refers to the old version's generations.
 
-Days are counted rather than read from the clock, so a pause of the platform or a clock jump counts as one day, however long it
-is.
+Results are stored in the order of their numbers, separately from the keys. So looking up an unknown key reads no result, and
+adding keys rewrites no result. Erasing a generation's results removes one key range.
+
+The archive measures age with its own day counter, which advances by one at a time. So a long platform outage or a clock jump
+ages the effects by at most one day.
 
 Memory holds the names of the generations, `BUFFER_BYTES` of entries, and the map's cache. A lookup reads one page for each of
-the agent's generations. There are at most five, unless the agent has inherited from several versions that ran side by side.
+the agent's generations. An agent has at most five generations, unless it has inherited from several versions.
 """
 
 from __future__ import annotations
@@ -33,7 +35,8 @@ if TYPE_CHECKING:
 KEPT_DAYS = 90
 GENERATION_DAYS = 30
 DAY_S = 86_400.0
-# The write buffer's size. Effect keys are random and hit all pages; with a million keys, about 50 changes share a page write.
+# The size of the write buffer. Effect keys are random, so new keys are spread over all pages. With a million keys, the buffer
+# collects about 50 changes for each page write.
 BUFFER_BYTES = 2 * 2**20
 
 _GENERATION = Struct(">IQ")  # A generation's name: its first day, and the number of its first effect.

@@ -125,7 +125,10 @@ class Sleepers:
                     yield _address(name), int(flags)
 
     def containing(self, text: str) -> Iterator[tuple[str, int]]:
-        """Yield the address and flags of each agent whose `KEY/TYPE`, followed by a space, contains this text."""
+        """Yield the address and flags of each agent whose name `KEY/TYPE` contains `text`.
+
+        A space at the end of `text` matches the end of the name.
+        """
         part = text.encode()
         for chunk in map(_plain, self.directory.chunks):
             if part in chunk:
@@ -134,7 +137,10 @@ class Sleepers:
                         yield _address(name), int(flags)
 
     def marked(self, pattern: re.Pattern[str], marks: Set[str]) -> Iterator[tuple[str, int]]:
-        """Yield a superset of the agents in whose address `pattern` finds one of `marks`, with their flags."""
+        """Yield the address and flags of each agent for which a match of `pattern` in its name is one of the strings `marks`.
+
+        Other agents may be yielded too, so the caller must check each address.
+        """
         for chunk in map(_plain, self.directory.chunks):
             if not marks.isdisjoint(pattern.findall(chunk.decode())):
                 yield from ((_address(name), int(flags)) for name, flags in _SLEEPING.findall(chunk))
@@ -144,7 +150,10 @@ class Sleepers:
             yield from map(_address, _SLEEPING_HELD.findall(chunk))
 
     def outdated_copies(self, text: str) -> Iterator[tuple[str, int]]:
-        """Yield (address, page) for outdated copies of agents, including at least all whose key contains this text."""
+        """Yield (address, page number) for the outdated copies of each agent whose key contains `text`.
+
+        Copies of other agents may be yielded too, so the caller must check each address.
+        """
         part = text.encode()
         for chunk in map(_plain, self.directory.chunks):
             if part in chunk:

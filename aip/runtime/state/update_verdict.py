@@ -47,7 +47,8 @@ _REJECTED, _BAD_REQUESTS = "model.rejected", (400, 404, 422)
 class Outcomes(msgspec.Struct, array_like=True):
     """Counts the turns of one version of an agent type.
 
-    `turns` includes `failures`. `rejected` counts the requests that a model rejected, which are in neither.
+    `turns` includes `failures`. `rejected` counts the requests that a model rejected; these are not part of `turns` or
+    `failures`.
     """
 
     turns: int = 0
@@ -56,12 +57,12 @@ class Outcomes(msgspec.Struct, array_like=True):
     cause: str = ""  # The type and location of the last failure. It contains no user data.
 
     def with_rejected(self) -> Outcomes:
-        """Return the counts with rejected model requests as failures, for an update that changed a model."""
+        """Return a copy in which each rejected model request counts as a failed turn. Use it if the update changed a model."""
         cause = self.cause or _REJECTED * bool(self.rejected)
         return Outcomes(self.turns + self.rejected, self.failures + self.rejected, 0, cause)
 
     def with_lost(self, count: int) -> Outcomes:
-        """Return the counts with `count` more failed turns, for messages whose processes died before they could count them."""
+        """Return a copy with `count` more failed turns. These are turns that went uncounted because their process died."""
         cause = self.cause or AgentLost.code * bool(count)
         return Outcomes(self.turns + count, self.failures + count, self.rejected, cause)
 
@@ -79,7 +80,7 @@ def summed(counts: Iterable[Outcomes]) -> Outcomes:
 def fails(new: Outcomes, old: Outcomes) -> bool:
     """Return whether the new version clearly fails more often.
 
-    An old version without failures is credited with at least `TURNS_MIN` good turns.
+    If the old version has no failures, the comparison assumes that it has run at least `TURNS_MIN` turns.
     """
     old_turns = old.turns if old.failures else max(old.turns, TURNS_MIN)
     share_min = max(FAILED_SHARE_MIN, WORSE_FACTOR_MIN * old.failures / old_turns)
@@ -91,7 +92,8 @@ def fails(new: Outcomes, old: Outcomes) -> bool:
 def blame(error: AIPError, *, is_of_tool: bool = False) -> str:
     """Return the error's type and source location if it suggests a bug in the agent's code; otherwise "".
 
-    With `is_of_tool`, only errors such as `NameError` count, since tools raise `ValueError` on purpose to correct a model.
+    Set `is_of_tool` if a tool raised the error. Then only programming errors such as `NameError` count, since tools raise
+    `ValueError` on purpose to correct a model.
     """
     if error.code == UsageError.code and not is_of_tool:
         return error.code

@@ -74,7 +74,8 @@ class Succession:
     def settle(self, successor: str, older: Sequence[str], share: int = ALL, before: str = "") -> None:
         """Make `successor` take over the agents of the `older` types, which are listed newest first.
 
-        `before` is the version that a rollback restores, and that keeps the agents outside the share.
+        `share` is the percentage of the agents that move. The version `before` runs the remaining agents, and a rollback
+        returns to that version.
         """
         earlier = [old for old, new in self.successors.items() if new in older or new == successor]
         for old in dict.fromkeys([*older, *earlier]):
@@ -114,7 +115,8 @@ class Succession:
             successor: tuple(old for old, new in self.successors.items() if new == successor)
             for successor in self.successors.values()
         }
-        # The ids of the runs in which each named agent of the plan has its own successor (`TYPE/RUN.NAME`), as in a service.
+        # The ids of the runs whose agents are upgraded one by one, by name (`TYPE/RUN.NAME`). Services are upgraded in this
+        # way.
         self._by_name = {
             of_run.partition(".")[0]
             for successor in self._predecessors

@@ -83,7 +83,11 @@ OnChange = Callable[[str, RunningChild | None, str], Awaitable[None]]
 
 
 class SupervisorRunner(Generic[C]):
-    """Runs one supervisor. It calls `on_change(child, living or None, reason)` whenever a child starts or exits."""
+    """Runs one supervisor.
+
+    Whenever a child starts or exits, the runner calls `on_change(child's name, process, reason)`. `process` is the
+    `RunningChild` after a start, and None after an exit.
+    """
 
     def __init__(
         self,

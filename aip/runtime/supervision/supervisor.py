@@ -211,7 +211,7 @@ class _Child:
     anew: bool = False
     start_not_before_s: float = 0.0
     deadline_s: float | None = None  # The deadline of the start or stop in progress.
-    # The number of consecutive restarts that each came within the window of the previous one.
+    # The number of restarts in quick succession. It is reset when more than `window_s` passes between two restarts.
     restarts: int = 0
     restarted_s: float = float("-inf")
 
@@ -407,7 +407,10 @@ class Supervisor:
         return Start(name, child.generation, delay_s)
 
     def _may_pass(self, child: _Child) -> bool:
-        """Return whether the children after this child may start. Under one_for_one they wait only for its first start."""
+        """Return whether the children after `child` in the start order may start.
+
+        Under one_for_one, they wait for the first start of `child`, but not for its restarts.
+        """
         if child.state in (ChildState.RUNNING, ChildState.FINISHED) or not child.desired:
             return True
         return child.started_once and self.spec.strategy is Strategy.ONE_FOR_ONE
