@@ -25,10 +25,13 @@ class OrderView(TypedDict):
 
 
 class Reach(TypedDict):
-    """The processes and nodes that a new kill order cannot reach, and the target's effects in doubt.
+    """The gaps in the enforcement of a new kill order.
 
-    `near` is None if the target exists; otherwise it lists known names that resemble the target. `unread` is the error, if any,
-    from reading the audit log for `in_doubt`, and `names_unread` is the error from looking up `near`.
+    `unreachable` lists the processes and nodes that the order cannot reach. `in_doubt` lists the target's effects whose outcome
+    is unknown. If the audit log could not be searched for such effects, `unread` holds the error.
+
+    `near` is None if the order's target exists. Otherwise it lists known names that resemble the target. If that lookup failed,
+    `names_unread` holds the error.
     """
 
     unreachable: list[str]

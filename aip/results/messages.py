@@ -25,11 +25,11 @@ class MessageRow(TypedDict):
 
 
 class FailureRow(TypedDict):
-    """A group of messages to one agent that have `failed` with the same error code, or are `stalled` by the same cause
-    (`kind`).
+    """A group of messages to one agent that failed or stalled for the same `cause`.
 
-    `messages` lists the ids of the latest twenty, and `error` is the latest error's text. `expires_at` is the time when the
-    first of the messages expires or is removed.
+    `kind` is `failed` or `stalled`. For failed messages, `cause` is the error code. `messages` lists the ids of the latest
+    twenty messages, and `error` is the latest error's text. `expires_at` is the earliest time at which a message of the group
+    expires or is removed.
     """
 
     kind: str
@@ -58,9 +58,9 @@ class Retried(TypedDict):
 
 
 class CleanUpView(TypedDict):
-    """The message that runs the `finally` blocks of stopped work.
+    """A clean-up message, which runs the `finally` blocks of stopped work.
 
-    `code` is the code of its error, or of the reason why it waits.
+    If the clean-up has failed or is waiting, `code` is the error code that gives the reason.
     """
 
     message: str

@@ -61,7 +61,7 @@ class PlatformStatus(TypedDict):
 
 
 class SlotBid(TypedDict):
-    """The kind of node that a run waits or pays for, with the run's bid and the price."""
+    """A run's bid for capacity on one `kind` of node, and the `price` that the run pays."""
 
     kind: str
     bid: int | None
@@ -74,7 +74,11 @@ class PlannedTime(TypedDict):
 
 
 class ScheduleView(TypedDict):
-    """A schedule. `held` (the firings on hold after a restore from backup) and `project` are present only if there are any."""
+    """A schedule.
+
+    After a restore from backup, some planned runs may be on hold. `held` lists their planned times. If no run is on hold, the
+    keys `held` and `project` are absent.
+    """
 
     held: NotRequired[list[str]]
     project: NotRequired[str]

@@ -43,7 +43,10 @@ class ReputationRow(Scores):
 
 
 class AgainstRow(TypedDict):
-    """A run that lowers an agent's reputation. `marks` gives the run's negative observations, by reputation factor."""
+    """A run that lowers an agent's reputation.
+
+    `marks` maps the name of each reputation factor to the amount of negative evidence from this run.
+    """
 
     run: str
     at_s: float

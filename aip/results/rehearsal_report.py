@@ -14,10 +14,12 @@ class RehearsalChange(TypedDict):
 
 
 class RehearsalReport(TypedDict):
-    """The summary of a rehearsal.
+    """The summary of a rehearsal, which reruns recorded turns with a changed version of an agent.
 
-    `usage` and `scores` have a value under each of four keys. `recorded` and `rehearsed` cover the rehearsed turns. `sample`
-    (as recorded) and `control` (as run again) cover the sample that was rerun with the unchanged version.
+    A sample of the turns is also rerun with the unchanged version, to measure random variation.
+
+    `usage` and `scores` each have four keys. `recorded` and `rehearsed` describe the rehearsed turns, as recorded and as rerun.
+    `sample` and `control` describe the sample, as recorded and as rerun with the unchanged version.
     """
 
     cases: int

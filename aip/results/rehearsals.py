@@ -16,7 +16,7 @@ class RehearsedCall(TypedDict):
 
 
 class RehearsalSide(TypedDict):
-    """One execution of a turn: as recorded, as rehearsed, or as a control."""
+    """One execution of a turn: the recorded original, a rerun with the changed version, or a rerun with the unchanged one."""
 
     answer: Any
     error: dict[str, str] | None  # The error's `code` and `message`.
@@ -35,8 +35,8 @@ class RehearsalCase(TypedDict):
     recorded: RehearsalSide
     rehearsed: RehearsalSide | None
     control: RehearsalSide | None  # A rerun with the unchanged version, only for turns in the sample.
-    # The ids, numbers and names that a person or a tool supplied and that the recorded calls use.
+    # The ids, numbers and names in the recorded calls that came from a person or a tool.
     facts: list[str]
-    # Present only if the caller may see this turn's statistics but not its content. Under the keys `rehearsed` and `control`,
-    # it lists how each of these executions differs from the recorded turn.
+    # How each rerun (`rehearsed`, `control`) differs from the recorded turn. This field is present only if the turn's content
+    # is hidden from the caller.
     differences: NotRequired[dict[str, list[list[Any]]]]

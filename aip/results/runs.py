@@ -112,8 +112,9 @@ class RunView(TypedDict):
     # The `provider` and `model` of each model, by its name in the plan.
     models: NotRequired[dict[str, dict[str, str]]]
     folders: NotRequired[dict[str, str]]  # The addresses of the agents for `knowledge` and `skills`, by name.
-    # Only in a rehearsal: the digests of its `code` and `plan`, and the changes that it did not test (`untried`). Its flags are
-    # `rules_only`, `has_new_rules` and `keeps_policy`.
+    # Present only if the run is a rehearsal. `code` and `plan` hold digests, and `untried` lists the untested changes.
+    # `rules_only` means that no model is called. `has_new_rules` means that the plan's rules or the policy changed.
+    # `keeps_policy` means that the rehearsal uses the active policy's configuration.
     rehearsal: NotRequired[dict[str, Any]]
     slots: NotRequired[Any]
     waiting: NotRequired[list[Waiting]]

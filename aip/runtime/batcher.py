@@ -1,14 +1,14 @@
-"""Batches requests: those that arrive while one message is in flight are sent together in the next.
+"""Batches requests. While one message is in flight, new requests are collected and then sent together in the next message.
 
-    idle          a request is sent once the other ready tasks have run, so that requests made together share a message
-    under load    batches grow with the receiver's latency, so there is no timer or window to tune
+When no message is in flight, a request waits only until the other ready tasks have run. Requests made together thus share a
+message. Under load, batches grow with the receiver's latency, so there is no timer or window to tune.
 
 Each request gets its own answer or error. If a message fails, all its requests fail, and later requests are still sent.
 Requests are answered in order, one message at a time. If the answers grow too large, the receiver may answer only the first
 requests of a batch; the rest are sent again in the next message.
 
-If a caller is cancelled before its batch is sent, its request is dropped. The number of requests is not limited here, since
-each has a coroutine waiting for it.
+If a caller is cancelled before its batch is sent, its request is dropped. The queue of requests has no limit of its own, since
+each request already has a waiting coroutine.
 """
 
 from __future__ import annotations

@@ -1,16 +1,22 @@
-"""The wire types that cells exchange: envelopes carry requests, replies and stream parts carry answers, frames batch them.
+"""The wire types that cells exchange.
+
+Envelopes carry requests. Replies and stream parts carry answers. Frames carry batches of all these items.
 
 An `Envelope` is a message with everything needed to deliver it: sender, recipient, capability, principal and deadline. It is
 immutable, and its payload stays encoded until the receiver's turn begins (`codec.py`).
 
-`sequence` orders the messages of one sender: `incarnation << 32 | count`, so it grows over a sender's life *and* over its
-re-activations; a receiver starts the messages of one sender in growing order and refuses those that come too late (D4, O1).
-`chain` is the path of calls that wait for this one: if it contains the receiver, the call is a deadlock (O4).
-`run` is the run of a plan on whose behalf the message travels, through any number of agents. Kill orders and auditing use it.
-`budget` names the account that pays; its ledger has the amounts.
+`sequence` orders the messages of one sender. Its value is `incarnation << 32 | count`, so it keeps growing even when the sender
+restarts. A receiver starts each sender's messages in this order, and refuses a message that was overtaken (D4, O1).
 
-A `Frame` carries the items that one cell sends another in one delivery. Frames of one pair of cells are numbered; a receiver
-accepts growing numbers of a sender's newest generation only, so a duplicated or overtaken frame is dropped whole.
+`chain` lists the callers that wait for this call. If the receiver is among them, the call is a deadlock (O4).
+
+`run` is the run of a plan on whose behalf the message is sent, through any number of agents. Kill orders and auditing use it.
+
+`budget` names the account that pays. The amounts are in that account's ledger.
+
+A `Frame` carries the items that one cell sends to another in one delivery. Frames are numbered, and carry the sender's
+*generation*, which grows with each restart. A receiver accepts only the newest generation, and only growing numbers. So a
+duplicated or overtaken frame is dropped whole.
 """
 
 from __future__ import annotations
@@ -94,7 +100,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="G"):
 
 
 class Waited(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="D"):
-    """Tells a caller that the call is waiting for a model vendor from `since` to `until`, and has a new deadline."""
+    """Tells a caller that its call has the new `deadline`, because the call waits for a model vendor from `since` to `until`."""
 
     id: str
     deadline: float
@@ -136,7 +142,10 @@ class HandOver(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="H"):
 
 
 class Taken(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="T"):
-    """Tells the caller's cell that the sending cell has taken over its call. If the sending cell exits, the call is lost."""
+    """A notice to a caller's cell that another cell has taken over the call `id`.
+
+    The cell that took the call over sends this notice. If that cell later exits, the call is lost.
+    """
 
     id: str
 
@@ -185,7 +194,8 @@ class Frame(msgspec.Struct, frozen=True, array_like=True, tag="F"):
     generation: int
     number: int
     items: list[Item]
-    # The version of the sender's list of cells. A receiver with an older list waits for it, unless it hosts all recipients.
+    # The version of the sender's list of cells. A receiver with an older list first waits for this version. It need not wait if
+    # it already hosts all the frame's recipients.
     epoch: int = 0
 
 
@@ -210,7 +220,10 @@ _CALL_DIGEST = re.compile(r"(?<![0-9a-f])[0-9a-f]{24}(?![0-9a-f])")
 
 
 def work_ids(labels: Iterable[tuple[str, str]], run: str) -> tuple[str, ...]:
-    """Return the ids of the message or run that an envelope belongs to, then of its causes. A direct client call has none."""
+    """Return the id of the durable message or run that an envelope belongs to, followed by the ids in its `CAUSES` label.
+
+    For a client's direct call, the result is empty.
+    """
     by_name = dict(labels)
     ids = by_name.get("message", ""), run if "attempt" in by_name else "", *by_name.get(CAUSES, "").split()
     return tuple(dict.fromkeys(filter(None, ids)))[:CAUSES_MAX]

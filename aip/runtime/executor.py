@@ -1,11 +1,14 @@
 """Executors of a cell: tasks on its event loop, and threads for the blocking code of its agents.
 
-Python cannot kill a thread. So an abandoned call (timed out, or cancelled by its caller) frees its slot at once: its code keeps
-running, and the next call gets an extra thread. At most `LEFT_MAX` threads can be abandoned. A call that gets no thread because
-of that limit, or before its deadline is near, fails with the names of the agents that hold the threads.
+Python cannot kill a thread. If a call times out or is cancelled, its thread is *abandoned* and keeps running. An abandoned
+thread no longer counts against the cell's thread limit, so the next call gets an extra thread.
 
-A hanging capability must not block the others (O3). So a call that has run for `OVERDUE_S` counts only against its own
-capability's limit, and a capability is refused once it has abandoned `LEFT_EACH_MAX` threads.
+At most `LEFT_MAX` threads can be abandoned; beyond that, new calls fail. A call also fails if it is still waiting for a thread
+shortly before its deadline. Both errors name the agents that hold the threads.
+
+A hanging capability must not block other capabilities (O3). So each capability also has a thread limit of its own. After
+`OVERDUE_S` seconds, a running call counts against that limit alone. Once a capability has `LEFT_EACH_MAX` abandoned threads,
+its calls are refused.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ LEFT_MAX = 64  # The maximum number of abandoned threads. Each keeps its stack a
 # The maximum number of abandoned threads per capability. With default limits, one capability cannot reach `LEFT_MAX` alone.
 LEFT_EACH_MAX = 32
 OVERDUE_S = 5.0
-# The maximum number of calls older than `OVERDUE_S` that stop counting against the cell's thread limit.
+# A call that has run for `OVERDUE_S` stops counting against the cell's thread limit. At most this many calls are exempt.
 OVERDUE_MAX = 64
 NAMED_MAX = 5
 # A call without a thread fails this long before its deadline, so that its caller gets the reason.
@@ -83,7 +86,8 @@ class Tasks:
     def ends(self, error: BaseException, task: asyncio.Task[Any] | None) -> bool:
         """Return whether `task` got `error` because its cell or loop is shutting down, rather than from its own code."""
         if isinstance(error, GeneratorExit):
-            # `GeneratorExit` means shutdown only if the coroutine is closed from outside, when `task` is not the current task.
+            # `GeneratorExit` means shutdown only if other code is closing the task's coroutine. In that case, `task` is not the
+            # current task.
             return asyncio.current_task(self._loop) is not task
         return self.ended and isinstance(error, asyncio.CancelledError)
 
@@ -141,9 +145,9 @@ class Threads:
     async def run(
         self, turn: RunningTurn | None, action: Callable[[], T], check: Callable[[], None] | None = None
     ) -> T:
-        """Run `action` in a thread. Its log lines and prints are still attributed to this turn.
+        """Run `action` in a thread. The action's log lines and prints are attributed to `turn`.
 
-        `check` runs first in the thread, so that it can raise an error that occurred while waiting for a thread.
+        `check` runs in the thread just before `action`. It can raise if the call was stopped while it waited for a thread.
         """
         capability = ("", "") if turn is None else (type_of(turn.agent), turn.envelope.capability)
         if (own_places := self._own_places.get(capability)) is None:

@@ -13,7 +13,7 @@ class Selection(msgspec.Struct, frozen=True, omit_defaults=True):
 
     cause: str = ""  # An error code, or a prefix of one that ends before a dot.
     agent: str = ""  # The recipient, as SERVICE.AGENT or just SERVICE.
-    # Selects only dead letters that failed, and stalled messages that were accepted, at or after this time.
+    # Selects only messages from this time on. A dead letter is dated by its failure, and a stalled message by its acceptance.
     since_s: float = 0.0
     until_s: float = 0.0
     # The project member who makes the request through the gateway. Other members' work is hidden from this person. An admin
@@ -26,5 +26,5 @@ class Selection(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def failure_id(row: Mapping[str, Any]) -> str:
-    """Return the id of a `FailureRow` in the list of items that wait for a person."""
+    """Return the id of a group of failed or stalled messages (`FailureRow`), as shown in listings of waiting work."""
     return f"{row['kind']}:{row['cause']}:{row['agent']}"

@@ -4,14 +4,16 @@ A call is *open* from the moment the guard allows it until its single outcome: t
 shutdown. Only `OpenCalls` delivers outcomes, and it drops any outcome for a call that is not open. That guarantees exactly one
 outcome (docs/reference/semantics.md, D1). These events end a call without a reply:
 
-    deadline     one timer for all calls, set to the earliest deadline
-    lost cell    the cell that the call was sent to has left the membership (D5)
+    event        when it happens
+    deadline     the call's deadline passes. All calls share one timer, set to the earliest deadline
+    lost cell    the cell that received the call leaves the cluster (D5)
     kill order   a kill order covers the caller, the receiver or their run (K3)
-    deadlock     a probe that follows the calls which the receiver waits for has found a cycle (O4)
+    deadlock     a probe finds a cycle of calls that wait for each other (O4)
 
-A single call chain that loops back on itself is detected at once, by the cell that receives the closing call (`Host.cycle`).
-When several chains wait for each other, no cell sees the whole cycle, so probes are needed. Source: Chandy, Misra, Haas,
-"Distributed Deadlock Detection" (ACM TOCS 1983).
+A single chain of calls can loop back on itself. The cell that receives the chain's last call detects this at once
+(`Host.cycle`). When several chains wait for each other, no cell sees the whole cycle. Cells therefore send *probes*, which
+travel from each waiting agent to the agents that it is calling. Source: Chandy, Misra, Haas, "Distributed Deadlock Detection"
+(ACM TOCS 1983).
 """
 
 from __future__ import annotations

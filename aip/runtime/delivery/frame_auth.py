@@ -1,27 +1,28 @@
-"""Authorization of frames from other processes, item by item.
+"""Authorizes each item in a frame, which is a batch of items from another process (the *peer*).
 
-A *trust domain* is a pool: the cells that run one version of one codebase. They forward each other's agents and messages, so
-they trust each other. From any other process, a cell accepts only items sent in that process's own name:
+A *pool* is the set of cells that run one version of one codebase. These cells hand agents and messages to each other, so they
+trust each other. Any other peer may send items only in its own name:
 
-    item                 accepted if
-    the frame itself     it names the authenticated peer's name and generation, and that peer has not been replaced
-    new message          its id has the peer's generation, and its sender is the peer (a run or client) or an agent of the
-                         peer's pool. The paying account must belong to the message's run or project
-    forwarded message    the peer is in the recipient's pool. For a tell, the pool of an older version also counts
-    reply, part, taken,  the peer is the cell that the call was sent to, or another cell of the called agent's pool
-    progress
-    cancel, credit       the peer made the call. A cell of the called agent's pool may also forward a cancel
-    claim, hand-over     the peer is in the agent's pool. A claim must name the peer as the new owner
-    follow, text         the item has the secret ticket of the streamed text (`live_text.py`)
-    deadlock probe       the peer is in the waiting agent's pool
+    item                  is accepted if
+    the frame itself      it has the peer's authenticated name and generation, and no newer process has replaced the peer
+    a new message         its id has the peer's generation, and its sender is the peer (a run or client) or an agent of the
+                          peer's pool. The paying account must belong to the message's run or project
+    a forwarded message   the peer is in the recipient's pool. For a one-way message, an older version's pool also counts
+    `Reply`, `Part`,      the call was sent to the peer, or the peer is in the called agent's pool
+    `Taken`, `Progress`
+    `Cancel`, `Credit`    the peer made the call. A cell of the called agent's pool may also forward a `Cancel`
+    `Claim`, `HandOver`   the peer is in the agent's pool. A `Claim` must name the peer as the agent's new owner
+    `Follow`, `Text`      the item has the secret ticket of the streamed text (`live_text.py`)
+    a deadlock probe      the peer is in the waiting agent's pool
 
-A client chooses its own name: it sends as `client/<its name>`, and never on behalf of a run. The exception is the broker's
-client, which proves its name and delivers the messages of the runs' agents. No other client may claim an approval (the label
-`approved`). The run, chain and labels of an agent's message are only claims by its cell, and policies and kill orders treat
-them as such. A forged probe can at worst fail a call as a deadlock.
+A client chooses its own name and sends as `client/<its name>`. It may neither send on behalf of a run nor attach an approval
+(the label `approved`). The broker's client may do both: it proves its name, and it delivers messages for the agents of runs.
 
-The receiver's own guard (`Guard.arrives`) runs after these checks. Cells within one process (a test, the simulator) prove no
-identity to each other, and nothing is checked.
+An agent's message states its run, its chain of callers and its labels. The receiver cannot verify these fields, so policies and
+kill orders treat them as assertions by the sending cell. A forged probe can at worst fail a call as a deadlock.
+
+The receiver's own guard (`Guard.arrives`) runs after these checks. In a test or the simulator, cells share one process. Such
+cells prove no identity to each other, so their frames are not checked.
 """
 
 from __future__ import annotations
@@ -104,7 +105,8 @@ class FrameAuth:
             case Probe():
                 allowed = len(item.path) > 1 and hosts(source, item.path[-2])
             case _:
-                # Other items are checked later: replies by `self.answers`, and streamed text by its secret token.
+                # Other items are checked later. `self.answers` checks replies, and an item for streamed text needs that text's
+                # secret ticket.
                 allowed = True
         return (
             ""

@@ -299,9 +299,9 @@ class FrameSender:
         self._router.accepted(items, full)
 
     def orphan(self, destination: str) -> set[str]:
-        """Mark the outbox of a lost cell as orphaned, and return the ids of its in-flight messages.
+        """Mark the outbox for the lost cell `destination` as orphaned. Return the ids of the messages still in flight to it.
 
-        The outcome of their frame decides whether these messages fail or are sent again.
+        These messages are sent again if their frame turns out not to have arrived. Otherwise they fail.
         """
         outbox = self.outboxes.get(destination)
         if outbox is None:

@@ -1,15 +1,17 @@
 """Streams a chat turn's text from the agent's cell directly to its readers, bypassing the service's process and the broker.
 
-A *passage* is a run of text between two other parts of a stream. However many pieces it has, the stream carries two parts:
+A model produces text in small pieces. A *passage* is a series of such pieces with no other stream part between them. A passage
+of any length takes only two parts of the stream, shown in the first and last row:
 
     agent's cell ── first piece, and the passage's ticket ──► service ──► broker ──► reader
     agent's cell ◄─ `Follow` with the ticket ──────────────────────────────────────  reader
     agent's cell ── `Text` for each further piece ─────────────────────────────────► reader
     agent's cell ── all further pieces as one part ─────────► service ──► broker
 
-The ticket is random, and the broker reveals it only to the conversation's owner. `Text` items may be lost: the broker's log is
-authoritative, and a reader fetches missing text from there. If the stream breaks, the broker requests the passage from the
-cell.
+The *ticket* is a random secret that identifies the passage. The broker reveals it only to the conversation's owner.
+
+`Text` items may be lost, so a reader fetches missing text from the broker's log, which is authoritative. If the stream breaks,
+the broker requests the unfinished passage from the agent's cell.
 """
 
 from __future__ import annotations
@@ -25,8 +27,8 @@ from ...storage.settings import Limits
 from .. import codec
 from ..envelope import Envelope, Follow, Item, Kind, Text
 
-# The label that turns on live text for a stream. Its value is the number of characters that earlier attempts produced. Stream
-# parts use the same string as the key for a passage's ticket.
+# The envelope label that lets readers follow a stream's text live. Its value is the number of characters that earlier attempts
+# produced. This string is also a key in stream parts, where it holds the cell and ticket of a `Passage`.
 LIVE = "aip.live"
 PASSAGE_CHARS_MAX = 65_536  # Limits how much text can queue up for a stalled reader.
 REPEATED_CHARS_MIN = 16
@@ -38,7 +40,10 @@ KEPT_S = 60.0
 
 
 class Passage:
-    """A stretch of streamed text. It holds every piece but the first, and the cells that subscribe to the text."""
+    """A stretch of streamed text, with the cells that subscribe to it.
+
+    `pieces` omits the first piece of the text, since readers get that piece through the stream.
+    """
 
     def __init__(self, chars_max: int) -> None:
         self.ticket = secrets.token_hex(16)
@@ -139,8 +144,9 @@ def is_summary(part: Any) -> bool:
 class PassageWriter:
     """Splits the text of one stream into passages: stretches of text that readers can follow live.
 
-    While an attempt may still be repeating an earlier attempt's text, readers get the text from the broker instead of live.
-    Passages then start short and double in length, so that the broker notices early if the two attempts differ.
+    A repeated attempt may at first produce the same text as an earlier attempt. Readers get that text from the broker instead
+    of live. During this phase, passages start short and double in length. So the broker notices early if the two attempts
+    differ.
     """
 
     def __init__(self, live: LiveText, earlier_chars: int, limits: Limits) -> None:
@@ -152,9 +158,10 @@ class PassageWriter:
 
     @classmethod
     def of(cls, live: LiveText, envelope: Envelope, limits: Limits) -> PassageWriter | None:
-        """Return a writer if the stream has the `LIVE` label, else None.
+        """Return a writer if `envelope` requests a stream and has the `LIVE` label, else None.
 
-        Return None for a call by an agent too: there the label is merely inherited from the message that the agent handles.
+        Also return None if the caller is an agent. An agent's call merely inherits the label from the agent's own incoming
+        message.
         """
         earlier = (
             "" if envelope.chain or envelope.kind != Kind.STREAM else dict(envelope.labels).get(LIVE, "")

@@ -18,7 +18,7 @@ class Delivery(IntEnum):
 
     QUEUED = 0
     FULL = 1  # There is no room: the message waits in its sender's cell and is sent again (semantics O3).
-    # This message or a later one from its sender was already received, so it must not start (D4, O1).
+    # The message must not start: the mailbox has already received it, or a later message from the same sender (D4, O1).
     LATE = 2
 
 
@@ -50,10 +50,11 @@ class Mailbox:
         return Delivery.QUEUED
 
     def restore(self, mail: tuple[Envelope, ...], seen: dict[str, int]) -> list[Envelope]:
-        """Put the previous owner's messages at the front of the queue, and merge in the last sequence numbers that it saw.
+        """Take over the agent's queued messages, `mail`, from the cell that hosted the agent before.
 
-        Return the queued messages that are out of order according to those numbers. They are removed, and their senders get an
-        error.
+        `mail` goes to the front of the queue. `seen` maps each sender to the last sequence number that the previous cell
+        received. A message that is already queued here may be out of order according to `seen`. Remove and return such
+        messages, so that their senders get an error.
         """
         handed_over = {envelope.id for envelope in mail}
         arrived = [e for e in self.queue if e.id not in handed_over]

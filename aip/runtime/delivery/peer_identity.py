@@ -1,12 +1,14 @@
-"""Authentication between processes: a peer proves its name and generation, once for each connection or for each Ray call.
+"""Authenticates processes to each other, once for each connection or for each Ray call.
+
+The sending process (the *peer*) proves its name and its *generation*, a number that grows with each restart.
 
     transport    exchange                                             what is authenticated
     socket       receiver ──challenge──► peer ──proof──► receiver     all later requests on the connection
     Ray          peer ──request, seal──► receiver                     one call, which carries a whole batch of messages
 
-A peer's key is derived from the platform's link key and the peer's name and generation. A *proof* is a MAC over the challenge
-and the receiver's name. A *seal* is a MAC over the receiver's name, the method, the payload's digest, the time and a nonce.
-These requests are refused:
+The platform has one secret *link key*. A peer's key is derived from the link key and the peer's name and generation. A *proof*
+is a MAC over the challenge and the receiver's name. A *seal* is a MAC over the receiver's name, the method, the payload's
+digest, the time and a nonce. These requests are refused:
 
     kind        the request has
     unproven    no proof or seal
@@ -15,10 +17,12 @@ These requests are refused:
     stale       a generation older than the newest seen for that peer, or a seal older than `SEAL_AGE_S_MAX`
     replayed    a seal that was used before. A retry must make a new seal
 
-A proof shows that the peer holds a key of this platform. If several processes can read the link key, it does not show *which*
-of them the peer is. All processes of one account can read that key from the platform's folder, so among them a name is only a
-claim. Without that folder, access to the network, an actor's handle or the cluster's token is of no use. The receiver does not
-prove its identity: only the owner can access a socket's folder, and Ray identifies actors.
+A proof shows that the peer holds a key of this platform. All processes of one operating system account can read the link key
+from the platform's folder. So these processes can impersonate each other. An attacker who cannot read that folder gains nothing
+from network access, an actor's handle or the cluster's token.
+
+The receiver does not need to prove its identity. Only the platform's account can access a socket's folder, and Ray itself
+identifies actors.
 
 Pure: keys, time and randomness are handed in. Sources: RFC 2104 (HMAC); RFC 5869, section 2.3, for the derivation.
 """

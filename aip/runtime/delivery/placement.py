@@ -1,24 +1,23 @@
 """Decides which cell owns an agent, by rendezvous hashing over the current membership and without any network request.
 
-Every cell has the same `Membership`, pushed whole, and computes the same owner for every address. For
-each (agent, cell) a hash gives a uniform draw u; the cell with the least -ln(u) / slots owns the agent.
-That is the race of exponential clocks, so a cell wins in proportion to its slots, and
+Every cell receives a complete copy of the list of cells (`Membership`), and computes the same owner for every address. Each
+cell has a weight, called its `slots`. For each pair of agent and cell, a hash gives a uniform number u between 0 and 1. The
+cell with the least -ln(u) / slots owns the agent. That value is exponentially distributed, so a cell wins in proportion to its
+slots. In addition:
 
-  - a cell that leaves hands over only its own agents; one that joins takes agents for itself
-    only;
-  - a cell that restarts keeps its id, hence its agents; its generation tells the old process from the new
-    one;
-  - a pin overrides the hash. A pinned agent whose cell is gone has no owner until that cell is back or the
-    pin is lifted: the agent needs something that only that cell has, so no other cell can replace it;
-  - a stateless type may have a cell on each node, which owns its agents for the callers there;
-  - a cell with 0 slots is drained: it stays a member, owns what is pinned to it and nothing else;
-  - an epoch that is not newer than the one held is ignored, so that late and repeated pushes do no harm.
+- When a cell leaves, only its own agents move. When a cell joins, agents move only to that cell.
+- A cell that restarts keeps its id, and so its agents. Its generation number distinguishes the new process from the old.
+- An agent can be *pinned* to a cell, which overrides the hash. Such an agent needs something that only this cell has. So while
+  the cell is gone, the agent has no owner, unless the pin is removed.
+- A stateless agent type may have a cell on each node. Callers then use the cell on their own node.
+- A cell with 0 slots is drained. It stays a member, but owns only the agents that are pinned to it.
+- Each membership has a version number, its *epoch*. A cell adopts only a newer epoch, so late or repeated updates do no harm.
 
 All cells get the same answer because the arithmetic is the same on every machine: BLAKE2b, 64-bit integers, and a logarithm
 built from IEEE additions, multiplications and divisions (the C library's logarithm differs in the last bit between machines).
 
-Two cells with different epochs may briefly disagree about an owner. The receiver's ownership check, and the incarnation number
-that the agent gets at activation, then resolve the conflict.
+Two cells with different epochs may briefly disagree about an agent's owner. Two checks resolve the conflict. A receiving cell
+checks that it owns the agent. Each start of an agent also gets a new incarnation number, which fences off the older instance.
 
 Sources: Thaler and Ravishankar, "Using Name-Based Mappings to Increase Hit Rates" (1998), for rendezvous
 hashing; Schindelhauer and Schomaker, "Weighted Distributed Hash Tables" (SPAA 2005), for the logarithmic
@@ -101,7 +100,8 @@ class AgentFacts:
 
     names: tuple[str, ...] = ()
     outside: bool = False
-    # Upper bounds of the agent's reputation, by person. The key "" covers all other people, and the default is 1.
+    # Pairs of a person and the upper bound of the agent's reputation, as that person sees it. The person "" stands for everyone
+    # else. Without any entry, the bound is 1.
     reputation: tuple[tuple[str, float], ...] = ()
 
     def reputation_with(self, person: str) -> float:
@@ -157,7 +157,10 @@ class Placement:
         return True
 
     def rate(self, reputation: Mapping[str, Mapping[str, float]]) -> None:
-        """Set the upper bounds of the agents' reputation scores, keyed by agent (`record_name`) and then by person."""
+        """Set the upper bounds of the agents' reputation scores.
+
+        `reputation[record_name(agent)][person]` is the bound for `agent` as `person` sees it.
+        """
         self._reputation = reputation
         self._known.clear()
 
@@ -186,9 +189,9 @@ class Placement:
     def known(self, address: str) -> AgentFacts:
         """Return the names by which policies know an agent, and whether the agent forwards requests to external services.
 
-        An address may contain the agent's name in a plan. That name counts only if a plan gave it to agents of this type, since
-        a sender can invent any address. The class name of sandboxed code does not count, since its untrusted author chose it.
-        The names of a project's agents end in `@PROJECT`.
+        An address may include the name that a plan gives to the agent. A sender can invent any address, so that name counts
+        only if a plan gave it to this agent type. The class name of sandboxed code never counts, since an untrusted author
+        chose it. For an agent of a project, each returned name ends in `@PROJECT`.
         """
         try:
             return self._known[address]
@@ -308,8 +311,9 @@ class EpochWaiter:
 class _PoolHasher:
     """Picks an agent's owner among the cells of one pool, by weighted rendezvous hashing.
 
-    -ln(u) / slots falls as u grows, so among cells with equal slots the greatest draw wins. One logarithm is therefore needed
-    per distinct number of slots, not per cell. Cells are sorted by id, which breaks ties.
+    Each cell gets a number u from a hash of the agent and the cell. The cell with the least -ln(u) / slots wins, where `slots`
+    is the cell's weight. Among cells of equal weight, the greatest u therefore wins. So one logarithm per distinct weight is
+    enough. Cells are sorted by id, which breaks ties.
     """
 
     def __init__(self, cells: Iterable[CellRecord]) -> None:

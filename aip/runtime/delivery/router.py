@@ -2,12 +2,14 @@
 
     route ──► which cell owns the receiver? ─┬─ this one ────► Host.deliver ──► mailbox
                                              ├─ another one ─► FrameSender.send
-                                             └─ none now ────► backlog, while its pool is between two cells
+                                             └─ none now ────► backlog, until a cell for the receiver has started
 
-A message whose receiver's mailbox is full, here or in another cell, goes to the *backlog* as well. It and every later message to
-the same receiver wait there in order and are offered again after a growing pause, so that one slow receiver holds up no other
-(docs/reference/semantics.md, O3). Order per pair (O1) holds because a pair's messages take one path at a time: the mailbox, else
-the backlog, else one outbox.
+A message also goes to the *backlog* if its receiver's mailbox is full, here or in another cell. Later messages to the same
+receiver queue up behind it. The router retries them in order after a growing pause. So a slow receiver delays no other receiver
+(docs/reference/semantics.md, O3).
+
+The messages from one sender to one receiver stay in order (O1), because they use only one path at a time. That path is the
+local mailbox, the backlog, or the outbox for one other cell.
 """
 
 from __future__ import annotations
@@ -32,8 +34,8 @@ BACKOFF = Backoff(initial_s=0.002, max_s=0.1)
 SWEEP_EVERY_S = 1.0  # How often the backlog is swept. A sweep of 10,000 messages takes 10 ms.
 # The delay before rerouting a message while its agent has no owner because the membership is about to change.
 OWNERSHIP_PAUSE_S = 0.01
-# How long a cell stays alive after forwarding a call. The cell that takes the call over notifies the caller (`Taken`). If the
-# caller learned of the first cell's exit before that, it would treat the call as lost.
+# How long an exiting cell stays alive after it has forwarded a call to another cell. The new cell needs this time to notify the
+# caller (`Taken`). Without that notice, the caller would treat the call as lost when the old cell exits.
 TAKEN_WITHIN_S = 1.0
 
 
@@ -291,14 +293,16 @@ class Router:
                 case Reply() | Cancel() | Credit() | Claim() | Taken() | Waited() if again:
                     self.send(cell, item)
                 case _:
-                    # Not resent: a stream fails at its end if it lacks a part, and progress and probes are optional.
+                    # Do not resend other items. A stream detects a missing part at its end and fails. Progress reports and
+                    # deadlock probes may be lost.
                     pass
 
     def cell_ended(self, cell: str) -> None:
         """Fail the calls that a lost cell may have received, and reroute the messages that it never received or started."""
         unsent = self.frames.take_back(cell)
         if returned := self.calls.take_returned(cell):
-            # Also take the later messages for these recipients out of the backlog, so that none overtakes a returned call (O1).
+            # The lost cell handed back some calls unstarted. Later messages to the same recipients must not overtake these
+            # calls (O1). So take those messages out of the backlog, and route everything again in order.
             later = [
                 queued
                 for to in dict.fromkeys(e.recipient for e in returned)
@@ -358,9 +362,9 @@ class Router:
         return MailboxFull(f"{recipient} is behind, and {waiting} messages wait in {self._cell}")
 
     def accepted(self, items: list[Item], full: dict[str, list[Envelope]]) -> None:
-        """Handle an acknowledged frame.
+        """Update the backlog after another cell has acknowledged a frame with these `items`.
 
-        `full` holds, by receiver, the messages that found a full mailbox and those behind them.
+        `full` maps a receiver to the messages that its full mailbox rejected. Later messages to that receiver are included.
         """
         if any(map(self._is_passed_on, items)):
             self._passed_on_at = self._clock()

@@ -46,7 +46,11 @@ class AttemptTrace:
         return self._positions.get(serial) or Position(0, self.attempt, 0.0)
 
     def enter(self, serial: int, number: int, record: Step | None) -> None:
-        """Note that the function of a step starts. It is traced as a replay while `record` has inner steps left to replay."""
+        """Start tracing the function of the step with this `serial` number.
+
+        `record` is the step's record from an earlier attempt, if any. The function is traced as a replay until it has replayed
+        the steps nested in `record`.
+        """
         self._positions[serial] = Position(number, self.attempt, 0.0)
         if record is not None and record.inner:
             first = record.inner[0]
@@ -55,7 +59,10 @@ class AttemptTrace:
             )
 
     def advance(self, serial: int, place: float) -> None:
-        """Record that the code receives the outcome stored at position `place` of the transcript."""
+        """Move the trace position of the step function `serial` to the transcript entry at `place`.
+
+        That entry holds the outcome that the function is about to receive.
+        """
         step, attempt, at_s = self.position(serial)
         attempt = max(attempt, bisect.bisect(self._starts, place))
         self._positions[serial] = Position(step, attempt, self._times_s.get(place, at_s))

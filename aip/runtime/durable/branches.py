@@ -111,7 +111,7 @@ class Branches:
         # The journal position of each undelivered outcome, by step serial.
         self._places: dict[int, float] = {}
         self._refusals: dict[str | None, AIPError] = {}
-        # Set if a recorded result cannot be decoded. It stops the work even if the code catches it.
+        # The error for a recorded result that cannot be decoded. This error stops the work even if the agent's code catches it.
         self._misfit: StepsDiverged | None = None
         self.is_cancelled = False
         self.has_begun = not getattr(agent, "_is_sandboxed", False)
@@ -198,10 +198,11 @@ class Branches:
         )
 
     def position(self) -> tuple[Sequence[Line], tuple[int, ...], tuple[int, ...]]:
-        """Return a tuple that describes the calling task.
+        """Return the tuple `(lines, path, born)` for the calling asyncio task.
 
-        It holds the source lines that started the task, its path among the attempt's tasks (`Origin.branch`), and the latest
-        step's serial at the start of each task on that path (`Origin.born`).
+        `lines` are the source lines that started the task. `path` locates the task in the attempt's tree of tasks
+        (`Origin.branch`). `born` has one number for each task on that path: the serial number of the latest step when that task
+        started.
         """
         branch = self._current()
         return branch.lines, branch.path, branch.born
@@ -217,7 +218,10 @@ class Branches:
     def checkpoint(
         self, state: Any, save: Callable[[Any], Awaitable[None]], step: Callable[[Action], Awaitable[Any]]
     ) -> Awaitable[None] | None:
-        """Record a checkpoint made by the capability's own code as a step. Return None for checkpoints made elsewhere."""
+        """Save a checkpoint of `state` as a recorded step, if the capability's own code is the caller.
+
+        Return None for any other caller, such as the function of a step.
+        """
         if _is_declaring(self._agent):
             raise self.keys.broken(checkpoint_refusal())
         if (view := _own_state()) is not None and guesses.is_collecting():
@@ -249,7 +253,10 @@ class Branches:
         self._cancel_rest([*self._top.tasks], QUIET_TICKS)
 
     def _cancel_rest(self, tasks: list[asyncio.Task[Any]], ticks: int) -> None:
-        """After `ticks` loop iterations, cancel the `tasks` that were not already cancelled along with the capability."""
+        """Wait `ticks` iterations of the event loop, then cancel `tasks`.
+
+        Skip the tasks that the capability's own cancellation has reached in the meantime.
+        """
         self.activity += 1
         if ticks:
             asyncio.get_running_loop().call_soon(self._cancel_rest, tasks, ticks - 1)
@@ -281,7 +288,10 @@ class Branches:
                 raise self._state.refusal
 
     def succeeded(self) -> None:
-        """Drop the tracked state changes, once the work's success is recorded."""
+        """Free the in-memory data for replaying this work's changes to the agent.
+
+        Call this once the work's success is recorded.
+        """
         if self._state is not None:
             self._state.forget()
 

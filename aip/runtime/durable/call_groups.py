@@ -1,4 +1,7 @@
-"""Serializes the tools, nodes and callbacks that share a recorded context, so that each record holds one call's changes."""
+"""Runs an agent framework's tools, nodes and callbacks one at a time if they share a context object.
+
+The record of each call stores the changes to that object. Concurrent calls would mix their changes.
+"""
 
 from __future__ import annotations
 

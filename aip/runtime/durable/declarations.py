@@ -76,7 +76,7 @@ def guard_attributes(kind: Any, is_durable_code: Callable[[object], bool]) -> No
     def check(agent: object, name: str) -> None:
         if name == "config" or not is_durable_code(agent) or name in declared(type(agent), SERVICE):
             return
-        # Exempt AIP's own code: its base classes, and this same check where it is installed on a subclass.
+        # Allow accesses from AIP's own code. That covers AIP's base classes, and a subclass's copy of this check.
         if not module_of(user := sys._getframe(2)).startswith("aip."):
             error = UsageError(
                 f"{callers_line()}: durable code uses self.{name}, which other messages may change before its replay",

@@ -27,8 +27,8 @@ class Divergence:
                 raise StepsDiverged(refusal[0], hint=refusal[-1], work=self._id)
             if (other := records.lent(slot.asked) or records.conflict(slot.asked)) is not None:
                 raise self.error(other, asked)
-            # Refuse a new state update while records remain. An older code version may have made the same change by assigning
-            # to an attribute, and the change would then apply twice.
+            # Refuse a new state update if its asyncio task still has steps to replay. An older code version may have made the
+            # same change by assigning to an attribute. The change would then apply twice.
             if asked.kind == "update" and not records.is_explicit and (other := records.ahead(slot.asked)):
                 raise self.error(other, asked)
             if (other := records.displaced(slot.asked)) is not None:
@@ -58,9 +58,10 @@ class Divergence:
             level = level.lane.parent
 
     def _check_input(self, records: Records, recorded: Step, asked: StepRequest) -> None:
-        """Raise `StepsDiverged` for an agent framework's run whose input, in `asked`, differs from the `recorded` input.
+        """Raise `StepsDiverged` because an agent framework's run got a different input in `asked` than in `recorded`.
 
-        Under `aip/v1` raise only if the last two input messages are equal.
+        Under `aip/v1`, raise only if the new input ends with two equal messages. That suggests that the replay has appended a
+        message to a stored history again.
         """
         before, last = [None, None, *codec.decode(asked.payload).get("messages", ())][-2:]
         if records.is_explicit or before == last:

@@ -59,7 +59,10 @@ class EntryWriter:
         return written
 
     def write_in(self, lane: Lane, entry: Entry) -> tuple[float, asyncio.Future[None]]:
-        """Append an entry that belongs to a lane. Return its position and the future of the write."""
+        """Append an entry for the group of steps `lane`.
+
+        Return the entry's position in the replay order, and the write's future.
+        """
         if place := lane.insertion(self.count):
             entry = msgspec.structs.replace(entry, place=place)
         return place or self.count, self.write(entry)

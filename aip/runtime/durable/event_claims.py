@@ -1,16 +1,18 @@
-"""Releases the outside events that durable work has claimed and its code has not received (semantics W25).
+"""Returns an outside event to the broker if durable work has claimed the event but never received it (semantics W25).
 
-Code that waits for an event claims the event at the broker before receiving it. If the code cancels the wait in between, as
-with the loser of a race, the claim is *abandoned*. The event then returns to its place in the queue, and any work's next wait
-can claim it.
+Code that waits for an event first claims the event at the broker, and then receives it. The code may cancel the wait in
+between, for example because another task won a race. The claim is then *abandoned*, and must be *released*. A release returns
+the event to its place in the queue, where any work can claim it.
 
     why the claim is abandoned                                when its event is released
-    the code cancelled the wait, and that is journaled        at once; at the latest before the next claim or the attempt's end
+    the code cancelled the wait                               once the cancellation is journaled; at the latest before the next
+                                                              claim or the attempt's end
     the work succeeded or was cancelled during the wait       before the caller learns that the work has ended
     an earlier attempt cancelled the wait, or a retry         before this attempt's first claim, or at the attempt's end
     discarded the wait's record
 
-The last row repeats a release that a crash interrupted. A release is idempotent, since it names waits and not events.
+The last row covers a release that a crash may have interrupted. Repeating a release is safe, since the request identifies the
+abandoned wait rather than the event.
 """
 
 from __future__ import annotations
@@ -52,8 +54,12 @@ class EventClaims:
         self._releasing = asyncio.Lock()
 
     def recover(self, transcript: Transcript) -> None:
-        """Abandon the claims whose events earlier attempts did not consume, and keep the replay from delivering these events."""
-        # The waits that got their event. They are not abandoned, even if a discarded wait had the same key.
+        """Find the events that earlier attempts claimed but did not consume, and mark their claims as abandoned.
+
+        The replay then does not deliver these events.
+        """
+        # The waits that received their event. A discarded wait may have the same key as one of these, but their claims must not
+        # be abandoned.
         received = set()
         for step in transcript.steps.values():
             if (wait := _wait_of(step)) is None:
@@ -73,7 +79,8 @@ class EventClaims:
         async with self._releasing:
             self._abandoned.pop(wait, None)
             await self._release_abandoned()
-        # Cancelling the wait does not stop this request, so that a later release can wait for it and cannot arrive first.
+        # The claim request keeps running even if the wait is cancelled. A later release then waits for this request, and so
+        # cannot reach the broker before the claim.
         request = self._requests[wait] = asyncio.ensure_future(make(target, key))
         request.add_done_callback(lambda _: self._forget_request(wait, request))
         return await asyncio.shield(request)
@@ -97,7 +104,10 @@ class EventClaims:
             await self._release_abandoned()
 
     async def release_early(self) -> None:
-        """Release claims in the background, ignoring errors: the next claim or the attempt's end retries and raises."""
+        """Release the abandoned claims in the background, and ignore errors.
+
+        A failed release is tried again before the next claim or at the attempt's end. An error is raised then.
+        """
         with contextlib.suppress(AIPError):
             await self.release()
 

@@ -50,8 +50,8 @@ class ExplicitSteps:
 
     async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
         keys, key = self._keys, self._key_of(name, self.fingerprint(action))
-        # Methods of two objects, such as `first.pay` and `second.pay`, get the same key. The second call must not be mistaken
-        # for a retry and receive the first call's outcome.
+        # The same method of two objects gets the same idempotency key, as with `first.pay` and `second.pay`. Stop the second
+        # call, or it would count as a retry and receive the first call's outcome.
         if not _is_same_function(self._open.setdefault(key, action), action):
             stop = equal_effect(name, callers_line())
             if keys.branches is None:

@@ -1,6 +1,7 @@
-"""Inspects Python frames and tasks to find the agent author's code, and to check whether a task can progress on its own.
+"""Inspects Python frames and asyncio tasks. It finds the agent author's code, and checks whether a task can make progress.
 
-Syntax trees are used for error messages and to find unguarded calls. Only `aip/v1` bases replay decisions on them.
+The module also parses source code, to improve error messages and to find calls that bypass the guard. Only `aip/v1` uses the
+parsed source to decide how to replay.
 """
 
 from __future__ import annotations
@@ -172,7 +173,7 @@ def waiting_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
     awaited: Any = task.get_coro()
     while awaited is not None:
         if type(awaited).__name__ in ("async_generator_asend", "async_generator_athrow", "coroutine_wrapper"):
-            # These interpreter objects wrap a generator or coroutine, which only the garbage collector can reveal.
+            # These interpreter objects wrap a generator or coroutine, but expose no attribute for it. So ask `gc` for it.
             awaited = gc.get_referents(awaited)[0]
         prefix = "cr" if hasattr(awaited, "cr_frame") else "ag"
         if (frame := getattr(awaited, f"{prefix}_frame", None)) is not None:

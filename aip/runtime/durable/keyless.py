@@ -1,12 +1,14 @@
-"""Derives idempotency keys for effects and calls that have none, and stops work that repeats such an effect (`aip/v2`).
+"""Derives idempotency keys for effects and calls that have none (`aip/v2`). Stops work that repeats such an effect.
 
-The key is derived from the name and the arguments. While an effect or call with this key is running or has succeeded:
+The key is derived from the name and the arguments, so equal effects or calls get the same key. A key is in use while its effect
+or call runs, and stays in use after a success. If a key is in use:
 
-- An equal effect stops the work.
-- An equal call gets the key with the suffix `AGAIN`. Its receiver may read, but an effect under such a key stops the work.
+- A second effect with that key stops the work.
+- A second call gets the key with the suffix `AGAIN`. The called agent may still read, but any effect by it stops the work.
 
-An error frees the key, so a retry gets the same key, and the effect ledger decides whether the retry may run. After any error
-but `EffectFailed`, a retry that uses a different function, or the method of a different object, stops the work.
+An error frees the key, so a retry gets the same key. The effect ledger then decides whether the retry may run. The retry must
+use the same function, and for a method also the same object; otherwise the work stops. This restriction does not apply after
+`EffectFailed`.
 """
 
 from __future__ import annotations
@@ -40,7 +42,10 @@ class KeylessKeys:
         self._taken: Counter[str] = Counter()
 
     def covers(self, key: str) -> bool:
-        """Return whether this work derived `key` for an effect or call that had none. A key inherited from a caller is not."""
+        """Return whether this work derived `key` for an effect or call without an explicit idempotency key.
+
+        Return False for a key that the work inherited from its caller.
+        """
         return key.startswith(self._prefix) and _KEYLESS.search(key) is not None
 
     def is_taken(self, key: str) -> bool:
@@ -70,7 +75,10 @@ def equal_effect(name: str, place: str) -> StepsDiverged:
 
 
 def at_line(stop: StepsDiverged, key: str, place: str) -> StepsDiverged:
-    """Prefix the error `stop` with the caller's source line, `place`, if `key` marks the call as a repeat of an equal call."""
+    """Return the error `stop`, prefixed with the source line `place` if the call repeats an earlier, equal call.
+
+    The idempotency `key` of such a call contains `AGAIN`.
+    """
     return StepsDiverged(f"{place}: {stop.message}", hint=stop.hint) if place and AGAIN in key else stop
 
 

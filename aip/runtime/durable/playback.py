@@ -1,13 +1,16 @@
 """Plays back a saved transcript in place of the `Recorder`: the agent's code runs, and the transcript answers its steps.
 
-This serves tests (`aip.testing.play`) and `aip run replay`. The transcript is the JSON of `aip transcript show --whole`, so
-values are compared and returned as JSON. A step is matched by its kind and capability, not by its agent, whose address differs
-in a test.
+Tests (`aip.testing.play`) and `aip run replay` use this module. The transcript is the JSON of `aip transcript show --whole`, so
+values are compared and returned as JSON. A step is matched to its record by kind and capability. The called agent is ignored,
+since its address differs in a test.
 
-    a model           gets the next recorded answer. Changed instructions, questions or tool results are reported as differences
-    a tool            gets the recorded answer to the same arguments; without one the step fails, and nothing is called
+    step              what happens to it
+    a model request   gets the next recorded answer. Changed instructions, questions or tool results are reported as differences
+    a tool call       gets the recorded answer to the same arguments. If there is none, the step fails and nothing is called
     an effect         gets its recorded result, and is never performed
-    a `live` tool     is run, as is a framework's tool without a recorded result. If its I/O is blocked, its record is used
+    a `live` tool     really runs. If the playback blocks the tool's I/O, the recorded result is used instead
+
+A framework's tool without a recorded result is run like a `live` tool.
 """
 
 from __future__ import annotations

@@ -4,16 +4,17 @@ A repeated attempt runs the capability from the start. `replay.py` finds each st
 outcome is delivered. `divergence.py` stops an attempt that deviates from its records, and `entry_writer.py` appends new
 records.
 
-    the step's record                what happens to the step
-    a record with an outcome         is replayed in order; nothing is sent or paid; kill orders apply, labels are restored
-    a record of its cancellation     waits until the code cancels it again
-    a record without either          is made again, with the same replica and the same idempotency key
-    no record                        is made and recorded; `StepsDiverged` if it might repeat a recorded act
+    the step's record         what happens to the step
+    has an outcome            The outcome is replayed in order, with its data labels. Nothing is sent or paid. Kill orders apply.
+    shows a cancellation      The step waits until the code cancels it again.
+    has neither               The step runs again, with the same replica of the called agent and the same idempotency key.
+    does not exist            The step runs and is recorded. If it might repeat a recorded side effect, `StepsDiverged` is raised.
 
-A `single` scope makes one call, such as an `LLMAgent`'s third model request, and that call is matched by name alone. So changed
-instructions or a longer conversation cannot change a model answer that tools have already acted on.
+Some scopes make exactly one call (`Scope.single`), such as an `LLMAgent`'s third model request. That call is matched to its
+record by name alone. Its recorded answer is therefore replayed even if the instructions or the conversation have changed. This
+matters because tools may already have acted on the answer.
 
-A step that can have side effects (an *act*) is recorded before it starts. Other steps are recorded with their outcome, in one
+A step that can have side effects is recorded before it starts. Any other step is recorded together with its outcome, in one
 write.
 """
 
@@ -109,8 +110,8 @@ RENEWED_BEFORE_S = 600.0
 SLEEPS_MAX = 100_000
 
 
-# The error code for an MCP server that is down. This error does not end the attempt, although its class is in
-# `ENDS_THE_ATTEMPT`. The outcome of the server's effects stays unknown.
+# The error code for an MCP server that is down. The error's class is in `ENDS_THE_ATTEMPT`, but this code is exempt, so the
+# attempt continues. It remains unknown whether the call to the server had an effect.
 SERVER_LOST = "tool.server_lost"
 
 
@@ -198,8 +199,8 @@ class Recorder:
         envelope, person = turn.envelope, claims.person
         labels = dict(envelope.labels)
         name = labels.get("attempt", "")
-        # The label `attempt`, minus its trailing number, identifies the plan's task and item. The work's id needs it, since a
-        # plan may give the same idempotency key to all voters of a task, and to a manual retry.
+        # A plan may give the same idempotency key to all voters of a task, and to a manual retry. So the work's id also
+        # includes the label `attempt` without its trailing number. That text identifies the plan's task and item.
         of_whom = envelope.tenant, person, turn.run, name.rpartition(".")[0]
         id = work_id(
             *of_whom, party(turn.agent), envelope.capability, turn.idempotency_key, sent or envelope.payload
@@ -228,7 +229,8 @@ class Recorder:
         has_begun = len(entries) == 1 and entries[0] == first
         before = Transcript(() if has_begun else map(decode_entry, entries))
         last, recorder._unrecorded = before.outcome, UnrecordedCalls(before)
-        # If the last attempt succeeded and the run still starts a new attempt, the run has rejected the answer (R9).
+        # A run may start a new attempt although the last attempt succeeded. This means that the run rejected that attempt's
+        # answer (R9).
         is_rejected = (
             last and last.state == "succeeded" and not envelope.chain and before.attempts[-1].name != name
         )
@@ -306,7 +308,7 @@ class Recorder:
         self._writer.write(entry)
 
     def halt(self) -> None:
-        """Cancel the waits of the branches that remain after the capability was stopped."""
+        """Cancel all waiting steps after the capability was stopped, so that its remaining asyncio tasks can end."""
         self._sequencer.close(goes_on=False)
 
     async def drain(self) -> None:
@@ -322,9 +324,10 @@ class Recorder:
         self._records.clear()
 
     async def close(self, result: bytes | None, error: BaseException | None) -> None:
-        """Record the attempt's outcome. If that write fails, the attempt counts as interrupted.
+        """Record the attempt's outcome. If the outcome cannot be written, the attempt counts as interrupted.
 
-        Raises `AIPError` if abandoned events cannot be released, so that another attempt releases them.
+        Then return to the broker any events that the work claimed but did not receive. Raise `AIPError` if that fails, so that
+        another attempt returns them.
         """
         state = "succeeded" if error is None else state_after(error)
         record = to_record(error) if isinstance(error, Exception) else None
@@ -332,7 +335,8 @@ class Recorder:
         has_unwound = self.is_cancelled and (state == "failed" or isinstance(error, Cancelled))
         if error is None or has_unwound:
             self._cancel_event_waits()
-        # The work was cancelled, but its cleanup had no side effect. So let a retry discard the cancellation and continue.
+        # If cancelled work had no side effect during its cleanup, a retry can safely continue the work. So let the retry
+        # discard the cancellation and all later journal entries.
         if self._cancel_place and not self._has_cleaned_up and state != "waiting":
             again = (*again, self._cancel_place, *range(int(self._cancel_place), self._writer.count))
         self._has_succeeded = error is None
@@ -359,13 +363,17 @@ class Recorder:
                 task.cancel()
             written = None
             if slot.begun is not None and slot.is_written and slot.cancelled_s is None:
-                # A write error is safe to ignore: the attempt's outcome then cannot be written either, so no event is released.
+                # A write error is safe to ignore here, since writing the attempt's outcome then fails too. In that case `close`
+                # returns the claimed events to the broker only if the work was cancelled.
                 with contextlib.suppress(AIPError):
                     _, written = self._writer.write_in(slot.lane, StepCancelled(slot.begun.number, 0))
             self._event_claims.abandon(EventWait(asked.event, (slot.begun or asked).key), written)
 
     def _again(self, error: AIPError) -> tuple[float, ...]:
-        """Return the positions of the outcomes that may have made the capability raise, and that a retry may discard."""
+        """Return the journal positions of the step outcomes that a retry may discard.
+
+        These outcomes may have caused `error`, which the capability raised.
+        """
         places: list[float] = []
         for lane in self._lanes.values():
             failed = [(event, event.error) for event in lane.events if event.error is not None]
@@ -384,8 +392,8 @@ class Recorder:
                 for event, failure in failed
                 if failure.code == error.code and error.message.startswith(failure.message)
             ]
-            # A retry must not discard outcomes that precede a recorded side effect which this attempt has not reached. That
-            # side effect may depend on any of them.
+            # This attempt may not have reached a side effect that an earlier attempt recorded. That side effect may depend on
+            # any outcome before it, so a retry must keep those outcomes.
             after = lane.records.last_act_place
             places += [
                 place for place in forgettable(lane.events, causes[-1] if causes else None) if place > after
@@ -451,7 +459,10 @@ class Recorder:
                 raise
 
     async def _catch_up(self, slot: Slot) -> None:
-        """Wait until other steps have replayed their changes to the agent framework's context object, which `slot` also uses."""
+        """Delay the step in `slot` until other step functions have replayed their records.
+
+        These functions share an agent framework's context object with the step, which must see their changes to that object.
+        """
 
         def is_behind(other: Slot) -> bool:
             if not other.has_code or other.begun is None or other.state in ("replayed", "parked", "ready"):
@@ -460,19 +471,23 @@ class Recorder:
             return records is not None and records.is_behind
 
         def is_awaited() -> bool:
-            # A new step also waits for interrupted steps with inner records, which a thread may not have requested again yet.
+            # A new step also waits for interrupted steps whose nested steps are not replayed yet. Another thread may be about
+            # to request those steps again.
             return not slot.place and self._records[""].is_behind_below
 
-        # A step whose own function has records left to replay must not wait, since only running it replays those records.
+        # Do not delay this step if its own function has records to replay. The step would wait for itself.
         if not is_behind(slot):
-            # The lock makes the waiting steps resume in order. A step with a recorded outcome skips the lock, or it could
-            # deadlock with a lock holder that waits for this step.
+            # The lock makes the waiting steps resume in order. A step with a recorded outcome skips the lock. The lock's holder
+            # may be waiting for that step, which would cause a deadlock.
             async with contextlib.nullcontext() if slot.place else self._catching_up:
                 await self._sequencer.outlast_replays(is_behind, is_awaited)
         self._code.behind = self._records[""].functions_behind
 
     def _inner_name(self, slot: Slot) -> str:
-        """Return the lane name of a step's function. A graph node that resumes from an interrupt reuses its first run's lane."""
+        """Return the name under which the steps nested in this step's function are grouped.
+
+        A graph node can resume after an interrupt. It then reuses the name from its first run.
+        """
         assert slot.begun is not None
         return f"#{self._first_runs.get(_node(slot), slot.begun.number)}"
 
@@ -534,8 +549,8 @@ class Recorder:
                 else f"{'.'.join(map(str, asked.origin.branch))} {asked.name}"
             )
             if slot.timer == "wake":
-                # Track the sleep's start as an event, so that a retry that discards the sleep also discards the record of its
-                # end. Otherwise the replay would wait for a record that the code never requests.
+                # Track the start of the sleep in `events`. If a retry discards the sleep, it then also discards the record of
+                # the sleep's end. Otherwise the replay would wait for a record that the code never requests.
                 lane.events.append(slot.start)
             slot.place = lane.records.timers.pop(name, 0)
             if slot.place:
@@ -573,7 +588,11 @@ class Recorder:
                 lane.events.append(Event(slot.asked, place=place, is_setback=slot.timer == "timeout"))
 
     async def prepare(self, asked: StepRequest, work: Callable[[], Awaitable[str]]) -> str:
-        """Resolve a step's recipient. No outcome is delivered meanwhile, so the lookup's duration cannot change the order."""
+        """Find a step's recipient by awaiting `work`.
+
+        The code receives no outcomes of other steps during this lookup. So the lookup's duration cannot change the order of
+        steps.
+        """
         with self._slot(asked) as slot:
             try:
                 return await work()
@@ -604,9 +623,9 @@ class Recorder:
             yield slot
         except asyncio.CancelledError:
             if slot.timer in ("sleep", "wake") and not self._writer.is_closed:
-                # Track the cancelled sleep as an event, since its task may react to the cancellation. Each event needs a unique
-                # position, but a cancelled sleep has no journal entry. So use a fraction below `count`, which stays constant
-                # during a replay.
+                # Track the cancelled sleep in `events`, since its task may react to the cancellation. Each event needs a unique
+                # position, but a cancelled sleep has no journal entry. The journal's length (`count`) is not unique either,
+                # since it stays constant during a replay. So subtract a different fraction for each event.
                 place = self._writer.count - 1 / (2 + len(slot.lane.events))
                 slot.lane.events.append(Event(identity, place=place, is_setback=True, is_cancellation=True))
             slot.given = 0
@@ -713,7 +732,11 @@ class Recorder:
             await self._sequencer.hold(slot)
 
     async def _unless_cancelled(self, slot: Slot, asked: StepRequest) -> None:
-        """If the work is being cancelled, block this step, unless the replay needs it to reach the interrupted wait."""
+        """Block the step in `slot` if the work is being cancelled.
+
+        Cancelled work is first replayed up to the point where it was waiting. A step may still run if the replay needs it to
+        get there. A recorded call is sent again, so that its receiver cancels too.
+        """
         record = slot.record
         if not self._sequencer.is_cancelling or (record and record.inner and asked.kind != "effect"):
             return
@@ -816,8 +839,8 @@ class Recorder:
         elif values is not None and asked.diverged:
             values = msgspec.structs.replace(values, live=PARTED)
         elif values is not None and slot.lane.records.unreached() is not None:
-            # This attempt has not reached a recorded side effect. Do not record the digest of the code's variables (`live`): a
-            # later attempt with the same digest would be allowed to skip that side effect.
+            # This attempt has not reached a side effect that an earlier attempt recorded. A later attempt could skip that side
+            # effect if its variables matched this step's digest of them (`live`). So do not record the digest.
             values = msgspec.structs.replace(values, live=b"")
         if identity.family.startswith(f"step {NODE}"):
             self._first_runs.setdefault(_node(slot), number)
@@ -851,7 +874,8 @@ class Recorder:
             replays = result != b"\xc0" or not (is_tool or asked.runs_framework)
         elif isinstance(error, AIPError) and self._ends_attempt(error):
             replays = _is_named(asked.origin, error)
-        # Errors are replayed, except for a graph's tool: a graph that resumes from its checkpoint must run that tool again.
+        # A replay raises the recorded error again. The exception is an error raised by a graph's tool: a graph that resumes
+        # from its checkpoint must run the tool again.
         else:
             replays = asked.raised is None or not slot.lane.name.startswith("/")
         try:
@@ -881,7 +905,8 @@ class Recorder:
         slot.lane.events.append(Event(slot.asked, place=place, is_setback=error is not None, error=error))
         if error is None or slot.begun is None:
             return
-        # The retry of a keyless call must go to the same replica, whose ledger has the call's effect.
+        # A call without an explicit idempotency key must be retried at the same replica of the agent. Only that replica's
+        # ledger lists the effects of the first call.
         is_keyless = slot.asked.kind == "call" and self._keyless.covers(slot.begun.key)
         if is_keyless or isinstance(from_record(error), AgentLost | DeadlineExceeded | EffectInDoubt):
             self._note_cut_off(slot, slot.begun)
@@ -896,10 +921,11 @@ class Recorder:
         return self._keys.unsettled[slot.lane.name, slot.asked.family] if is_keyless else None
 
     async def _cancelled(self, slot: Slot, asked: StepRequest, after_s: float) -> None:
-        """Record that the code cancelled a step, and wait until it is the code's turn to see the cancellation."""
+        """Record that the code cancelled a step. Then wait until the code has received all earlier outcomes."""
         if self._writer.is_closed or self._turn.stopped is not None or self._turn.cell.tasks.ended:
             outer = slot.lane.parent
-            # Mark the enclosing steps as interrupted, since those on another thread's event loop are not cancelled.
+            # Mark the enclosing steps as interrupted. They may run on another thread's event loop, which the cancellation does
+            # not reach.
             while outer is not None:
                 outer.is_cut_off, outer = True, outer.lane.parent
             return
@@ -926,8 +952,8 @@ class Recorder:
                 await self._sequencer.deliver(slot, None)
 
     def _ends_attempt(self, error: AIPError) -> bool:
-        # A `DeadlineExceeded` from a call ends the attempt if the attempt's own time is up too, since the call's receiver may
-        # notice that first.
+        # `DeadlineExceeded` ends the attempt if the attempt's own time is up. A called agent may notice the expired deadline
+        # first, so the error can arrive as the outcome of a call.
         if error is self._writer.failure or (
             isinstance(error, DeadlineExceeded) and not self._turn.remaining_s()
         ):
@@ -954,9 +980,10 @@ def _is_in_framework(slot: Slot) -> bool:
 
 
 def _has_unwound(error: Exception, record: Step | None) -> bool:
-    """Return whether `error` shows that the receiver of a cancelled call has nothing left to clean up.
+    """Return whether the receiver of a cancelled call has nothing left to clean up, judging by the call's `error`.
 
-    That is so if the receiver has finished cancelling, or if it still awaits the same approval as in `record`.
+    Return True if the receiver has finished cancelling. Also return True if the receiver still waits for the approval that the
+    call's `record` names.
     """
     before = record and record.ended and record.ended.error
     if isinstance(error, ApprovalNeeded) and before and before.code == error.code:
@@ -983,7 +1010,10 @@ def _is_named(origin: Origin, error: AIPError) -> bool:
 
 
 def _runs_each_time(step: Step) -> bool:
-    """Return whether a step's result could not be recorded. Such a step runs in every attempt, and later records wait for it."""
+    """Return whether a step succeeded with a result that could not be recorded.
+
+    Such a step runs again in every attempt. The replay of later steps waits until this step has ended.
+    """
     return step.ended is not None and not step.ended.replays and step.ended.error is None
 
 

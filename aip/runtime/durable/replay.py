@@ -1,29 +1,32 @@
 """Matches the steps of a repeated attempt to their records, and decides which failures a retry discards (semantics W2, W4).
 
-Pure.
+The module is pure: it does no I/O.
 
-A *lane* holds the steps that are rerun together: those of the capability, of one step function or tool, or of a graph's task. A
-*branch* is an asyncio task, and an *act* is a step with side effects. A step's *digest* covers its arguments, its key, or the
-fingerprint of its function. A step is matched against its lane's unused records of the same *family* (the same agent and
-capability, or the same step or effect name):
+A *lane* is a group of steps that are rerun together. The capability has a lane, and so does each step function, tool and graph
+task. A *branch* is an asyncio task. An *act* is a step with side effects. A step's *digest* is a hash of its arguments, its
+idempotency key, or its function. A step's *family* is its name or, for a call, the called agent and capability.
 
-    rule    matching record                                                     when the rule is tried
-    1       has the step's digest, in the same branch                           at once
-    2       has the step's digest, in another branch                            once all branches wait
+A step is matched against the unused records of its lane and family, by these rules:
+
+    rule    a record matches if it                                              when the rule is tried
+    1       has the step's digest, and is from the same branch                  at once
+    2       has the step's digest, and is from another branch                   once all branches wait
     3       is next in the branch, and cannot belong to another loop item       once all branches wait
 
-Rule 3 covers functions and requests whose values differ from the record (`inference/values.py`), but never explicit arguments.
-In a loop, only timestamps and fresh ids may differ. Elsewhere any value may differ, but the record counts as owed (see below)
-while a variable that the code will read differs. Likewise, the code may skip a recorded act only if the variables that it will
-read match the record.
+Rule 3 lets a function or request use other values than in its record (`inference/values.py`). Explicit arguments must always be
+equal. In a loop, only timestamps and fresh ids may differ. Outside a loop, any value may differ.
 
-A new step must have no side effects while an act is *owed*: recorded, but not requested by this attempt. The new step and the
-owed act may be one act under two names, or the two arms of an `if`. Edited code may have added a step before another of the
-same name, so a record matched by rule 3 counts as owed until the branch reaches a later record.
+An act is *owed* if it is recorded, but this attempt has not requested it. While an act is owed, a new step must have no side
+effects. The new step may be the owed act under another name, or the other arm of an `if`. The code may skip a recorded act only
+if the variables that it reads later have their recorded values.
+
+A record matched by rule 3 also counts as owed in two cases. In the first, the code will read a variable that differs from the
+record. In the second, the code was edited, and may have a new step before an old step of the same name. The record is then owed
+until the branch reaches a later record.
 
 Under `aip/v2` rule 3 applies only to sleeps and to frameworks' model requests, and no act may be skipped.
 
-Older records, which have no lane, are matched by their full name and digest.
+Records from older AIP releases have no lane. They are matched by their full name and digest.
 """
 
 from __future__ import annotations
@@ -55,8 +58,8 @@ Path = tuple[int, ...]
 class Identity:
     """The values by which a step is matched to its record.
 
-    `is_loose` means that the step may match a record with a different digest. `former` is the step's name and digest in the
-    records of older releases.
+    If `is_loose` is true, the step may match a record with a different digest. `former` holds the name and digest under which
+    older AIP releases recorded this step.
     """
 
     kind: StepKind
@@ -76,27 +79,31 @@ class Records:
     version: str  # The running code's version: the agent's type name with the digest of its code.
     # The steps that older AIP releases recorded, by step name. All lanes share it.
     former: dict[str, list[Step]]
-    # Maps the position of each event that is not yet replayed (an outcome, a timer or the start of an act) to its branch.
+    # The journal entries that are not replayed yet: outcomes, timers and starts of side effects. Each entry's position maps to
+    # the path of its asyncio task.
     due: dict[float, Path] = field(default_factory=dict)
     timers: dict[str, float] = field(default_factory=dict)
     # If true, a record of a side effect is never matched inexactly: a step with other values may be a different effect.
     is_strict: bool = False
     below: list[Records] = field(default_factory=list)  # The records of the steps nested in unfinished steps.
-    # True if this is the lane of a function that has not yet returned to the step at which it was interrupted.
+    # True if these records belong to a step function that was interrupted during a nested step. It stays true until the rerun
+    # function reaches that step again.
     is_cut_off: bool = False
     is_explicit: bool = False  # True if the work follows the rules of `aip/v2`.
     _families: defaultdict[str, dict[int, Step]] = field(default_factory=lambda: defaultdict(dict))
     _acts: dict[int, Step] = field(default_factory=dict)
     # The records that were matched to a step although their digests differ.
     _lent: dict[tuple[str, bytes, bytes], Step] = field(default_factory=dict)
-    # Inexactly matched records that may belong to another step, because the code was edited or uses a value that differs.
+    # Records that were matched to a step inexactly, and may really belong to another step. The doubt arises if the code was
+    # edited, or if it uses a value that differs from the record.
     _unsure: list[Step] = field(default_factory=list)
     _latest: float = 0  # The position of the latest replayed outcome.
     # The position of each branch's latest used record.
     _reached: dict[Path, float] = field(default_factory=dict)
-    # For each asyncio task, the last journal position and step number at which its variables equalled the recorded values.
+    # For each asyncio task, the journal position and number of the last step at which the task's variables matched the record.
     _agreed: dict[Path, tuple[float, int]] = field(default_factory=dict)
-    # The replayed records of steps without arguments that an older code version made, by step name (`family`).
+    # Replayed records that were matched by step name alone, keyed by that name. An older code version recorded these steps, and
+    # they have no arguments.
     _by_name_alone: dict[str, Step] = field(default_factory=dict)
     # Code digests of this attempt's step-requesting functions.
     _functions: set[bytes] = field(default_factory=set)
@@ -107,7 +114,7 @@ class Records:
 
     @property
     def is_behind(self) -> bool:
-        """Whether an earlier attempt got further in this lane, or inside one of its unfinished steps."""
+        """Whether an earlier attempt got further than this attempt, in these steps or in steps nested in them."""
         return bool(self.due) or self.is_cut_off or self.is_behind_below
 
     @property
@@ -136,7 +143,10 @@ class Records:
         return None
 
     def elsewhere(self, asked: Identity) -> Step | None:
-        """Return a record with the same digest in another branch (rule 2), if any."""
+        """Return a record that has the digest of the step `asked`, even if another asyncio task recorded it; else None.
+
+        This is rule 2 in the module docstring.
+        """
         same = (step for step in self._families[asked.family].values() if _is_equal(step, asked))
         return next(
             (
@@ -167,7 +177,7 @@ class Records:
         if not _has_arguments_of(step, asked) or (is_used and not _is_same_item(step, asked, is_other_code)):
             return None
         if step.may_have_acted and not step.is_replayed and not is_edited and _may_mislead(step, asked):
-            # Refuse the match, which would overwrite the recorded values of a side effect that may have run.
+            # Refuse the match. The recorded side effect may have run, and rerunning it would overwrite its recorded values.
             return None
         self.use(step, asked, is_sure=False)
         if is_used:
@@ -191,7 +201,10 @@ class Records:
         return step
 
     def ahead(self, asked: Identity) -> Step | None:
-        """Return the earliest unused record that lies ahead of the replay in the asyncio task that requests `asked`, if any."""
+        """Return the next record to replay in the asyncio task that requests the step `asked`, or None.
+
+        Ignore unused records that the task has already passed.
+        """
         branch, steps = (
             asked.origin.branch,
             (step for family in self._families.values() for step in family.values()),
@@ -204,22 +217,24 @@ class Records:
         return min(later, key=lambda step: step.begun_place, default=None)
 
     def displaced(self, asked: Identity) -> Step | None:
-        """Return a record that another step has used but that may belong to `asked`, if any.
+        """Return a record that may belong to the step `asked`, although another step has already used it; else None.
 
-        This happens if a code update adds a step with the name of an existing step, and neither has arguments.
+        A code update may add a step with the same name as an existing step. If neither has arguments, their records can be
+        swapped.
         """
         step = self._by_name_alone.get(asked.family)
         return step if step and _has_only_a_name(asked) and self.is_behind_other_code else None
 
     def lent(self, asked: Identity) -> Step | None:
-        """Return the record that exactly matches the step `asked`, if an inexact match has already given it to another step."""
+        """Return the record that exactly matches the step `asked`, if another step has already taken it by an inexact match."""
         step = self._lent.get((asked.family, asked.digest, _held(asked.origin.values)))
         return step or self._lent.get((asked.family, asked.digest, b""))
 
     def unused(self, asked: Identity) -> Iterator[Step]:
         """Yield the unused records that have the same name, or the same agent and capability, as the step `asked`."""
         yield from self._families[asked.family].values()
-        # Include records of older releases, except for an effect with a generated key: there another key means another effect.
+        # Also yield the records from older AIP releases. Skip them for an effect with a generated idempotency key, because a
+        # record with a different key belongs to a different effect.
         if not (asked.kind == "effect" and asked.origin.is_numbered):
             yield from self.former.get(asked.former[0], ())
 
@@ -244,10 +259,13 @@ class Records:
         return any(step.place in self.due and step.place > self._latest for step in older)
 
     def owed(self, before: Step | None = None) -> Step | None:
-        """Return a recorded side effect that this attempt has not requested, if any. With `before`, it must precede that step."""
+        """Return a recorded side effect that this attempt has not requested, or None.
+
+        If the record `before` is given, ignore the side effects that were recorded after it.
+        """
         if before is not None and before.begun.values is not None and before.begun.values.live == PARTED:
-            # The step `before` was recorded while its effects were forbidden, because the replay had diverged. Treat it as a
-            # new step, so that its effects are also forbidden when it is rerun after a crash.
+            # The step `before` was first made after the replay had diverged, so its side effects were forbidden. Treat it as a
+            # new step. Its side effects then stay forbidden when it is rerun after a crash.
             before = None
         is_repeat = before is not None and before.may_have_acted and before not in self._lent.values()
         for step in (*self._acts.values(), *self._unsure):
@@ -277,7 +295,10 @@ class Records:
         return step.version == self.version or (bool(code) and _digests(code) <= self._functions)
 
     def _is_due(self, step: Step) -> bool:
-        """Return whether the code probably skipped a recorded step because of different data, rather than a code update."""
+        """Return whether the current code is still expected to request the recorded `step`.
+
+        If so, a skipped step probably means that the data has changed, not that a code update removed the step.
+        """
         return self.is_unchanged(step) or bool(step.begun.values and step.begun.values.is_in_loop)
 
     def _is_passed(self, step: Step) -> bool:
@@ -291,7 +312,10 @@ class Records:
         return step.version != self.version and self._is_passed(step)
 
     def unasked_model(self, asked: Identity, prefix: str) -> Step | None:
-        """Return an unused record of a model's answer, from the same branch as `asked`, whose `family` starts with `prefix`."""
+        """Return the unused record of a model request whose `family` starts with `prefix`, or None.
+
+        The record must hold an answer, and come from the same asyncio task as the step `asked`.
+        """
         unused = (
             step
             for name, steps in self._families.items()
@@ -312,8 +336,8 @@ class Records:
                 (record for record in replayed if self.is_explicit or record.version == self.version), None
             )
         if asked.kind not in ACTS:
-            # Report a conflict if a model request is made while an older code version's tool call is still unreplayed. The tool
-            # may have been renamed, and the model would then call it a second time under its new name.
+            # An older code version may have recorded a tool call that is not replayed yet. A model request then conflicts with
+            # that record. The tool may have been renamed, and the model would call it again under its new name.
             earlier = (step for step in edited if found is None or step.begun_place < found.begun_place)
             return next((step for step in earlier if asked.is_single and step.begun.kind == "call"), None)
         if not asked.is_loose and (same := next(self.unused(asked), None)) is not None:
@@ -418,9 +442,9 @@ def lanes_of(transcript: Transcript, version: str) -> defaultdict[str, Records]:
 
 
 def state_records(work: str, transcript: Transcript, top: Records, is_retry: bool) -> StateRecords:
-    """Build the `StateRecords` from which a starting attempt replays its changes to the agent's attributes.
+    """Build the `StateRecords` that a new attempt needs to replay the work's changes to the agent's attributes.
 
-    `work` is the work's id, and `top` holds the records of the capability's own steps.
+    `work` is the work's id. `top` holds the records of the steps that the capability requested directly.
     """
     steps = (step for step in transcript.steps.values() if not step.begun.lane and step.is_replayed)
     places = sorted({step.place for step in steps if step.place in top.due} | {*top.timers.values()})
@@ -445,9 +469,9 @@ def state_records(work: str, transcript: Transcript, top: Records, is_retry: boo
 
 @dataclass(slots=True)
 class Event:
-    """The start of a step, or its end if the journal position `place` is set.
+    """The start or the end of a step. For an end, `place` is its journal position; for a start, `place` is 0.
 
-    `is_setback` marks an error, a timeout or a cancellation.
+    `is_setback` is true if the step ended with an error, a timeout or a cancellation.
     """
 
     asked: Identity
@@ -461,9 +485,11 @@ class Event:
 def forgettable(events: Sequence[Event], cause: Event | None) -> list[float]:
     """Return the journal positions of the outcomes that a retry discards. `cause` is the error that ended the failed attempt.
 
-    A retry discards each setback (error, timeout or cancellation) that no side effect has followed, and the steps that followed
-    it. A step follows a setback if it starts later in the same branch, in a branch that waits for that branch, or in a branch
-    that one of these two has started since.
+    A *setback* is an error, a timeout or a cancellation. A retry discards a setback unless a side effect followed it. The steps
+    that followed a discarded setback are discarded too.
+
+    A step *follows* a setback if it starts later in an affected asyncio task. The setback's own task and its ancestors are
+    affected. So are the tasks that they start after the setback.
     """
     free, since = _open_setbacks(events, cause)
     tainted: dict[Path, float] = {}
@@ -489,10 +515,11 @@ def forgettable(events: Sequence[Event], cause: Event | None) -> list[float]:
 
 
 def _open_setbacks(events: Sequence[Event], cause: Event | None) -> tuple[set[float], float]:
-    """Return the positions of the open setbacks, and the position up to which no setback is open.
+    """Return the journal positions of the *open* setbacks, and a cut-off position. No setback up to the cut-off is open.
 
-    A setback is an error, a timeout or a cancellation. It is open if no side effect has followed it. A failed side effect whose
-    error the code handled is open only if no step at all has followed it.
+    A *setback* is an error, a timeout or a cancellation. It is open, meaning that a retry may discard it, unless a side effect
+    followed. A stricter rule applies if a side effect failed and the code handled the error. That setback is open only if no
+    step at all followed.
     """
     acted: dict[Path, float] = {}
     stepped: dict[Path, float] = {}
@@ -506,7 +533,8 @@ def _open_setbacks(events: Sequence[Event], cause: Event | None) -> tuple[set[fl
             later = stepped if event.error and event.asked.kind in ACTS and event is not cause else acted
             if all(later.get(path, 0) < origin.serial for path in prefixes(origin.branch)):
                 free.add(event.place)
-            # A side effect followed this cancellation, and any earlier error or timeout may have led to it. So discard none.
+            # A side effect followed this cancellation. Any earlier error or timeout may have caused the cancellation, so a
+            # retry must keep all of them.
             elif event.is_cancellation:
                 return free, event.place
     return free, 0
@@ -523,7 +551,8 @@ def _acts_after(events: Sequence[Event], first: Event) -> Iterator[Event]:
 def _answers(act: Identity, failed: Identity) -> bool:
     """Return whether the side effect `act` may be the code's reaction to the failure of the step `failed`.
 
-    Return False if `act` is the next item of the same batch, or if it began before the code received the error.
+    Return False if `act` merely handles the next item of the same batch. Also return False if `act` began before the code
+    received the error.
     """
     paths = set(prefixes(failed.origin.branch))
     is_same_line = (act.origin.site, act.origin.branch) == (failed.origin.site, failed.origin.branch)
@@ -545,9 +574,9 @@ def prefixes(path: Path) -> Iterator[Path]:
 
 
 def _ancestry(origin: Origin) -> Iterator[tuple[Path, float]]:
-    """Yield a pair for each task on the path `origin.branch`, outermost first.
+    """Yield `(path, serial)` for each asyncio task from the outermost ancestor down to the task `origin.branch`.
 
-    The pair holds the task's path, and the serial number of the latest step at the time when it started the next task on the
-    path. For the last task that number is infinite.
+    `path` identifies the task. `serial` tells when the task started its child on this path: it is the serial number of the
+    latest step at that moment. For the last task, `serial` is infinite.
     """
     return zip(prefixes(origin.branch), (*origin.born, math.inf), strict=False)

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 WHERE_CHARS_MAX = 120  # The length limit of the `file.py:12` location that is recorded with a step.
 
 Action = Callable[[], Any]
-# Runs an effect, given its idempotency key. An optional second argument replaces the effect's function (`Unsettled.check`).
+# Runs an effect, given its idempotency key. An optional second argument is a function to run instead of the effect's own.
+# `Unsettled.check` uses it to look up an effect's outcome without performing the effect.
 Perform = Callable[..., Awaitable[Any]]
 # A test hook that watches a framework's call. It takes the call's name, the objects that the call may change, and the
 # framework's context objects. It returns a function to call when the call ends.
@@ -69,7 +70,10 @@ class StepRules(Protocol):
         """Return a number that identifies the place in the source from which the stack `frames` requests a step."""
 
     def handled(self, frames: Sequence[FrameType]) -> Iterable[str]:
-        """Return the codes of the errors that would suspend the work, but that `frames` catch without using `ctx.handling`."""
+        """Return the codes of the attempt-ending errors that the stack `frames` would catch.
+
+        These are found from the source code, so the author need not have declared them with `ctx.handling`.
+        """
 
     def running(self, action: Action | None, origin: Origin) -> AbstractContextManager[object]:
         """Return a context manager that is active while the function of a step may run."""
@@ -104,9 +108,9 @@ class StateRules(Protocol):
 
 
 class CodeOf(NamedTuple):
-    """Marks an object as the code of a tool, node or callback, within a list of objects that a call may change.
+    """Wraps the code of a tool, node or callback, so that it can be told apart from data.
 
-    Only `aip/v1` inspects that code.
+    The wrapper appears in the list of objects that a call may change. Only `aip/v1` inspects the wrapped code.
     """
 
     holder: Any

@@ -1,24 +1,25 @@
 """Delivers step outcomes to durable work in their recorded order, and suspends the work (semantics W15, W16).
 
-The code receives one outcome, runs until all its branches (asyncio tasks) wait, and then receives the next. The first attempt
-and every replay follow the journal's order, so `as_completed`, timeouts and queues behave the same in both. Each step and timer
-has a *slot*, which passes through these states:
+The agent's code receives one outcome and runs until all its asyncio tasks wait. Only then does it receive the next outcome. The
+first attempt and every replay follow the journal's order. So `as_completed`, timeouts and queues behave the same in all
+attempts. Each step and timer has a *slot*, which passes through these states:
 
     entering ──► held ──► running ──► ready        a new step: it starts once the replay is over
         │          │         └──────► parked       the step waits for a person or a time, or its error ends the attempt
         └──────────┴────► replayed                 a recorded step: it waits until earlier records are replayed
 
-A replay *stalls* if all branches wait and none has requested the next record, because the code or its state has changed. The
-sequencer then tries these in order: match held steps to similar records; start held steps without side effects; deliver the
-earliest requested record out of order; start the remaining steps, if the recorder admits them.
+A replay *stalls* if all tasks wait, but none has requested the next recorded step. This happens when the code or its state has
+changed. The sequencer then tries four remedies in order. First, it matches `held` steps to similar records. Second, it starts
+the `held` steps that have no side effects. Third, it delivers the earliest requested record out of order. Last, it starts the
+remaining steps, if the recorder admits them.
 
-Work that is being cancelled replays its records and starts no new step: such steps are `doomed`. Once all branches wait, its
-code is cancelled, and the steps of its `finally` blocks run as usual.
+Work that is being cancelled still replays its records, but its new steps are blocked in the state `doomed`. Once all tasks
+wait, the work's code is cancelled. The steps in its `finally` blocks then run as usual.
 
-The attempt ends when a slot is parked and no branch can continue. The attempt's task is then cancelled, so that an `except
-Exception` in the code cannot catch the suspension.
+The attempt ends when a slot is `parked` and no task can continue. The sequencer then suspends the work by cancelling the
+attempt's main task. Unlike an error, a cancellation cannot be caught by `except Exception`.
 
-Source: Temporal's Python SDK applies the results in a workflow's history in their order, and runs its event loop after them.
+Source: Temporal's Python SDK also applies the results from a workflow's history in order, and then runs the event loop.
 """
 
 from __future__ import annotations
@@ -51,10 +52,12 @@ LOOK_S = 0.02
 # The number of polls before the first sleep. Unless it uses threads, a replay needs no sleep to progress.
 QUICK_LOOKS = 8
 MARGIN_S = 1.0
-# An entry inserted between two journal positions advances by less than 1/INSERTIONS of the gap, so that more entries fit.
+# A new entry can be placed in the replay order between two existing positions. It uses less than 1/INSERTIONS of the gap
+# between them, which leaves room for more entries.
 INSERTIONS = 1_000
 
-# The states of a step (see the module docstring). `paused` includes the time in which the code handles a part of its stream.
+# The states of a step (see the module docstring). A streaming step is also `paused` while the agent's code handles one of the
+# stream's parts.
 SlotState = Literal["entering", "held", "replayed", "running", "paused", "ready", "parked", "doomed", "given"]
 
 
@@ -95,8 +98,8 @@ class Lane:
     # The tasks that replayed a step which another task recorded.
     moved: set[Path] = field(default_factory=set)
     has_steps: bool = False
-    # The timers that fired before this function requested any step. They are written to the journal only once it requests one,
-    # since a replay does not need them otherwise.
+    # The fired timers that are not in the journal yet. A step function's timers are written only once it requests a nested step.
+    # A replay does not need the timers of a function without nested steps.
     unwritten: list[tuple[Slot, TimerFired]] = field(default_factory=list)
     has_departed: bool = False  # True once new steps have started before the replay has finished.
     place: float = 0  # The position of the latest delivered outcome.
@@ -206,7 +209,7 @@ class Sequencer:
     async def replay(self, slot: Slot) -> None:
         """Wait until the recorded events before `slot.place` have happened."""
         is_next = next(iter(slot.lane.records.due), 0) == slot.place and slot.cancelled_s is None
-        # Wait only if the record is in the replay order (`due`). Nested steps that older releases recorded are not.
+        # Wait only if the record is listed in `due`, the replay order. That list omits nested steps from older AIP releases.
         if (
             not self.is_over
             and slot.place in slot.lane.records.due
@@ -256,9 +259,9 @@ class Sequencer:
         return self._cancel is not None
 
     async def doom(self, slot: Slot, is_harmless: bool = False) -> None:
-        """Block a new step or timer if the work is being cancelled.
+        """Block the new step or timer in `slot` if the work is being cancelled.
 
-        With `is_harmless`, it is allowed to run as long as records remain to be replayed.
+        If `is_harmless` is true, let the step or timer run as long as the replay is unfinished.
         """
         if self._cancel is not None and (self._is_cancel_due() or not is_harmless):
             self.move(slot, "doomed")
@@ -290,7 +293,10 @@ class Sequencer:
         return True
 
     async def outlast_acts(self, slot: Slot) -> None:
-        """Delay the error of the step in `slot` until concurrent side effects end, since the code may cancel them on an error."""
+        """Hold back the error of the step in `slot` until the side effects of concurrent steps have ended.
+
+        The agent's code might react to the error by cancelling those steps.
+        """
         self.move(slot, "paused")
         while not self.is_over:
             if not any(
@@ -304,10 +310,10 @@ class Sequencer:
     async def outlast_replays(
         self, is_behind: Callable[[Slot], bool], is_awaited: Callable[[], bool]
     ) -> None:
-        """Wait until `is_behind` is false for every step and `is_awaited()` is false, or until a timeout.
+        """Wait until no step function has records left to replay, or until a timeout.
 
-        `is_behind` tells whether a step's function still has records to replay. `is_awaited` tells whether such a step is yet
-        to be requested.
+        `is_behind(slot)` returns whether the function of that step has records left. `is_awaited()` returns whether the code
+        has yet to request a step with such records.
         """
         checks = 0
         while not self.is_over and not self._has_given_up:
@@ -325,7 +331,10 @@ class Sequencer:
         return self._is_frozen and lane.has_steps and not lane.is_in_effect
 
     def _is_free(self, slot: Slot) -> bool:
-        """Return whether the step in `slot` can start at once, because no unused record could match it or must come first."""
+        """Return whether the step in `slot` can start at once.
+
+        The step must wait if an unused record could still match it, or if another record must be replayed first.
+        """
         records = slot.lane.records
         is_due = records.due and not (records is self._top and self._is_cancel_due())
         if is_due or (slot.asked.kind in ACTS and records.owed(slot.record)):
@@ -353,9 +362,10 @@ class Sequencer:
             await asyncio.wait([self._start()])
 
     def close(self, goes_on: bool) -> None:
-        """Wake or cancel all waiting steps.
+        """End the waits of all steps, because the attempt is over.
 
-        With `goes_on`, tasks that outlive the turn continue, and their steps are not recorded.
+        If `goes_on` is true, the steps run without being recorded, so that tasks can outlive the turn. Otherwise the steps are
+        cancelled. A `parked` step is always cancelled.
         """
         self.is_over = True
         # Drop a pending cancellation, so that work which has already returned keeps its result.
@@ -367,7 +377,8 @@ class Sequencer:
                 self._give(slot)
             elif slot.future is None or slot.future.done():
                 continue
-            # Raise an error instead of cancelling: sandboxed code and wrapped asyncio timers need a reply in order to continue.
+            # Sandboxed code and recorded asyncio timers only continue once they get a reply. So fail the wait with an error
+            # instead of cancelling it.
             elif self._code.is_remote or slot.timer in ("sleep", "timeout"):
                 slot.future.set_exception(Cancelled("the attempt has ended"))
             else:
@@ -445,7 +456,7 @@ class Sequencer:
         await asyncio.wait([self._changed], timeout=most_s)
 
     def _advance(self, lane: Lane) -> bool:
-        """Deliver the next outcome of a lane, or start its held steps. Return whether anything moved."""
+        """Deliver the next outcome to the steps in `lane`, or let its new steps start. Return whether any step was woken."""
         if lane.has_departed and lane.ready:
             return self._give_ready(lane)
         if (due := lane.records.due) and not (lane.records is self._top and self._is_cancel_due()):
@@ -488,8 +499,8 @@ class Sequencer:
         timeouts = [slot for slot in held if slot.timer == "timeout"]
         if timeouts and lane.records.is_behind_older and all(map(_was_recorded_before, lane.slots)):
             earliest = min(timeouts, key=lambda slot: slot.due_s)
-            # An older AIP release, which did not record timeouts, got past this point. So this timeout must have fired then:
-            # fire it now.
+            # The earlier attempt ran under an older AIP release, which did not record timeouts. That attempt got past this
+            # point, so the earliest timeout must have fired. Fire it in the replay too.
             earliest.due_s, earliest.timer = 0.0, "sleep"
             return self._give(earliest)
         is_patient = self._loop.time() - self._active_s < self._limit_s(PATIENCE_S)
@@ -497,8 +508,8 @@ class Sequencer:
             # Do not start the timeouts yet: a code update may have added steps, whose duration must not trigger them.
             held = [slot for slot in held if slot.timer != "timeout"]
         harmless = [slot for slot in held if slot.record is None and slot.asked.kind not in ACTS]
-        # Find the tasks that have records left to replay. Only these may start a new step: another task could otherwise
-        # overtake them, and win a race that it lost in the recorded attempt.
+        # Find the tasks that have records left to replay. Only they may start a new step. Any other task could overtake them,
+        # and so win a race that it lost in the recorded attempt.
         behind = {
             lane.records.due[at] for at in takewhile(lambda at: at not in lane.replayed, lane.records.due)
         }
@@ -524,14 +535,16 @@ class Sequencer:
             return self._give(first)
         if self._give(*(slot for slot in held if slot.record is not None), *harmless):
             return True
-        # Start no new step while a running or waiting task may yet request a recorded side effect that has not been replayed.
+        # A recorded side effect may still be unreplayed, and a running or waiting task may yet request it. In that case, start
+        # no new step.
         may_ask = is_busy or any(slot.state == "parked" for slot in lane.slots)
         return not (may_ask and lane.records.owed()) and self._give(*held)
 
     def _limit_s(self, most_s: float) -> float:
         """Return `most_s`, capped at the turn's remaining time.
 
-        Callers compare this with the time already waited, so a wait uses at most half of the time that was left when it began.
+        Callers compare the result with the time that they have already waited. The remaining time shrinks as the wait grows,
+        and the two meet halfway. So a wait uses at most half of the time that was left at its start.
         """
         return min(most_s, self._turn.remaining_s())
 
@@ -571,10 +584,13 @@ class Sequencer:
 
 
 def _match(lane: Lane, new: list[Slot]) -> dict[Slot, None]:
-    """Match held steps to records by rules 2 and 3 of `replay.py`. Return the steps that have a record in another branch."""
+    """Match the steps in `new` to records from other asyncio tasks, or else to similar records.
+
+    These are rules 2 and 3 of `replay.py`. Return the steps for which another task has an equal record.
+    """
     records = lane.records
     movable = {slot: None for slot in new if records.elsewhere(slot.asked)}
-    # Do not take records from a task that is waiting for another step or a sleep, since it may still request them.
+    # A task that waits for a step or a sleep may still need its own records later. So do not give its records to another task.
     waiting = (
         slot for slot in lane.slots if slot.timer in ("", "wake") or (slot.timer == "sleep" and slot.place)
     )
@@ -598,7 +614,10 @@ def _is_among(slot: Slot, branches: set[Path]) -> bool:
 
 
 def _was_recorded_before(slot: Slot) -> bool:
-    """Return whether `slot` waits on the replay, and is of a kind that older AIP releases recorded or is a timeout."""
+    """Return whether `slot` is waiting for the replay, and holds a timeout or a long-established kind of step.
+
+    A kind of step is long-established if older AIP releases already recorded it.
+    """
     is_newer_kind = slot.timer in ("sleep", "wake") or slot.asked.family.startswith(("send ", "step aip."))
     return slot.state in ("held", "replayed") and not is_newer_kind
 
@@ -622,7 +641,7 @@ def _is_graph_tool(slot: Slot) -> bool:
 def _is_at_work(slot: Slot, working: set[int], is_patient: bool) -> bool:
     """Return whether the running step in `slot` will finish on its own.
 
-    Waiting for an inner step does not count, since inner steps are checked separately.
+    Return False for a step that merely waits for a nested step, since nested steps are checked separately.
     """
     if not slot.has_code or slot.asked.kind == "effect" or slot.lane.is_in_effect:
         return True

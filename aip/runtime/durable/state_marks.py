@@ -1,12 +1,12 @@
-"""Tracks which changes by unfinished durable work are in an agent's checkpoint, so that a replay applies only the rest.
+"""Tracks how many changes by unfinished durable work an agent's checkpoint includes. A replay applies only the rest.
 
-Durable work records its changes to the agent as numbered state notes (`inference/state_notes.py`). A *mark* is the number of
-the latest note that has been applied to the agent. The mark is saved in the same write as the state, and only until the work's
-own records contain the same information.
+Durable work records its changes to the agent as numbered notes (`inference/state_notes.py`). A *mark* is the number of the
+latest note that was applied to the agent. The mark is saved in the same write as the agent's state. It is dropped once the
+work's own records contain the same information.
 
-If the work itself makes a checkpoint, the mark in it is needed only after a crash before the checkpoint is recorded as a step.
-That mark would stay forever if the agent were unloaded before its next checkpoint, so it is dropped after `STARTS_MAX` starts
-of the agent.
+The work may itself make a checkpoint, which is then recorded as a step. The mark in that checkpoint matters only if a crash
+prevents the step's record. The agent's next checkpoint normally removes the mark. But an agent may be unloaded before then, and
+the mark would stay forever. So such a mark is dropped after `STARTS_MAX` starts of the agent.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from typing import Any, NamedTuple
 from ...errors import InvalidPayload
 from .. import codec
 
-# The most pieces of work whose applied state changes an agent tracks. Beyond it, the oldest resumes from its own checkpoint.
+# An agent tracks which state changes each unfinished piece of work has applied, for at most this many pieces. Beyond this
+# limit, the oldest piece is forgotten, and later resumes from its own last checkpoint.
 MARKS_MAX = 10_000
 STARTS_MAX = 64
 ID_CHARS = 16

@@ -21,8 +21,8 @@ NODE, CALLBACK = "aip.node.", "aip.callback."
 BY_HAND = "by_hand."
 # The name prefix of a step that lists the tool calls which the author's code is about to run (`unrecorded_calls.py`).
 HANDED = "handed."
-# The name prefix of a scope whose single model request may match a record with different content (rule 3 of `replay.py`). This
-# lets the model's instructions change between attempts.
+# The name prefix of a scope with a single model request. The request may match a record with different content (rule 3 of
+# `replay.py`). So the model's instructions may change between attempts.
 LIKE = "like."
 MODEL_CAPABILITIES = ("chat", "chat_stream", EMBED)
 READ_IN_STEPS = (
@@ -62,13 +62,15 @@ class StepRequest:
     has_code: bool = False  # True if the step runs a function of the agent's author.
     # The original exception, if a framework's tool raised. The step itself fails with an `AIPError`.
     raised: Exception | None = None
-    # Set by the recorder for an effect without an explicit idempotency key: the interrupted effects of the same name.
+    # Earlier effects with this step's name that were interrupted. The recorder sets this field only for an effect without an
+    # explicit idempotency key.
     unsettled: Unsettled | None = None
     number: int = 0  # The number of the step, set by the recorder.
-    # How the replay has diverged from its records, if it has. This step's call is then allowed, but must cause no effect.
+    # If the replay has diverged from its records, this text describes how. The step may then still call an agent, but that
+    # agent must not perform effects.
     diverged: str = ""
     terms: Terms | None = None  # The options of a framework's tool.
-    # Set by the recorder if this call is resent only so that its receiver cancels the work that it has begun.
+    # True if the recorder resends this call only to cancel it. The receiver then cancels its unfinished work on the call.
     cancels: bool = False
     is_own: bool = False  # True if the function of this `ctx.step` is part of AIP.
     # Earlier tool calls without a recorded outcome, which this step would repeat.
@@ -126,7 +128,7 @@ def identity_of(asked: StepRequest, is_explicit: bool = False) -> Identity:
 
 
 def _older_forms(asked: StepRequest) -> set[bytes]:
-    """Return the other arguments under which an earlier release may have recorded this step."""
+    """Return the step's encoded arguments in each form that an older AIP release may have recorded, except the current form."""
     if asked.kind not in ("model", "call"):
         return set()
     forms = {asked.payload, unmarked(asked.capability, asked.payload)} - {b""}

@@ -38,18 +38,22 @@ class Scope:
 
     name: str = ""
     single: bool = False
-    # Inside a `ctx.step`, the name of the scope from which the outermost step was called. The step's effects count there.
+    # Set only inside a `ctx.step`: the name of the scope that called the outermost step. Effects inside the step belong to that
+    # scope.
     around: str | None = None
 
     @property
     def of_effects(self) -> str:
-        """The scope in which equal effects count as the same effect: the whole work, one tool call, or one run of a node."""
+        """The name of the scope within which an equal effect counts as a repeat.
+
+        That scope is the whole work, one tool call, or one run of a graph node.
+        """
         return self.name if self.around is None else self.around
 
 
 WHOLE = Scope()
-# Each value is paired with its turn's `TurnKeys`. A turn's task can inherit context variables from its caller's turn, and must
-# ignore those values.
+# These context variables store each value together with the `TurnKeys` of the turn that set it. A turn's task can inherit
+# values from its caller's turn. The pairing lets the task recognise and ignore them.
 _SCOPE: ContextVar[tuple[TurnKeys, Callable[[], Scope]] | None] = ContextVar("aip_scope", default=None)
 _HANDLED: ContextVar[tuple[TurnKeys, tuple[str, ...]] | None] = ContextVar("aip_handled", default=None)
 
@@ -69,7 +73,10 @@ class History:
 
 
 class Unsettled:
-    """The keys of interrupted effects of one name. A later effect of that name may be their retry with other values."""
+    """Holds the idempotency keys of interrupted effects that share one name.
+
+    A later effect with that name may be a retry of one of them, even if its values differ.
+    """
 
     def __init__(self) -> None:
         self.keys: dict[str, None] = {}
@@ -124,7 +131,7 @@ class Code(Protocol):
 
     is_remote: bool
     has_begun: bool  # False until the agent's code starts running; a sandbox must start first.
-    # How many step functions are still replaying an interrupted attempt's records. The recorder sets this count.
+    # The number of step functions that are still replaying records from an interrupted attempt. The recorder sets it.
     behind: int
 
     def origin(self, key: str | None = None, action: Any = None) -> Origin: ...
@@ -133,7 +140,7 @@ class Code(Protocol):
     ) -> Any: ...
     async def settle(self, inspects: bool = False) -> set[int]: ...
     def gives(self, origin: Origin, place: float) -> None:
-        """Report the record position of the outcome that this step is about to receive."""
+        """Report that the step `origin` is about to receive its outcome, which is stored at the journal position `place`."""
 
     def performs(self) -> None:
         """Report that the function of a step is about to run."""
@@ -202,18 +209,20 @@ class TurnKeys:
         # The number of effects that have begun, excluding those that definitely failed.
         self.effects_begun = 0
         self.refusal: AIPError | None = None  # This error ends the turn, even if the code catches it.
-        # The `refusal`, if it is for breaking a rule of `aip/v2`. Once it is set, no side effect runs.
+        # The first error for breaking a rule of `aip/v2`. Once this error is set, the turn performs no more side effects.
         self.misuse: AIPError | None = None
         # `code` with its full interface; None if the code runs in another process.
         self.branches: Local | None = None
         self._counts: Counter[str] = Counter()
         self.functions: list[str] = []  # The framework tools that are running in this turn's context.
-        # By group of tool calls, a future for the guard's verdict on the group's latest call (`turns/call_order.py`).
+        # Maps each group of tool calls to a future. The future resolves when the guard has decided on the group's latest call
+        # (`turns/call_order.py`).
         self.undecided: dict[int, asyncio.Future[Any]] = {}
         # The task that asks the effect ledger whether an earlier attempt ran tools. Concurrent tool calls await this one task.
         self.has_begun_tools: asyncio.Task[bool | AIPError] | None = None
         self.made: set[str | None] = set()  # The keys that `next_key` has generated.
-        # The converted arguments of each tool call that a model requested, by idempotency key. Records keep the originals.
+        # The arguments of each tool call that a model requested, by idempotency key. Lists and objects that the model sent as
+        # JSON strings are decoded here. The transcript keeps the arguments as the model sent them.
         self.model_calls: dict[str, dict[str, Any]] = {}
         self.code: Code | None = None  # Set only in durable work.
         # The turn's `aip.adapters.TurnLimits`; None until an agent framework is used.
@@ -307,7 +316,10 @@ class TurnKeys:
 
     @contextmanager
     def waiting(self, sleep_s: float | None = None) -> Iterator[None]:
-        """Count the enclosed sleep in `history`, by how it ends. Without `sleep_s` the block is a wait for an event."""
+        """Count the enclosed wait in `history`. The counter depends on whether the wait completes, is cut short, or fails.
+
+        `sleep_s` is the duration of a sleep, or None if the block waits for an event.
+        """
         try:
             yield
         except (asyncio.CancelledError, EventTimeout):
@@ -336,10 +348,11 @@ class StepKeys:
     """Assigns the numbered keys of durable work, avoiding recorded keys that belong to other steps after a code change."""
 
     def __init__(self) -> None:
-        # The calls that got no answer, keyed by the step's lane, family and digest (see `replay.py`). A retry of such a call
-        # reuses its idempotency key.
+        # The calls that got no answer. A retry of such a call reuses the idempotency key. Each call is identified by its
+        # enclosing step, the called agent and capability, and the digest of its arguments.
         self.cut_off: dict[tuple[str, str, bytes], StepBegun] = {}
-        # The interrupted effects that have no explicit idempotency key, by enclosing step and effect name.
+        # The interrupted effects without an explicit idempotency key. The dict's key is the enclosing step and the effect's
+        # name.
         self.unsettled: defaultdict[tuple[str, str], Unsettled] = defaultdict(Unsettled)
         self._taken: set[tuple[str, str]] = set()
         self._given: dict[tuple[str, str], str] = {}

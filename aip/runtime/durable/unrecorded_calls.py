@@ -4,9 +4,9 @@
     an interrupted call of a framework's tool       its step has begun and not ended
     a call that the author's code runs itself       a step announces the call (`HANDED`), and no step for the tool follows
 
-A step counts as a tool's call if the step's name or one of its arguments contains the tool's name.
+A step counts as a call of a tool if the tool's name appears in the step's name or arguments.
 
-`turns/repeated_tools.py` decides whether the calls that are found run again.
+`turns/repeated_tools.py` decides whether these calls may run again.
 """
 
 from __future__ import annotations
@@ -61,7 +61,10 @@ class UnrecordedCalls:
         self._by_hand: dict[Lane, str] = {}
 
     def repeat(self, asked: StepRequest, record: Step | None) -> Repeat | None:
-        """Return the tool calls without a recorded outcome that would run again if the code continued past `asked`, or None."""
+        """Return the tool calls that would run again if the code continued past the step `asked`, or None.
+
+        An earlier attempt may have made these calls, but did not record their outcomes. `record` is the step's record.
+        """
         if record is None:
             return None
         if (handed := self._handed.get(record.begun.number)) is not None:
@@ -107,9 +110,11 @@ def _marked(name: str, mark: str) -> str:
 
 
 def _handed(transcript: Transcript) -> dict[int, tuple[list[str], bool]]:
-    """Find the tool calls that the code announced in a `HANDED` step, but for which the transcript has no step of their own.
+    """Find the tool calls that the code announced but did not record.
 
-    Map the announcing step's number to a pair: the names of those tools, and whether the code went on to call its model.
+    A `HANDED` step announces tool calls, and each call should then get a step of its own. The result maps the announcing step's
+    number to a pair. The pair's first item lists the tools without a step. Its second item is true if the code went on to call
+    its model.
     """
     lanes = defaultdict[str | None, list[Step]](list)
     for step in transcript.steps.values():
@@ -152,16 +157,17 @@ def _without_steps(handed: Step, calls: list[_Call], later: Iterable[Step]) -> t
         if begun.kind in ACTS or (begun.kind == "step" and not begun.family.startswith("step aip.")):
             for place in _places(begun, left):
                 del left[place]
-                # If this step has no outcome, the earlier attempt stopped here, so the later tool calls never ran.
+                # If this step has no outcome, the earlier attempt stopped here. The tool calls that were announced after this
+                # one then never ran.
                 reached = place if begun.branch == branch and not step.is_replayed else reached
     return [call.tool for place, call in left.items() if place < reached], False
 
 
 def _places(begun: StepBegun, calls: dict[int, _Call]) -> list[int]:
-    """Return the keys of the tool calls in `calls` that the step `begun` has executed.
+    """Return the keys in `calls` of the tool calls that the step `begun` has executed.
 
-    These are one call for each tool that the step's arguments name. If they name none, it is one call of a tool that the step's
-    name contains.
+    If the step's arguments name tools, pick one call for each named tool. Otherwise look for a tool's name in the step's name,
+    and pick one call of that tool.
     """
     name = _words(begun.family.removeprefix("step ") if begun.kind == "step" else begun.capability)
     values = _values(begun)

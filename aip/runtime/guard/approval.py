@@ -1,22 +1,26 @@
-"""Requests and verifies a person's approval of one message. The request is a `WaitRequest`, and the decision returns as `Grants`.
+"""Requests and verifies a person's approval of one message.
+
+The request is a `WaitRequest`. The decision comes back as `Grants`, each of which pairs a message's digest with an approver.
 
 1. A guard refuses the message with `approval_needed(asked)`, an error that carries the question and its approvers.
 2. The run reads the request with `approval_in`, waits for the decision, and resends the message with the approver's grants.
 3. The guard finds the message's digest in `Grants.of(envelope)`, and passes the approvers' names to its policy.
 
-Between processes and in journals, the request is encoded in the error's details and the grants in the label `approved`. Code
-reads and writes both only through these types. docs/internals/chat-turn.md follows one approval through all processes.
+In transit and in journals, the request is encoded in the error's details. The grants are encoded in the envelope label
+`approved`. Code accesses these encodings only through `WaitRequest` and `Grants`. docs/internals/chat-turn.md follows one
+approval through all processes.
 
 The digest covers the run, sender, recipient, capability and payload, byte for byte, so a different recipient or amount needs a
 new approval. Sender and recipient are identified as agents of the plan, regardless of replica or incarnation. A spawned agent
 counts as its parent.
 
-A capability with an `Approval` of its own is refused in the same way, by the cell that hosts it, after the guard has admitted the
-message (`demand`). Its digest also covers the approvers, and the idempotency key that an agent gave the call.
+A capability can also declare an `Approval` itself. The hosting cell then refuses an unapproved call in the same way, after the
+guard has admitted it (`demand`). The digest of such a call also covers the approvers. If the caller is an agent, the digest
+covers the call's idempotency key too.
 
-Durable work continues after a denial (`WaitRequest.goes_on`). Its message is sent again with a `denial` in `Envelope.answers`,
-under the digest, and the step that needed approval fails with `ApprovalDenied`. Any caller can write that field, so any caller
-can deny a request, but cannot approve it.
+Durable work continues after a denial (`WaitRequest.goes_on`). The work's message is sent again, with a `denial` stored under
+the digest in `Envelope.answers`. The step that needed approval then fails with `ApprovalDenied`. Any caller can write
+`Envelope.answers`, so any caller can deny a request. That field cannot approve a request.
 """
 
 from __future__ import annotations
@@ -138,9 +142,9 @@ def audit_name(work: str, digest: str) -> str:
 
 
 def used(labels: Iterable[tuple[str, str]], *digests: str) -> dict[str, Any]:
-    """Return the details for an audit entry that name the approvals which an action used.
+    """Return the audit entry details that list the approvals used by an action, or {} if it used none.
 
-    These are the `digests` that have a grant in `labels`.
+    Each of `digests` identifies a request for approval. A digest is listed if the envelope `labels` carry an approval for it.
     """
     by_name = dict(labels)
     granted = {grant.digest for grant in Grants.in_labels(by_name)}
@@ -163,7 +167,8 @@ def _callee(envelope: Envelope) -> str:
 
 def call_digest(envelope: Envelope, text: str = "", *terms: Any) -> str:
     """Return the digest of a call. If the displayed arguments and the approvers are passed too, it identifies one approval."""
-    # Include the idempotency key only for an agent's call. A client's key is optional, and is the same when it repeats a call.
+    # Include the idempotency key only if an agent makes the call. A client's key is optional. If a client has one, it repeats
+    # the call with the same key.
     key = envelope.idempotency_key if envelope.chain else ""
     call = (envelope.run, _callee(envelope), envelope.capability, envelope.payload, text, key, *terms)
     return hashlib.sha256(_encode(call)).hexdigest()[:DIGEST_CHARS]
@@ -181,12 +186,14 @@ def demand(
     repeat: str = "",
     complete: Callable[[WaitRequest], WaitRequest] | None = None,
 ) -> str:
-    """Return the digest under which this call is approved, or "" if it needs no approval. Otherwise raise `ApprovalNeeded`.
+    """Require `approval` for this call: raise `ApprovalNeeded` unless the call is already approved.
 
-    `holds` evaluates the condition `approval.when`. `excluded` is a person who may not approve. For a call that an approver has
-    corrected, `mark` is its digest and `note` is a remark for the next approver. `show` returns the arguments as the approver
-    should see them. `repeat` identifies a retry of an effect that raised; earlier approvals do not cover such a retry.
-    `complete` lets the caller add fields to the request.
+    Return the digest that identifies the approval, or "" if the call needs none.
+
+    `holds` evaluates the condition `approval.when`. `excluded` is a person who may not approve. If an approver has corrected
+    the arguments, `mark` is the corrected call's digest, and `note` is a remark for the next approver. `show` returns the
+    arguments as the approver should see them. `repeat` identifies the retry of a failed effect; earlier approvals do not cover
+    such a retry. `complete` lets the caller add fields to the `WaitRequest`.
     """
     if approval.when and holds is not None:
         from .arguments import plain_values  # Unlike JSON encoding, this keeps decimals as numbers.
@@ -234,7 +241,11 @@ def demand(
 
 
 def asked_again(digest: str) -> str:
-    """Return the digest for a second approval of the call `digest`, needed if a rule's running total has grown since."""
+    """Return the digest that identifies a second approval of the call `digest`.
+
+    A rule may limit a running total, such as the money paid. If that total grows after an approval, the approver is asked
+    again.
+    """
     return hashlib.sha256(_encode((digest, TOTAL))).hexdigest()[:DIGEST_CHARS]
 
 
@@ -244,7 +255,10 @@ def denial(by: str, comment: str, call: str = "") -> dict[str, str]:
 
 
 def has_denied_calls(envelope: Envelope) -> bool:
-    """Return whether a message's answers may include a denial of a call that a rule held for approval. Does not decode them."""
+    """Return whether `envelope.answers` may say that an approver denied a call, where a policy rule required the approval.
+
+    This is a quick search of the encoded bytes, so it can give a false positive.
+    """
     return DENIED_CALL.encode() in envelope.answers
 
 

@@ -44,7 +44,10 @@ class Fence(Check, Protocol):
     """A cell's view of the kill orders. `peek` checks messages in flight; each refusal names the order that caused it."""
 
     def enters(self, envelope: Envelope, now: float) -> AIPError | None:
-        """Return a refusal if a kill order forbids a message that is about to be sent, or to start after waiting."""
+        """Return a refusal if a kill order forbids the message.
+
+        This check runs before a message is sent, and again before its turn starts.
+        """
 
     def holds(self) -> bool:
         """Return whether any kill order delays messages. If none does, `waits` and `begin` need not be called."""
@@ -130,7 +133,10 @@ class Recall(Protocol):
         """Record that the call was denied or, if `asks` is true, that it needs approval."""
 
     async def reserve(self) -> bool:
-        """Add the call to the rules' running totals. Return False if concurrent calls force the rules to be checked again."""
+        """Add the call to the running totals that the rules limit.
+
+        Return False if concurrent calls have changed the totals so much that the rules must be checked again.
+        """
 
     async def succeeded(self, answer: bytes | None) -> None:
         """Record the successful call, before its caller gets the answer."""

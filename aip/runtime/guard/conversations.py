@@ -1,12 +1,14 @@
-"""Encodes the owner of a conversation in the address of its agent, which the gateway creates for one person only.
+"""Encodes a conversation's owner in an agent's address. The gateway creates such an agent for one person only.
 
-    greeter/user:ada+1f0c…                 Ada's conversation with a greeter: her name, and a hash of the conversation
-    greeter/user:ada+1f0c….1-2             an agent that it has spawned
-    greeter/RUN.helper:user:ada+1f0c…      the agent of a service to which its calls are passed on
-    memory/user:ada+1f0c…                  its own memory
+    address                                agent
+    greeter/user:ada+1f0c…                 Ada's greeter. The address holds her name and a hash of the conversation
+    greeter/user:ada+1f0c….1-2             an agent that Ada's greeter has spawned
+    greeter/RUN.helper:user:ada+1f0c…      a service's agent that receives the forwarded calls of this conversation
+    memory/user:ada+1f0c…                  the memory of this conversation
 
-The key names the owner, so the address alone decides and nothing is stored. The guard refuses messages to such an agent that are
-sent for anybody else (`actors/guard/principal.py`), and the gateway shows it to nobody else (`aip/gateway/privacy.py`).
+The address alone shows who owns the agent, so no table of owners is stored. The guard refuses messages that are sent to the
+agent on behalf of anybody else (`actors/guard/principal.py`). The gateway shows the agent only to its owner
+(`aip/gateway/privacy.py`).
 """
 
 from __future__ import annotations

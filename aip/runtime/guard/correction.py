@@ -5,10 +5,11 @@
 3. The recipient finds the correction among the message's approvals (grants), validates the corrected call, and applies the
    policy rules to it.
 
-The grant for the original request carries the correction but names no approver, so the original arguments stay unapproved. The
-corrected call has its own digests, so anyone who approved an earlier version is asked again. If the recipient refuses a
-correction, it requests approval of the original arguments again, under the digest `Correction.reopened`. Only the last
-correction of a call counts.
+The correction travels in a `Grant` for the original request. That grant names no approver, so the original arguments stay
+unapproved. The corrected call has digests of its own, so anyone who approved an earlier version is asked again.
+
+The recipient may refuse a correction. It then requests approval of the original arguments again, under the digest
+`Correction.reopened`. Only the last correction of a call counts.
 """
 
 from __future__ import annotations
@@ -50,7 +51,11 @@ class Correction(msgspec.Struct, frozen=True):
         return (*self.changes, *self.removed)
 
     def mark(self, approvers: tuple[str, ...], excluded: str, is_refused: bool = False) -> str:
-        """Return the digest under which `approvers` approve the corrected call. `excluded` is a person who may not approve."""
+        """Return the digest that identifies an approval of the corrected call by `approvers`.
+
+        `excluded` is a person who may not approve. With `is_refused`, the digest instead identifies a new approval of the
+        original call, after the recipient refused the correction.
+        """
         about = self.digest, self.changes, self.removed, approvers, excluded, is_refused
         return hashlib.sha256(json.dumps(about).encode()).hexdigest()[:DIGEST_CHARS]
 
@@ -167,9 +172,10 @@ def corrections(grants: Iterable[Grant]) -> Iterator[Correction]:
 
 
 def in_force(labels: Mapping[str, str]) -> list[Correction]:
-    """Return the latest correction that an approver made to each call's arguments, read from the approvals in `labels`.
+    """Return the corrections that are in force: for each call, an approver's latest change to its arguments.
 
-    Omit a correction that the recipient refused, if the original arguments were then approved.
+    The corrections are read from the approvals in `labels`. A call's recipient may have refused a correction. If the original
+    arguments were then approved, that correction is omitted.
     """
     grants = Grants.in_labels(labels)
     last = {correction.call: correction for correction in corrections(grants)}

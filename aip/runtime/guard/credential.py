@@ -1,22 +1,25 @@
 """Issues and verifies credentials, which state on whose behalf a message is sent, with which rights, and until when.
 
 A credential is a macaroon (Birgisson et al., "Macaroons: Cookies with Contextual Caveats for Decentralized Authorization in the
-Cloud", NDSS 2014): claims and conditions, each sealed with an HMAC-SHA256 that is keyed by the seal before it. The first key is
-the platform's credential key. So
+Cloud", NDSS 2014). It consists of claims, followed by conditions. The claims are signed with HMAC-SHA256 under the platform's
+credential key. Each condition is then signed with the previous signature as its key. This has three consequences:
 
-    narrow      a holder adds a condition to its credential without any key (`narrowed`)
-    widen       a claim or condition that was changed, removed or reordered breaks the seal
-    forge       making claims takes the credential key; cells of the platform's account can read it, sandboxed agents cannot
+- Anyone who holds a credential can restrict it by adding a condition. This needs no key (`narrowed`).
+- Changing, removing or reordering a claim or condition invalidates the signature.
+- Issuing new claims needs the credential key. Cells under the platform's account can read that key; sandboxed agents cannot.
 
-Every credential expires at `Claims.expires_at` (`end_after`). A kill order of level `revoke` or above invalidates the
-credentials issued before it (`Claims.epoch`, semantics K10). An empty credential is not a macaroon: it means the platform's
-owner in the default project, and a user without any rights in other projects.
+Every credential expires at `Claims.expires_at` (see `end_after`). A kill order of level `revoke` or above invalidates all
+earlier credentials (`Claims.epoch`, semantics K10).
+
+An empty credential is not a macaroon. In the default project, it stands for the platform's owner. In other projects, it stands
+for a user without any rights.
 
 A condition is a line of text: a keyword followed by capability patterns (`tools.git.git_log`, `tools.git.*`, `*`). Every
 condition must hold:
 
-    call PATTERN…   limits the person's own requests (gateway calls, tasks of a run). An API key's `may` sets it
-    may PATTERN…    limits the calls of all agents that work on the request. A task's `may` and `ctx.only` set it
+    condition       what it limits                                                  set by
+    call PATTERN…   the person's own requests (gateway calls, tasks of a run)       an API key's `may`
+    may PATTERN…    the calls of all agents that work on the request                a task's `may`, and `ctx.only`
 
 A condition with any other keyword is refused, since an unknown limit cannot be enforced.
 """
@@ -40,7 +43,8 @@ from ...errors import Denied, UsageError
 from ..envelope import Envelope
 
 CREDENTIAL_BYTES_MAX = 16 * 2**10  # The size limit of a credential, which every resulting message carries.
-# Each task, key or agent that narrows a credential adds a condition. Longer chains are rare.
+# The maximum number of conditions in a credential. Each task, API key or agent that restricts the credential adds one. More
+# than this many are rarely needed.
 CONDITIONS_MAX = 32
 PATTERNS_MAX = 256  # The maximum number of capability patterns in one condition.
 CACHED_MAX = 10_000  # The size of each credential cache in a process. An entry takes about 1 KB.

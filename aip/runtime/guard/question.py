@@ -104,7 +104,8 @@ def question_id(question: Question, before: int, agent: str, cause: Envelope) ->
 
     `before` is the number of times that this turn has already asked the question.
     """
-    # A client's direct call may repeat with or without an idempotency key, so the id includes only the keys of agents' calls.
+    # Include the idempotency key only if an agent makes the call. A client may repeat its call with or without a key, and the
+    # question's id must stay the same.
     key = cause.idempotency_key if cause.chain else ""
     about = (asker(agent, cause.run), cause.capability, cause.payload, key, before, question)
     return hashlib.sha256(_encode(about)).hexdigest()[:ID_CHARS]

@@ -1,8 +1,8 @@
-"""The record of the last `aip restore`, used to hold restored work or to warn about it (semantics H3).
+"""The record of the last `aip restore`. It is used to pause restored work, or to warn about that work (semantics H3).
 
-The original platform may have continued that work after the backup. So each process puts unfinished work on hold, unless it has
-changed that work since `Restore.held_before_s`. The hold ends when a person resolves the work, or when the original platform's
-audit log shows its outcome:
+The original platform may have continued unfinished work after the backup was taken. Running that work again could repeat its
+effects, so the restored platform puts it on hold. Work that has changed since `Restore.held_before_s` is exempt. The hold ends
+when a person resolves the work, or when the original platform's audit log shows the work's outcome.
 
     work                        is held by
     a message, timer or turn    `aip/messaging/restored.py`
@@ -44,7 +44,10 @@ class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
     is_drill: bool = False
 
     def holds(self, changed_at_s: float) -> bool:
-        """Return whether unfinished work is on hold after the restore, given when it was accepted or last taken off hold."""
+        """Return whether unfinished work is on hold after the restore.
+
+        `changed_at_s` is the time when the work was accepted, or last taken off hold.
+        """
         return bool(self.held_before_s) and changed_at_s <= self.held_before_s
 
     def holds_run(self, run: Mapping[str, Any]) -> bool:
@@ -86,7 +89,10 @@ def record_path(home: Home) -> Path:
 
 
 def last_restore(home: Home) -> Restore:
-    """Read the record of the last restore. Raises `Corrupt` if it is damaged, since held work might otherwise run."""
+    """Read the record of the last restore from backup.
+
+    Raise `Corrupt` if the record is damaged. Ignoring the damage would let restored work run, although it should be on hold.
+    """
     try:
         return msgspec.json.decode(record_path(home).read_bytes(), type=Restore)
     except FileNotFoundError:

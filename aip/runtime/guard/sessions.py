@@ -1,13 +1,16 @@
-"""Computes sessions. A session names the pieces of work that share their data labels (`aip/governance/session_labels.py`).
+"""Computes the session that a piece of work belongs to.
 
-    work                                     its session
-    a run with tasks                         the run
-    a person's call to a service             one per called agent and agent key; for the key `any`, also one per person
-    a person's call to an agent in no run    that agent, across all versions of its code
-    any work that the above causes           the same session, through any number of agents (`Envelope.conversation`)
+*Data labels* describe the data that work has read, such as `untrusted`. All work in one *session* shares its data labels
+(`aip/governance/session_labels.py`).
 
-Data labels stored for a service's whole run, such as those that a shared agent got when it started, apply to all conversations
-of the service. A session whose name begins with a run's id ends when that run ends.
+    work                                        its session
+    a run with tasks                            one for the whole run
+    a person's call to a service                one for each called address; if that ends in `/any`, also one for each person
+    a person's call to an agent outside a run   one for that agent, across all versions of its code
+    work caused by any of the above             the session of its cause, through any number of agents (`Envelope.conversation`)
+
+Some data labels are stored for a service's whole run, and apply to all conversations of the service. An example is a label that
+a shared agent got at its start. If a session's name begins with a run's id, the session ends with that run.
 """
 
 from __future__ import annotations
@@ -22,7 +25,8 @@ from .conversations import conversation_owner
 from .credential import person_of
 
 UNTRUSTED = "untrusted"  # The label of text that an outsider may have written.
-# The envelope label of an agent's one-way message that a service forwards. Without it, the message looks like a person's call.
+# A service sets this envelope label when it forwards a one-way message from an agent. Without the label, the message would look
+# like a person's call.
 RELAYED = "aip.relayed"
 # An envelope label for a chat turn. It lists the earlier turns on other branches of the conversation, each by its `turn_mark`.
 REPLACED = "aip.replaced"
