@@ -9,7 +9,7 @@
     Rejected            model.rejected       no                 no                the request or the API key is wrong
     QuotaExhausted      model.quota          no                 no                the vendor account has no credit
     PromptTooLong       model.too_long       no                 no                the prompt exceeds the context window
-    Filtered            model.filtered       no                 reported usage    a content filter; a refused prompt is free
+    Filtered            model.filtered       no                 reported usage    a filter blocked it; a blocked prompt is free
     Declined            model.declined       no                 reported usage    the model wrote a refusal
     OutputLimitReached  model.output_limit   no                 reported usage    the output limit cut the answer short
     EmptyAnswer         model.empty          no                 reported usage    the answer has no text and no tool call
@@ -17,13 +17,13 @@
     Unpriced            model.unpriced       no                 no, never sent    the model has no prices
     Unbounded           model.unbounded      no                 no, never sent    the request has no maximum cost
 
-An endpoint may request a retry delay. `exchange.py` waits that long, up to its `PAUSE_S_MAX`. A longer delay is left to the
-plan's retry, which reads `details["retry_after_s"]`. No error contains a request, a response or a header. An endpoint's error
-text is quoted only in part, and without the API key.
+An endpoint may request a retry delay. `exchange.py` waits that long, up to its `PAUSE_S_MAX`. If the delay is longer, the error
+is raised. The plan's retry of the task then reads the delay from `details["retry_after_s"]`. No error contains a request, a
+response or a header. An endpoint's error text is quoted only in part, and without the API key.
 
-**From an endpoint's error to a class** (`endpoint_error`). An error may be in the body of an error response, in the body of a
-200 (OpenRouter), in a stream event or in a choice. It may be identified by `code`, by `type`, or only by its text. The same
-fault gets the same class in every case. Sources for the formats that are not OpenAI's own:
+**Choosing the class** (`endpoint_error`). An endpoint may report an error in an error response, a stream event or an answer's
+`choices`. OpenRouter even reports errors with status 200. The error may be identified by `code`, by `type`, or only by its
+text. The same fault gets the same class in every case. The vendors' formats come from these sources:
 
 - OpenRouter, "Errors and Debugging": `error.code` is the HTTP status, also where the reply itself has status 200.
 - Azure OpenAI: status 400 with code `content_filter` for a prompt (docs.litellm.ai, "Azure Content Filter Error"), and

@@ -10,11 +10,11 @@ Each attempt reserves its maximum cost from the budget, or raises `BudgetExceede
     a failure whose cost is unknown               the maximum cost     pause and retry, if retries and the deadline allow
 
 Each attempt has its own budget reservation, because the endpoint may charge for each. So retries never overspend an account. A
-call waits at the gate, the limiter of the vendor's concurrency and rate, before it reserves, so that waiting calls hold no
-money. Under a budget that limits money (`amounts.money_limit`), a model without a price is refused before anything is sent.
+call first waits until the vendor's concurrency and rate limits admit it. It reserves budget only afterwards, so waiting calls
+tie up no money. If a budget limits money (`amounts.money_limit`), a model without a price is refused before anything is sent.
 
-The pause between attempts is the delay that the endpoint requests, or else exponential backoff with full jitter, which spreads
-out callers that were refused together. A 429 does not count as an attempt (`admission.py`).
+The pause between attempts is the delay that the endpoint requests. Without such a request, the pause is exponential backoff
+with full jitter. The jitter keeps refused callers from retrying together. A 429 does not count as an attempt (`admission.py`).
 """
 
 from __future__ import annotations
@@ -110,12 +110,12 @@ def _digest(schema: Mapping[str, Any]) -> bytes:
 
 
 class _AdaptiveRequest:
-    """Sends a schema and a forced tool in their request fields, or in the prompt if the endpoint refuses those fields.
+    """Adapts a request to an endpoint that refuses the fields for an output schema or a forced tool call.
 
-    The reason for a refusal is not always known. So a refused request is resent with the schema in the prompt. If that
-    succeeds, the schema was the reason, and it is never sent to this endpoint in the field again. Other schemas still are,
-    because endpoints refuse individual schemas for a keyword or for their depth. A prompt that was too long is not resent with
-    more text.
+    The schema or the forced call then goes into the prompt instead. An endpoint does not always say why it refuses a request.
+    So a refused request is resent with the schema in the prompt. If the second request succeeds, this endpoint always gets that
+    schema in the prompt. Other schemas still go in the field, because endpoints refuse individual schemas for a keyword or for
+    their depth. A request that was too long is not resent, since the schema would lengthen it.
     """
 
     def __init__(self, model: SharedModel, request: Request) -> None:
@@ -276,7 +276,8 @@ class Exchange:
     async def _pause(self, error: ModelFailed, failures: int) -> None:
         """Wait for the next attempt, or raise `error` if this was the last."""
         self._count_on(error, failures)
-        # The rate limiter has already retried a 429, unless it came in the middle of an answer and so may have been billed.
+        # An ordinary 429 is not retried here, since the rate limiter has already retried it. The exception is a 429 in the
+        # middle of an answer. Such an attempt may have been billed, so `cost_unknown` is set.
         is_retried = error.cost_unknown if isinstance(error, RateLimited) else error.retried
         if not is_retried or failures > self.model.config.retries:
             raise error
@@ -375,7 +376,9 @@ class Exchange:
         )
 
     def _check_limit(self, bound: Bound) -> None:
-        """Raise `CallLimitReached` if another attempt could exceed the caller's own limit."""
+        """Raise `CallLimitReached` if another attempt could exceed the token or money `limit` that the caller set for this
+        call.
+        """
         for unit, spent, most in (
             ("tokens", self.used.tokens, bound.tokens),
             ("usd_micro", self.used.usd_micro, bound.usd_micro or 0),
@@ -394,7 +397,10 @@ class Exchange:
 
     @staticmethod
     def _amounts(bound: Bound, used: Usage | None = None) -> dict[str, int]:
-        """Return the amounts to reserve, or to settle if `used` is given. Money is included if it is bounded or was spent."""
+        """Return the budget amounts to reserve for `bound`, or the amounts to charge if `used` is given.
+
+        The result omits `usd_micro` if the model has no price and no cost was reported.
+        """
         tokens, usd_micro = (used or bound).tokens, (used or bound).usd_micro or 0
         has_money = usd_micro or bound.usd_micro is not None
         return {"tokens": tokens, "usd_micro": usd_micro} if has_money else {"tokens": tokens}

@@ -1,7 +1,9 @@
-"""Adds the model's name to its answers, and its list of fallback models to its outage errors (see `routing/fallback.py`).
+"""Handles fallback in a model's own agent. See `routing/fallback.py` for the rules.
 
-If the caller is an agent, its turn tries the listed fallbacks. A task or a client has no turn, so the failed model's agent
-calls the fallbacks itself, with the caller's credential, labels and budget.
+Each answer gets the name of the model. Each outage error gets the list of the model's fallback models.
+
+A calling agent tries the listed fallbacks in its own turn. A task or a client has no turn. For such a caller, the failed
+model's agent calls the fallbacks, with the caller's credential, security labels and budget.
 """
 
 from __future__ import annotations
@@ -53,9 +55,10 @@ def _named(ctx: Context, config: ModelConfig, answer: Mapping[str, Any]) -> dict
 
 
 def _for_caller(ctx: Context, config: ModelConfig, error: AIPError) -> Fallback:
-    """Return a `Fallback` that tries other models for a calling task or client. Only calling agents do that themselves.
+    """Return a `Fallback` that tries other models on behalf of a calling task or client.
 
-    Raises `error` if the caller is an agent, or if the error is not an outage.
+    Raises `error` if it is not an outage, or if the model has no fallbacks. Also raises `error` if the caller is an agent,
+    since an agent tries the fallbacks itself.
     """
     if not config.fallback or error.code not in OUTAGES:
         raise error

@@ -1,15 +1,16 @@
 """Filters a conversation's messages for one endpoint, so that vendor-specific fields go back only to their origin. No I/O.
 
-Callers keep every conversation in the chat completions format, and may send it to several models in turn. If an endpoint needs
-data sent back, AIP adds two fields to the answer's message:
+Callers keep every conversation in the chat completions format, and may send it to several models in turn. Some endpoints need
+data from their earlier answers, such as reasoning, in later requests. AIP adds two fields to such an answer's message:
 
-    aip_origin   a digest of API, address and model. The message's extra fields go to this endpoint only; every other one gets
-                 the text and the tool calls. The field itself is never sent.
-    aip_parts    the blocks (Messages) or items (Responses) of the answer, in their order. Reasoning and unknown parts are there
-                 as they came. A text is there only as its length (`chars`), and a tool call without id, name and arguments:
-                 those stay in `content` and `tool_calls`, so that a caller's changes to them are sent.
+    aip_origin   a digest of the endpoint's API, address and model. Only that endpoint gets the message's vendor-specific
+                 fields. Other endpoints get just the text and the tool calls. `aip_origin` itself is never sent.
+    aip_parts    the answer's parts, in order. Reasoning and unknown parts are stored unchanged. A text part stores only its
+                 length (`chars`). A tool call omits its id, name and arguments. The omitted data stays in `content` and
+                 `tool_calls`, so that a caller's edits take effect.
 
-A message without an origin was written by a caller, or has nothing to send back. Chat completions receive it unchanged.
+A message has no `aip_origin` if a caller wrote it, or if it has no vendor-specific fields. A chat completions endpoint receives
+such a message unchanged.
 """
 
 from __future__ import annotations
@@ -59,13 +60,14 @@ def marked(answer: Answer, origin: str) -> Answer:
 def for_endpoint(messages: Sequence[Message], origin: str, *, as_written: bool) -> tuple[Message, ...]:
     """Return `messages` without the vendor-specific fields that came from endpoints other than `origin`.
 
-    With `as_written`, answers from this endpoint or of unknown origin keep their format and their tool call ids.
+    Normally each assistant message is rebuilt, and its tool call ids are made unique. With `as_written`, a message is rebuilt
+    only if it came from another endpoint.
     """
     result: list[Message] = []
     taken: set[str] = set()
     renamed: dict[str, str] = {}
-    # Framework adapters find an answer's reasoning by the answer's text, so identical answers all get the last one's reasoning.
-    # Send it only with that last answer.
+    # Framework adapters look up an answer's reasoning by the answer's text. So answers with identical text all carry the
+    # reasoning of the last such answer. Send that reasoning only once, with the last answer.
     last = {repr(message[PARTS]): index for index, message in enumerate(messages) if PARTS in message}
     for index, message in enumerate(messages):
         if message["role"] == "assistant":
@@ -134,7 +136,11 @@ def with_less_reasoning(messages: Sequence[Message]) -> Iterator[tuple[Message, 
 
 
 def with_placeholders(messages: Sequence[Message], refusal: str) -> list[Message]:
-    """Add placeholders to other models' answers for the reasoning fields that `refusal` reports as missing."""
+    """Add placeholder reasoning fields to the assistant messages that lack them.
+
+    Some endpoints require such a field even in answers from other models. `refusal` is the endpoint's error text, which names
+    the missing field.
+    """
 
     def filled(message: Message) -> Message:
         if "reasoning_content" in refusal:  # DeepSeek and Kimi require this field in every answer.
@@ -203,7 +209,11 @@ def content_of(message: Message) -> Iterator[str | Message]:
 def laid_out(
     message: Message, text_type: str, call_type: str
 ) -> Iterator[tuple[Message, str | ToolCall | None]]:
-    """Yield an assistant message's parts in their original order, each paired with its text, its tool call, or None."""
+    """Yield a pair `(part, content)` for each part of an assistant message, in the original order.
+
+    `content` is a string for a part of type `text_type`, and a `ToolCall` for a part of type `call_type`. It is None for other
+    parts, such as reasoning.
+    """
     text, calls = text_of(message.get("content")), calls_of(message)
     stored = message.get(PARTS)
     parts = [part for part in stored if isinstance(part, Mapping)] if isinstance(stored, list) else []

@@ -1,6 +1,6 @@
-"""`LLMAgent`: an agent that thinks with a model and acts with tools, within its number of steps, its budget and the guard.
+"""`LLMAgent`: an agent that calls a model and runs the model's tool calls, within a step limit, a budget and the guard.
 
-From a plan alone:
+A plan can define such an agent without any code:
 
     agents:
       analyst:
@@ -13,7 +13,7 @@ From a plan alone:
           steps_max: 6
           budget: {usd_micro: 20000}                     # for answering one prompt
 
-or as a class, whose own capabilities are tools of its model too, like plain functions in its `tools`:
+A subclass can define it too. The model may then also call the class's own capabilities, and any plain functions in `tools`:
 
     class Analyst(aip.LLMAgent):
         instructions = "You answer with numbers."
@@ -25,14 +25,14 @@ or as a class, whose own capabilities are tools of its model too, like plain fun
             \"\"\"The mean of some numbers.\"\"\"
             return sum(numbers) / len(numbers)
 
-An *ask* is one call of `ask` or `ask_stream`. In it, the agent calls its model, makes the tool calls that the model requests,
-and returns their results to the model, until the model answers or an error ends the ask. Every tool call is a message of this
-agent, even a call of its own capability, so the guard checks each one. The caller's budget pays for each model call, up to the
-agent's `budget` setting.
+An *ask* is one call of `ask` or `ask_stream`. During an ask, the agent calls its model, makes the requested tool calls, and
+returns their results to the model. This repeats until the model answers or an error ends the ask. Every tool call is sent as a
+message, even a call of the agent's own capability. So the guard checks each call. The caller's budget pays for each model call,
+up to the agent's `budget` setting.
 
-An ask is durable: after a crash, or a wait for a person's answer or approval, it replays the recorded answers of its model and
-tools, and continues from there (`runtime/durable/recorder.py`). It survives a full context window (`input/window.py`) and a
-tool server that is down (`input/tool_list.py`).
+An ask is durable: it survives a crash, and a wait for a person's answer or approval. The agent then replays the recorded
+answers of its model and tools, and continues from there (`runtime/durable/recorder.py`). An ask also survives a full context
+window (`input/window.py`) and a tool server that is down (`input/tool_list.py`).
 
 In a chat the broker keeps the conversation, and `ask_stream` gets it as `history` (docs/guides/chat.md). `memory.turns_max`
 limits how many earlier turns the model sees. With that setting, the agent also remembers prompts and answers outside a chat
@@ -40,9 +40,10 @@ limits how many earlier turns the model sees. With that setting, the agent also 
 
 `AskLimits` checks each tool call before it is made, and ends loops (`ask_limits.py`).
 
-A failed tool call either ends the ask (a spent budget, a kill order, a cancellation, a lost process, an effect with an unknown
-outcome), or is shown to the model, which can then try something else. AIP does not promise that a model follows its
-instructions. The tool list and the guard decide what the model can do, and no text that it reads can change them.
+Some failures of a tool call end the ask: a spent budget, a kill order, a cancellation, a lost process, or an effect with an
+unknown outcome. Other failures are shown to the model, which can then try something else. AIP does not promise that a model
+follows its instructions. The tool list and the guard decide what the model can do. No text in the model's input can change
+either of them.
 """
 
 from __future__ import annotations
@@ -199,7 +200,8 @@ class LLMAgent(Agent):
         ):
             return
 
-        # Authors often omit `super().on_start(ctx)`, since a plain agent does not need it. So wrap their method.
+        # Authors often omit `super().on_start(ctx)`, since a plain agent does not need it. So wrap the subclass's `on_start`,
+        # and run the base class's setup if it was skipped.
         @functools.wraps(own)
         async def on_start(self: LLMAgent, ctx: Context) -> None:
             await own(self, ctx)
@@ -214,7 +216,8 @@ class LLMAgent(Agent):
         of_class = _settings_of(kind, [name for name in CLASS_SETTINGS if name not in configured], ctx)
         self._has_team_of_class = "team" in of_class
         config = self.config = self.config.model_copy(update=of_class)
-        # Only warn about attributes named like other frameworks' settings, since the subclass may have its own use for them.
+        # `NOT_SETTINGS` lists the names of other frameworks' settings. Such an attribute causes a warning and not an error,
+        # since the subclass may use it for its own purposes.
         for name in _attributes(kind, NOT_SETTINGS):
             ctx.log.warning(
                 "%s.%s is not a setting of an LLMAgent: write %s", kind.__name__, name, NOT_SETTINGS[name]
@@ -283,7 +286,8 @@ class LLMAgent(Agent):
     async def clear_conversation(self, ctx: Context) -> int:
         """Forget the earlier prompts and answers of this conversation, and return how many turns it had."""
         turns = len(self._memory)
-        # Without `turns_max`, leave the checkpoint alone: it may hold a subclass's own state.
+        # The conversation is checkpointed only if `turns_max` is set. Otherwise the checkpoint may hold a subclass's own state,
+        # and must not be overwritten.
         if self.config.memory.turns_max:
             empty = self._new_conversation()
             empty.cleared_at_s = time.time()
@@ -309,7 +313,8 @@ class LLMAgent(Agent):
                             part.update({"left_out": [*part.get("left_out", ()), *gaps]} if gaps else {})
                         yield part
         except (AIPError, asyncio.CancelledError) as error:
-            # Also report the cost if the cancellation only suspends this turn while it waits, such as for an approval.
+            # Report the model cost after an error. Also report it if this turn was cancelled in order to wait, for example for
+            # an approval.
             if isinstance(error, AIPError) or isinstance(getattr(turn_of(ctx), "stopped", None), WAITS):
                 await self._report(ctx, spent)
             raise
@@ -377,7 +382,8 @@ class LLMAgent(Agent):
                 if reading
                 else request
             )
-            # On the last step, a model that has only the reading tools must answer instead of using them.
+            # If the model's only tools are those for reading linked files, forbid tool calls on the last step. The model must
+            # then answer.
             if reading and not tools and limits.steps == limits.steps_max:
                 step["tool_choice"] = "none"
             await ctx.progress(limits.steps / (limits.steps_max + 1), f"step {limits.steps}")
@@ -433,7 +439,8 @@ class LLMAgent(Agent):
             ctx.log.warning("the answer was cut at the model's limit of output tokens")
             value += CUT_MARK
             yield {"delta": CUT_MARK}
-        # Keep the answer's vendor-specific fields only if tools are used, since only then do endpoints require them back.
+        # Endpoints need an answer's vendor-specific fields in later requests only if tools are used. So store them only in that
+        # case.
         extra = chat.extra_fields(answer["message"]) if tools or window.work() else {}
         details = Details(at_s=time.time() if is_own else 0.0, work=window.work())
         await self._remember(ctx, window, Exchange(prompt, result_text(value), extra, details))
@@ -451,7 +458,8 @@ class LLMAgent(Agent):
     def _is_own(self, history: History | None, ctx: Context) -> bool:
         """Return whether earlier turns come from the agent's checkpoint rather than from `history`.
 
-        If `memory.turns_max` is set and the call is not part of a chat, `history` only initialises an empty checkpoint.
+        The checkpoint is used if there is no `history`. It is also used outside a chat if `memory.turns_max` is set. In that
+        case, `history` serves only to fill an empty checkpoint.
         """
         is_chat = "turn" in history[-1] if history else False
         return history is None or bool(
@@ -476,7 +484,8 @@ class LLMAgent(Agent):
         is_of_branch = saved.number in numbers or saved.number < min(numbers, default=0)
         if not (self.config.memory.summary and is_of_branch and saved.at_s > cleared_at_s):
             saved = _Kept()
-        # Merge in the turns that this agent answered outside the chat, such as a timer's prompts.
+        # The agent may also have answered prompts outside the chat, for example from a timer. Merge those turns into the chat's
+        # turns, in time order.
         if beside := [turn for turn in self._memory if turn.details.at_s]:
             turns = sorted([*turns, *beside], key=lambda turn: turn.details.at_s)
         since = max((saved.at_s, saved.number), (cleared_at_s, 0))
@@ -528,7 +537,8 @@ class LLMAgent(Agent):
                         begun = True
                         if "delta" not in part:
                             spent.add(part["usage"])
-                            # Estimate the window's size only without pictures, extra messages or a fallback model.
+                            # Pictures and extra messages add tokens that `size_bytes` does not count, and a fallback model has
+                            # its own context window. Either would distort the estimate of the window's size.
                             if not more and messages == plain and not part.get("instead_of"):
                                 self._measure(part, window.size_bytes(), refused_bytes)
                         yield part
@@ -541,18 +551,25 @@ class LLMAgent(Agent):
                     raise
 
     def _measure(self, answer: dict[str, Any], sent_bytes: int, refused_bytes: int) -> None:
-        """Learn the window's size from an answer, and from the last request that was too long."""
+        """Estimate how many bytes fit the model's context window, and store the estimate.
+
+        `answer` reports the token count of a request of `sent_bytes`. `refused_bytes` is the size of the last request that was
+        too long, or 0.
+        """
         self._refused_bytes = refused_bytes
         below = refused_bytes and max(sent_bytes, refused_bytes * 7 // 8)
         estimate = room_bytes(answer, sent_bytes, self.config.max_output_tokens)
         self._memory.room_bytes = min(filter(None, (estimate, below)), default=0)
 
     async def _summarise(self, ctx: Context, window: Window, spent: _Spent) -> None:
-        """Have the model summarise what was removed from the window, if `memory.summary` is set."""
+        """If `memory.summary` is set, ask the model to summarise the turns and tool results that no longer fit its context
+        window.
+        """
 
         async def ask(messages: list[dict[str, Any]]) -> str:
             request = {"messages": messages, "limit": spent.left()}
-            # Replay summary calls by their arguments, not their order: an earlier attempt may have summarised other turns.
+            # A replay must match recorded summary calls by their arguments, and not by their order. An earlier attempt of this
+            # turn may have summarised different messages.
             scope = Scope(f"{turn_of(ctx).keys.scope().name}/summary".lstrip("/"))
             (answer,) = [part async for part in self._asked(ctx, scope, request, streamed=False)]
             spent.add(answer["usage"])
@@ -659,7 +676,8 @@ class LLMAgent(Agent):
             try:
                 self._members = await self._team.tools(ctx)
             except (NotFound, UsageError) as error:
-                # Only warn if the class attribute `team` names no usable agent: the subclass may use it for something else.
+                # The class attribute `team` may name no usable agent, because the subclass uses it for something else. That
+                # causes a warning and not an error.
                 is_foreign = isinstance(error, NotFound) or not ctx.run
                 if not (self._has_team_of_class and is_foreign) or self._team.capabilities:
                     raise
@@ -757,9 +775,9 @@ _READ = Tool(READ, "", READ, "", {})  # The window handles this tool; no agent i
 
 
 class _Kept(NamedTuple):
-    """A chat's summary and the model's window size, which are saved in the conversation's log between turns.
+    """A chat's summary, and the number of bytes that fit the model's context window. Both are saved between turns.
 
-    `number` and `at_s` identify the last turn that the summary covers.
+    They are stored in the conversation's log. `number` and `at_s` are the position and time of the last summarised turn.
     """
 
     summary: str = ""
@@ -808,7 +826,8 @@ async def _shortened(ctx: Context, window: Window, error: AIPError) -> bool:
     async def recorded() -> str:
         return left
 
-    # Record what was removed, so that a replay resends after the recorded error even if its own window cannot shrink further.
+    # Record the result of `shorten` as a step. A replay gets the same "too long" error, but may have nothing left to remove.
+    # The recorded result makes the replay resend the request, as the original attempt did.
     if turn_of(ctx).is_durable:
         left = await ctx.step("window", recorded)
     if left:
@@ -827,7 +846,10 @@ def _attributes(kind: type[LLMAgent], names: Iterable[str]) -> dict[str, Any]:
 
 
 def _settings_of(kind: type[LLMAgent], names: Iterable[str], ctx: Context) -> dict[str, Any]:
-    """Return the valid settings among a class's attributes. An invalid value is assumed to serve the author's own code."""
+    """Return the attributes in `names` that the class `kind` sets to a valid value, by name.
+
+    An invalid value causes only a warning, since the subclass may use that attribute for its own purposes.
+    """
     settings = {}
     for name, value in _attributes(kind, names).items():
         try:

@@ -7,9 +7,10 @@ Source: the `anthropic` package (`types`, `lib/streaming`).
 System messages are joined into `system`. Tool results become blocks of a user message, and adjacent messages of the same role
 are merged. Thinking blocks are sent back unchanged and in their original positions (`history.py`).
 
-**The prompt cache** covers only the prefix up to a cache breakpoint, and a request may have four breakpoints. Two are on the
-last tool and the system text, which other conversations share. One is on the last block, for the next request to read. One is
-on the last block of the previous request, because the endpoint looks back only 20 blocks from a breakpoint.
+**The prompt cache** covers a request only up to a cache breakpoint, and a request may have four breakpoints. Two follow the
+last tool and the system text, since other conversations share that prefix. The third is on the last block, so that the next
+request finds this whole request cached. The fourth is on the block that ended the previous request. It is needed because the
+endpoint searches only 20 blocks before a breakpoint for a cached prefix.
 
 A stream without `message_stop` was cut off. Unknown events are skipped, as the API's versioning rules require.
 """

@@ -44,8 +44,8 @@ TOOL_TOKENS = 64
 PICTURE_TOKENS = 49_152
 REASONING_TOKENS = 16_384  # An estimate, not a bound, for reasoning that the output limit does not cover.
 BYTES_PER_TOKEN = 3  # English has about 4, source code and CJK about 3.
-# A prompt must leave 1/16 of the context window for the answer, and at least `ROOM_TOKENS_MIN` tokens (or half the window, if
-# that is less). A longer prompt is refused rather than answered with a single word.
+# A prompt must leave room for the answer: 1/16 of the context window, and at least `ROOM_TOKENS_MIN` tokens. The required room
+# never exceeds half the window. A longer prompt is refused, since its answer might be cut to a single word.
 ROOM_PART_MIN = 16
 ROOM_TOKENS_MIN = 512
 UNSEEN_TOKENS_PER_S = 1_000  # An estimate, not a bound, of how fast a model thinks or writes tool calls.
@@ -111,9 +111,10 @@ class Bound:
 
 
 class StreamMeter:
-    """Estimates an upper bound on the usage of a stream that its reader stops early. Endpoints report usage only at the end.
+    """Estimates an upper bound on the usage of a streamed answer, in case the caller stops reading early.
 
-    Each byte of text counts as a token. While no text arrives, the model is assumed to be thinking or writing a tool call.
+    Endpoints report usage only at the end of a stream. Each byte of text counts as a token. While no text arrives, the model is
+    assumed to be thinking or writing a tool call.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -136,7 +137,10 @@ class StreamMeter:
 
 
 class PdfPart(dict[str, Any]):
-    """A PDF as a part of a message, which only AIP creates. `tokens` is an upper bound, taken from the model's context window."""
+    """A message part that holds a PDF. Only AIP creates such parts.
+
+    `tokens` is an upper bound on the PDF's tokens, derived from the size of the model's context window.
+    """
 
     def __init__(self, name: str, url: str, tokens: int) -> None:
         super().__init__(type="file", file={"filename": name, "file_data": url})
@@ -145,7 +149,7 @@ class PdfPart(dict[str, Any]):
 
 def prompt_bytes(request: Request) -> int:
     """Return the UTF-8 size of everything that a chat template can turn into prompt text."""
-    # The messages' JSON is longer than their texts, and includes the names of roles and arguments.
+    # Measure each message as JSON. That is an upper bound, since it includes the text and the names of roles and arguments.
     texts = sum(len(msgspec.json.encode(_without_pictures(message))) for message in request.messages)
     # Tools, schemas and tool calls are measured as escaped JSON indented by 4, the longest form that chat templates produce.
     calls = [call for message in request.messages for call in message.get("tool_calls") or ()]
@@ -190,7 +194,8 @@ def _file_tokens(request: Request) -> int:
             elif message.get("role") != "assistant" and (
                 not isinstance(part, Mapping) or part.get("type") != "text"
             ):
-                # Non-text parts are refused except in assistant messages, whose parts (such as thinking) are text in effect.
+                # Assistant messages are exempt from this check, because their other parts (such as thinking) are really text
+                # too.
                 raise InvalidPayload(
                     f"messages[{index}].content has a part that is not text, whose cost cannot be bounded before it is sent",
                     hint="send text, or pictures as image_url with a data: or https: address",
@@ -246,9 +251,9 @@ def _most_at(rates: Rates, prompt: int, output: int, total: int) -> int:
 def output_limit(request: Request, config: ModelConfig) -> int:
     """Return the output token limit to send with the request.
 
-    If the window is known, the limit leaves room for the prompt, because vLLM and others refuse a request whose prompt and
-    limit together exceed the window. The prompt's tokens are estimated from its bytes; if that was too low, use
-    `sure_output_limit`.
+    vLLM and others refuse a request if its prompt and output limit together exceed the context window. So the limit leaves room
+    for the prompt, if the window's size is known. The prompt's tokens are estimated from its bytes. If that estimate proves too
+    low, use `sure_output_limit`.
     """
     limit, window = _asked_limit(request, config), config.context_tokens
     if window is None:
@@ -259,7 +264,10 @@ def output_limit(request: Request, config: ModelConfig) -> int:
 
 
 def sure_output_limit(request: Request, config: ModelConfig) -> int:
-    """Return an output limit that fits the window even for the prompt's upper bound, or less than 1 if too little is left."""
+    """Return an output token limit that fits the context window even if the prompt has its maximum possible token count.
+
+    Return 0 or less if the window's size is unknown, or if too little room is left for an answer.
+    """
     if config.context_tokens is None:
         return 0
     limit, room = _asked_limit(request, config), config.context_tokens - prompt_tokens_max(request)
@@ -308,9 +316,9 @@ def measured(
     config: ModelConfig,
     clock: Callable[[], float] = time.time,
 ) -> Usage:
-    """Return an answered request's usage from the `reported` figures.
+    """Return the token usage and cost of an answered request, from the figures that the endpoint `reported`.
 
-    If those are missing or implausible, charge all of `held`.
+    If the figures are missing or implausible, use `held`, the upper bound that was reserved for the request.
     """
     counts, prices = _counts(reported), config.prices
     if counts is None:

@@ -13,7 +13,8 @@ from .chat import PARTS, Answer, Request, check_extra_size
 from .errors import OutputLimitReached
 
 PAUSED = "pause_turn"
-# How often a paused answer is continued. Each time, all earlier search results are sent again.
+# A vendor may pause an answer during a long web search. This is the maximum number of requests to continue one answer. Each
+# such request sends all earlier search results again.
 CONTINUATIONS_MAX = 10
 
 

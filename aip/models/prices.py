@@ -82,7 +82,10 @@ class TieredRates(Rates):
         return next((tier for tier in reversed(self.tiers) if tokens > tier.above), self)
 
     def up_to(self, tokens: int) -> Iterator[tuple[Rates, int]]:
-        """Yield the rates of each tier that a prompt of up to `tokens` can reach, with the longest such prompt in that tier."""
+        """Yield a pair for each price tier that a prompt of at most `tokens` tokens can reach.
+
+        The pair holds the tier's rates, and the largest prompt size within both that tier and `tokens`.
+        """
         rates: Rates = self
         for tier in self.tiers:
             if tokens > tier.above:

@@ -20,10 +20,10 @@ from .meter import Usage
 
 LOW = 0.5  # Calls are paced only when less than this fraction of an allowance is left.
 KEPT = 0.03  # This fraction of an allowance stays unused, so that a chat's large prompt fits at once.
-# The remaining rate limit allowance is spread over at least this many seconds. It is spread over twice the response time if
-# that is longer, because the headers are out of date by then.
+# Calls are paced so that the vendor's remaining allowance lasts at least this many seconds. For slow responses, the period is
+# twice the response time instead, because their rate limit headers arrive out of date.
 AHEAD_S_MIN = 2.0
-# Each header's name, with three flags: whether its limit counts requests, input tokens and output tokens.
+# Maps each pattern of header names to three flags: whether that limit counts requests, input tokens and output tokens.
 _NAMES = {
     "x-ratelimit-{}-requests": (1, 0, 0),
     "x-ratelimit-{}-tokens": (0, 1, 1),
@@ -47,8 +47,8 @@ class RateHeaders:
     def allowed_per_s(self, usage: Usage, took_s: float) -> float | None:
         """Return the calls per second that the limits allow after this answer, or None if no limit is announced."""
         if usage.reported:
-            # Update the moving averages. They omit cached tokens, which only some vendors count. For those vendors the derived
-            # rate is too high, and 429s correct it.
+            # Update the moving averages of tokens per call. They omit cached tokens, since only some vendors count those
+            # against their limits. For these vendors the computed call rate is too high, until their 429 responses lower it.
             self._calls = 0.9 * self._calls + 1
             self._input = 0.9 * self._input + usage.input_tokens - usage.cached_tokens
             self._output = 0.9 * self._output + usage.output_tokens

@@ -2,9 +2,10 @@
 
 Sources: the `openai` package (`types/responses`), and the specification at openresponses.org.
 
-Every request contains the entire conversation and `store: false`, because a stored conversation would be a prompt of unknown
-size. So reasoning items arrive with encrypted content, and are sent back unchanged and in their original positions, together
-with the ids of the items that followed them and a message's `phase` (`history.py`).
+Every request contains the entire conversation and `store: false`. A conversation stored at the vendor would be a prompt of
+unknown size. Because nothing is stored, reasoning items arrive with encrypted content. Later requests send these items back
+unchanged and in their original positions (`history.py`). They also send back the ids of the items after the reasoning, and each
+message's `phase` field.
 
 A stream ends with an event that repeats the entire response; without that event, it was cut off. Other events carry the text
 deltas, and unknown ones are skipped, as the specification requires.
@@ -198,9 +199,12 @@ def _tool_call(item: Mapping[str, Any], index: int) -> ToolCall:
 
 
 def _kept(items: list[Mapping[str, Any]]) -> dict[str, Any]:
-    """Return the message field that records the `items` which later requests must send back, such as reasoning, or {}."""
-    # A reasoning item with only an id refers to a stored response, and so do the ids of the items after it. In that case, drop
-    # the reasoning and those ids.
+    """Return `{PARTS: …}` with the data from an answer's `items` that later requests must repeat, such as reasoning.
+
+    Return {} if there is no such data.
+    """
+    # A reasoning item may have an id but no content. That id refers to a response stored at the vendor, as do the ids of the
+    # following items. In that case, drop the reasoning and all ids.
     thoughts = [item for item in items if item["type"] == "reasoning"]
     with_ids = bool(thoughts) and all(
         item.get("encrypted_content") or item.get("content") for item in thoughts

@@ -20,7 +20,8 @@ from .chat import Request
 
 PROBLEM_CHARS_MAX = 300
 PROBLEMS_MAX = 10
-# The maximum number of repair rounds for an agent's answer. A model learns a validator's rules only by breaking them.
+# How often a model is asked to correct an agent's invalid answer. The schema does not show a type's custom validators, so the
+# model learns their rules only from the errors.
 REPAIRS_MAX = 2
 NOT_JSON = "it is not JSON"
 _MASK = b'"**********"'  # Pydantic writes this in place of a secret.
@@ -38,7 +39,10 @@ class Output:
             check_schema(self.schema)
 
     def parsed(self, text: str) -> tuple[Any, list[str]]:
-        """Parse and validate the text. Return the plain value as the type normalizes it, or None and a list of problems."""
+        """Parse and validate a model's answer `text`. Return `(value, [])`, or `(None, problems)` if it is invalid.
+
+        `value` is plain JSON data. If the output is a type, `value` includes that type's defaults and conversions.
+        """
         from pydantic import ValidationError
 
         value, problems = parsed(text, self.schema or {})
@@ -99,7 +103,10 @@ def parsed(text: str, schema: Mapping[str, Any]) -> tuple[Any, list[str]]:
 
 
 def cut_problems(text: str, finish: str) -> list[str]:
-    """Return a problem if the output limit may have truncated the value. A truncated number is still valid JSON."""
+    """Return a list with one problem if the output token limit may have truncated the JSON in `text`, or else [].
+
+    `finish` is the model's finish reason. A bare number counts as truncated, since a truncated number is still valid JSON.
+    """
     if finish != "length":
         return []
     try:

@@ -8,8 +8,8 @@ Each member of a team is a tool of the model. Each call of that tool starts a ne
 - It is called with the parent's remaining time. Cancelling or killing the parent ends the child.
 
 The key in a child's address is derived from the idempotency key of the tool call. So a retried attempt of the parent finds the
-same child, with its recorded steps, its effects and its remaining budget. The address also holds the number of levels allowed
-below the child, which no model can change.
+same child, with its recorded steps, its effects and its remaining budget. The address also says how many further levels of
+children the child may start. So no model can change that limit.
 """
 
 from __future__ import annotations
@@ -30,12 +30,13 @@ from ..runtime.guard.credential import CAPABILITIES_FORM, PATTERNS_MAX
 from ..runtime.transcripts.transcript import party
 from .input.model_tools import DOC_CHARS_MAX, Found, Reference, chosen
 
-# The deepest nesting of child agents, as in AIP's `strict` policy. Each level of children nests two more budget accounts.
+# The maximum nesting depth of child agents, the same as in AIP's `strict` policy. Each level adds two levels to the tree of
+# budget accounts.
 DEPTH_MAX = 4
 # The maximum number of child agents per prompt, the same as in AIP's `strict` policy. Each child may get a sub-budget, and a
 # turn can have at most 256 sub-budgets.
 CHILDREN_MAX = 100
-# How often a child's process may be lost within one attempt, before the parent's attempt fails too.
+# How often a child agent is restarted after its process dies. One more loss fails the parent agent's attempt too.
 LOST_MAX = 3
 # The wait for a lost child's cell to be replaced. It is multiplied by the number of losses so far.
 LOST_PAUSE_S = 0.2
@@ -190,8 +191,8 @@ class Children:
                     raise
                 return {"spent": error.message}
 
-        # Record the child's outcome as a durable step. Then neither a retry, which may have budget again, nor the replay of a
-        # transcript restarts a child that has finished.
+        # Record the child's outcome as a durable step, so that a finished child is never restarted. Otherwise a replay of the
+        # transcript would restart the child. So would a retry of the parent, which may have budget again.
         step = f"child-{_mark(key.removeprefix(ctx.idempotency_key))}"
         ended = await (ctx.step(step, outcome) if turn_of(ctx).is_durable else outcome())
         if "spent" in ended:

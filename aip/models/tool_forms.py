@@ -18,7 +18,8 @@ from .chat import Request, as_mapping
 Schema = Mapping[str, Any]
 
 NOT_ON_TOP = ("anyOf", "oneOf", "allOf", "not", "enum", "const", "$ref")
-BRANCHES_MAX = 200  # The maximum number of branches to visit in one schema, since references can form cycles.
+# The maximum number of subschemas to visit in one JSON Schema, since `$ref` links can form cycles.
+BRANCHES_MAX = 200
 SHORT_DOC_CHARS_MAX = 1_024  # Some deployments of Azure OpenAI refuse a longer description.
 _INTO_THE_TOP = re.compile(r'("\$ref": "#)(?=/(anyOf|oneOf|allOf|not)\b)')
 
@@ -47,7 +48,11 @@ def _plain_tool(tool: Schema) -> Schema:
 
 
 def _fields(schema: Any, root: Schema, steps: Iterator[int]) -> tuple[dict[str, Any], set[str]]:
-    """Return the properties of a schema and all its branches, and the names that every branch requires."""
+    """Return the properties of a JSON Schema and all its subschemas, and the names of the required properties.
+
+    Under `anyOf` or `oneOf`, a name is required only if every alternative requires it. `root` resolves `$ref`. Each visited
+    subschema consumes one item of `steps`, which limits the recursion.
+    """
     if not isinstance(schema, Mapping) or next(steps, None) is None:
         return {}, set()
     properties = dict(as_mapping(schema.get("properties")) or {})

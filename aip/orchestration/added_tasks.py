@@ -1,15 +1,17 @@
 """Tasks that agents add to their run.
 
-    plan:     P ──► D            P's agent adds X, and Y which needs X
+    plan:     P ──► D            P's agent adds the tasks X and Y, and Y needs X
     then:     P ──► D
               X ──► D
               X ──► Y ──► D      tasks that wait for P also wait for P's added tasks, and see them as `tasks.P.added`
 
-The plan therefore never names a task that exists only in one run, and the failure of an added task affects D by the same rule
-as a failure of P itself (`when`). An added task may depend on P, on other tasks of the plan and on tasks that P added earlier,
-but not on a task that waits for P. An attempt that is repeated after a crash or as a retry adds its tasks again, so a task with
-the same name, content and adder is ignored. When a person retries P, the tasks that P had added are withdrawn, since P may add
-different ones. A withdrawn task stays in the run as skipped, and is renamed so that its name can be used again.
+So the plan never has to name a task that exists in only one run. If an added task fails, D's `when` rule treats that like a
+failure of P. An added task may depend on P, on other tasks of the plan, and on P's earlier added tasks. It may not depend on a
+task that waits for P.
+
+After a crash or an automatic retry, P's agent adds its tasks again. So a task is ignored if P has already added one with the
+same name and content. When a person retries P, its added tasks are withdrawn, since P may add different ones. A withdrawn task
+stays in the run as skipped, and is renamed so that its name can be used again.
 """
 
 from __future__ import annotations
@@ -63,7 +65,10 @@ def not_yet_added(run: GrowingRun, adder: TaskRun, source: bytes) -> bytes | Non
 
 
 def added_specs(run: GrowingRun, adder: TaskRun, source: bytes) -> dict[str, TaskSpec]:
-    """Parse and check the tasks that `adder` adds to the run. Raises `PlanInvalid`, `UsageError`."""
+    """Parse and check the new tasks in `source`, which the task `adder` adds to the run. Return their specs by name.
+
+    Raises `PlanInvalid`, `UsageError`.
+    """
     known = {**run.plan.tasks, **{task.name: task.spec for task in adder.added}}
     specs = parse_added(source, run.plan, {**known, adder.name: adder.spec}, adder.name)
     waiting = {task.name for task in downstream([adder]) if task is not adder}

@@ -1,12 +1,13 @@
 """The alarms of a run: the times at which its state machine must check a task again. All alarms share one timer.
 
-    alarms.set(at_s, task, unit)    check the task at that time; `unit` may name one of its delayed items
+    alarms.set(at_s, task, unit)    check the task at that time; `unit` may be the index of a delayed work item of the task
     alarms.want(at_s)               wake the machine at that time, without naming a task
-    alarms.timer()                  return the new time for the timer, if it must fire earlier than it is set to
+    alarms.timer()                  return a new time for the timer if it must fire earlier, or else None
     alarms.due(now_s)               yield the tasks to check now
-    alarms.rang()                   record that the timer has fired; later wake-ups must call `want` again
+    alarms.rang()                   record that the timer has fired; this forgets all times passed to `want`
 
-An extra wake-up is harmless. An alarm is dropped if its task has left the run, or if a person has retried the task since.
+An extra wake-up is harmless. An alarm is dropped if its task has left the run. It is also dropped if a person retried the task
+after the alarm was set.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ from ..errors import ErrorRecord, Sleeping
 from .run_tasks import TaskRun
 
 NO_UNIT = -1
-# The minimum delay before a sleeping agent is woken. An agent whose clock is behind would otherwise be woken too early, again
-# and again.
+# The minimum delay before a sleeping agent is woken. If the agent's clock is behind, it goes back to sleep at once. Without
+# this delay, that would repeat in a tight loop.
 SLEEP_S_MIN = 1.0
 SLEEP_S_MAX = 367 * 86_400.0  # A day more than `ctx.sleep` allows, in case the agent's clock is ahead.
 

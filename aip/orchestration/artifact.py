@@ -39,7 +39,8 @@ from ..storage.at_rest.sealing import OVERHEAD_BYTES
 
 # Objects are read whole; larger data belongs in files that are passed by their path.
 ARTIFACT_BYTES_MAX = 256 * 2**20
-# How long an unreferenced object is kept. Only one journal write separates `put` from `hold`, so an hour is ample.
+# How long an unreferenced object is kept. A writer calls `put`, makes one journal write, and then references the object with
+# `hold`. An hour is ample for that.
 GRACE_S = 3_600.0
 
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
@@ -77,7 +78,10 @@ class Collected:
 
 
 def held(lines: Iterable[str]) -> set[str]:
-    """Return the digests that a run still holds, given the lines of its refs file. Incomplete lines are ignored."""
+    """Return the digests of the objects that a run still needs, given the `lines` of the run's reference file.
+
+    A line "+ DIGEST" adds an object, and "- DIGEST" removes it. Incomplete lines are ignored.
+    """
     digests: set[str] = set()
     for line in lines:
         sign, _, digest = line.rstrip("\n").partition(" ")
@@ -93,7 +97,10 @@ def held(lines: Iterable[str]) -> set[str]:
 def unreferenced(
     objects: Iterable[StoredObject], holds: Iterable[set[str]], now_s: float, grace_s: float
 ) -> list[StoredObject]:
-    """Return the objects that no run needs and whose grace period is over."""
+    """Return the objects that no run needs and that were last stored more than `grace_s` ago.
+
+    `holds` has one set per run, with the digests of the objects that the run needs.
+    """
     in_use: set[str] = set().union(*holds)
     return [obj for obj in objects if obj.sha256 not in in_use and now_s - obj.touched_s > grace_s]
 
@@ -178,9 +185,9 @@ class ArtifactStore:
         self._append(run, "+", refs, note)
 
     def notes_of(self, run: str) -> list[str]:
-        """Return the notes that `hold` has stored for `run`, skipping torn lines.
+        """Return each `note` string that was passed to `hold` for `run`. Incompletely written notes are skipped.
 
-        The file with the notes is synced too, since its writer may have died before syncing.
+        This also syncs the file with the notes to disk, since its writer may have died before syncing.
         """
         lines = (line.removesuffix("\n") for line in self._lines(run))
         if notes := [line[2:-1] for line in lines if line.startswith("= ") and line.endswith(";")]:
@@ -211,7 +218,7 @@ class ArtifactStore:
         return held(self._lines(run))
 
     def dropped_by(self, run: str) -> set[str]:
-        """Return the digests of the objects that `run` once held and no longer needs."""
+        """Return the digests of the objects that `run` referenced earlier but no longer needs."""
         lines = self._lines(run)
         return held(line for line in lines if line.startswith("+")) - held(lines)
 
@@ -261,7 +268,10 @@ class ArtifactStore:
         return Collected(len(gone), sum(obj.size_bytes for obj in gone))
 
     def discard(self, sha256: str, touched_before_s: float) -> bool:
-        """Delete an unneeded object, unless it was stored again after `touched_before_s`. Return whether it was deleted."""
+        """Delete an unneeded object, and return whether it was deleted.
+
+        The object is kept if it was last stored after the time `touched_before_s`.
+        """
         return self._path(sha256).stat().st_mtime <= touched_before_s and self._discard(
             sha256, touched_before_s
         )

@@ -1,22 +1,25 @@
 """Circuit breakers: stop calling a capability that keeps failing, and test with a few calls whether it has recovered.
 
 The cell of the *sender* has one breaker for each (recipient type, capability). `CircuitBreaker` counts the answers in a sliding
-window and decides whether the next call may be made; `Breakers` holds those of one cell; `BreakerCheck` plugs them into the
-guard. The behaviour is that of resilience4j 2 (CircuitBreakerStateMachine and its tests), without its events, its time windows
-and its states for operators.
+window, and decides whether the next call may be made. `Breakers` holds the breakers of one cell, and `BreakerCheck` plugs them
+into the guard. The behaviour follows resilience4j 2 (CircuitBreakerStateMachine and its tests). That library's events,
+time-based windows and manually set states are omitted.
 
     state          calls passed            may become         when
-    CLOSED         all                     OPEN               a rate reaches its threshold
-    OPEN           none                    HALF_OPEN          a call arrives after the wait
+    CLOSED         all                     OPEN               the rate of failed or slow calls reaches its threshold
+    OPEN           none                    HALF_OPEN          a call arrives after the waiting time has passed
     HALF_OPEN      `half_open_calls`       CLOSED, OPEN       all test calls are answered, or `half_open_max_s` ends
 
-Every state but OPEN starts a new window. OPEN keeps the window that opened it, so that people can see why.
+Entering CLOSED or HALF_OPEN starts a new window. OPEN keeps the previous window, so that people can see why the circuit opened.
 
 Guarantees. `try_acquire` and `record` take constant time and allocate nothing while CLOSED. At most `half_open_calls` test
-calls (*probes*) are in flight. A probe's permit is freed if the call was not made (`give_back`), or if its error says nothing
-about the recipient (`ignore`). Rates are compared as integers: one failure in two is 50 %. A call that began before the circuit
-became half open (a *straggler*) is no evidence of recovery, so it neither counts nor frees a permit. (In resilience4j it
-counts: one old failure can reopen the circuit, and one old ignored call allows one probe too many.)
+calls (*probes*) are in flight, each with a permit. `give_back` frees the permit of a probe that was never sent. `ignore` frees
+it if the probe's error says nothing about the recipient. Rates are compared with integer arithmetic, so one failure in two is
+exactly 50 %.
+
+A *straggler* is a call that began before the circuit became half open. It is no evidence of recovery, so it neither counts nor
+frees a permit. In resilience4j a straggler does count. There, one old failure can reopen the circuit, and one old ignored call
+allows an extra probe.
 
 Not guaranteed. Breakers of different cells share nothing. A breaker notices that time has passed only when it is called.
 `duration_s` must count from the moment when the permit was taken. Nothing is locked: one event loop owns a breaker.
@@ -42,8 +45,8 @@ if TYPE_CHECKING:
 WINDOW_CALLS_MAX = 10_000  # Each call takes one byte. A larger window would react too late.
 
 GROWTH_MAX = 10.0
-# The longest that a circuit stays open after a failure with an outside cause, such as a model outage. Test calls are cheap in
-# that case, and waiting messages resume only after a test call succeeds.
+# A failure may have an outside cause, such as a model outage. The circuit then stays open for at most this long. Test calls are
+# cheap in that case, and waiting messages resume only after a test call succeeds.
 OUTAGE_OPEN_S_MAX = 20.0
 # The tolerance for rounding errors when a call's start is computed as `now - duration_s`.
 STRAGGLER_SLACK_S = 0.001
@@ -127,7 +130,8 @@ class BreakerConfig:
         own_code = error.details.get("code")
         if isinstance(own_code, str):
             families |= _prefixes(own_code)
-        # A timeout with `waited` set is ignored too: the recipient was waiting for an outside service, and is not at fault.
+        # A timeout has `waited` in its details if the recipient was waiting for an outside service. Ignore such a timeout too,
+        # since the recipient is not at fault.
         if not families.isdisjoint(self.ignore) or error.details.get("waited") is True:
             return Judgement.IGNORED
         return Judgement.SUCCESS if families.isdisjoint(self.record) else Judgement.FAILURE
@@ -231,7 +235,10 @@ class CircuitBreaker:
             self._judge_rates(now)
 
     def ignore(self, now: float, duration_s: float) -> None:
-        """Handle an outcome that reveals nothing about the recipient's health. If the call was a probe, free its permit."""
+        """End a call without counting it, because its outcome reveals nothing about the recipient's health.
+
+        If it was a test call of a half-open circuit, another test call may replace it.
+        """
         if not self._is_straggler(now, duration_s):
             self.give_back()
 

@@ -1,10 +1,12 @@
 """Budgets: a tree of accounts that hundreds of agents can share without overspending it.
 
-An account is a path, `plan/task/agent`; its parent is the part before the last slash. It may limit any unit (tokens, usd_micro,
-tool_calls, messages, …). A unit that no account on the way to the root limits is only counted. All amounts are integers.
+An account is a path, `plan/task/agent`. Its parent is the part before the last slash. An account may limit any unit (tokens,
+usd_micro, tool_calls, messages, …). If neither the account nor an ancestor limits a unit, spending of that unit is just
+counted. All amounts are integers.
 
-The `Ledger` is the authority: one per run. Cells spend from a `BudgetLease`, a part of an account that was reserved at the ledger
-in advance, so that a message costs no round trip. `BudgetCheck` charges each message to the lease of its account.
+Each run has one `Ledger`, which is the authority. A cell reserves a part of an account at the ledger in advance, as a
+`BudgetLease`. The cell spends from that lease, so a message costs no round trip. `BudgetCheck` charges each message to the
+lease of its account. A reservation has this life cycle:
 
     reserve ──┬─► open ──settle──► closed      the reservation's spending is charged, and the rest is freed
     draw ─────┘   │ ▲  ──lost────► closed      the whole reservation counts as spent, since its holder is gone
@@ -18,14 +20,15 @@ For every account and unit, after every operation (`check` verifies it):
 `overrun` grows only when `report` or `settle` charges more than the limit allows. That can happen because the price of a
 model's answer is known only afterwards.
 
-Guarantees. `reserve` and `draw` look at the whole path before they change anything: they grant all or nothing, and never more
-than a limit allows. What was really spent is always charged in full. An account above its limit in one unit grants nothing below
-it, in any unit, until the limit is raised. Reports name the total spent so far, so a repeated or late one changes nothing. The
-same operations give the same ledger; `to_state` converts it to plain data, to compare two.
+Guarantees. `reserve` and `draw` check the account and all its ancestors before they change anything. They grant all or nothing,
+and never more than a limit allows. Actual spending is always charged in full. If an account exceeds any limit, it and its
+sub-accounts grant nothing in any unit until the limit is raised. A report states the total spent so far, so a repeated or late
+report changes nothing. The same operations always give the same ledger. `to_state` converts a ledger to plain data for
+comparison.
 
-Not guaranteed. The ledger does not notice that a reservation's holder is gone: the caller must call `lost`. Reserved budget
-is unavailable to others. So, beyond its immediate need, no draw gets more than a quarter of what is left, and leases shrink as
-the budget runs out (guided self-scheduling: Polychronopoulos and Kuck, 1987).
+Not guaranteed. The ledger does not notice that the holder of a reservation is gone: the caller must call `lost`. Reserved
+budget is unavailable to other spenders. So `draw` grants at most a quarter of the remaining budget, unless the immediate need
+is larger. Leases therefore shrink as the budget runs out (guided self-scheduling: Polychronopoulos and Kuck, 1987).
 
 A refusal is *returned* as `BudgetExceeded`, since running out of budget is expected. Only misuse raises (`NotFound`,
 `UsageError`).
@@ -294,7 +297,8 @@ class Ledger:
             into = self._open_hold(account, holder)
             hold = self._holds[into]
         for unit, amount in granted.items():
-            # Add the new amount on top of any overspending, which is already charged and must not be charged twice.
+            # The holder may have spent more than it was granted. That excess is already charged, so it must not use up the new
+            # `amount`. Therefore add `amount` to the larger of the granted and the spent total.
             before = hold.outstanding(unit)
             hold.granted[unit] = max(hold.granted.get(unit, 0), hold.spent.get(unit, 0)) + amount
             for _, node in path:
@@ -311,7 +315,8 @@ class Ledger:
         id = next(ids, None) or self._open_hold(account, request.holder)
         self.report(id, request.spent)
         answer = self.draw(account, request.wanted, request.at_least, into=id)
-        # Include every limited unit, even if the lease does not use it, because policies may read its remaining budget.
+        # Report the remaining budget of every unit that has a limit, even if the lease never spends that unit. Policies may
+        # read these figures.
         units = dict.fromkeys(unit for _, node in self._path(account) for unit in node.limits)
         left = {unit: least for unit in units if (least := self.available(account, unit)) is not None}
         return LeaseGrant(self.reservation(id), answer if isinstance(answer, BudgetExceeded) else None, left)
@@ -567,7 +572,10 @@ class BudgetLease:
 
     @property
     def has_unreported(self) -> bool:
-        """Whether the lease has spent or requested budget, but has not received a reservation from the ledger yet."""
+        """Whether the ledger may not know this lease's spending or requests.
+
+        That is the case if the lease has spent or requested budget, but has no reservation yet.
+        """
         return not self._reservation and bool(self._asked or self._spent)
 
     @property
@@ -580,7 +588,10 @@ class BudgetLease:
         return self._granted.get(unit, 0) - self._spent.get(unit, 0) - self._held.get(unit, 0)
 
     def left_in_all(self) -> dict[str, int]:
-        """Return, for each limited unit, this lease's balance plus the ledger's balance after the last grant."""
+        """Return the account's remaining budget for each unit that has a limit.
+
+        This is the unused part of this lease, plus the unreserved budget that the ledger last reported.
+        """
         granted, spent, held = self._granted, self._spent, self._held
         return {
             unit: beside + granted.get(unit, 0) - spent.get(unit, 0) - held.get(unit, 0)
@@ -588,7 +599,7 @@ class BudgetLease:
         }
 
     def spent_beside(self, amounts: Amounts) -> None:
-        """Lower the balance that `left_in_all` reports by `amounts`, which were spent from the account outside this lease."""
+        """Record that `amounts` were spent from the same account without using this lease. This lowers `left_in_all`."""
         self._beside = {unit: max(0, left - amounts.get(unit, 0)) for unit, left in self._beside.items()}
 
     def covers(self, amounts: Amounts) -> bool:
@@ -606,7 +617,10 @@ class BudgetLease:
         return self._put(self._spent, amounts)
 
     def unspend(self, amounts: Amounts) -> None:
-        """Undo a `spend` immediately, because the paid action did not happen. Reported spending cannot be undone."""
+        """Undo a `spend`, because the action that it paid for did not happen.
+
+        Call this at once, since spending cannot be undone after it was reported to the ledger.
+        """
         for unit, amount in amounts.items():
             if self._spent.get(unit, 0) - amount < self._reported.get(unit, 0):
                 raise UsageError(
@@ -633,7 +647,10 @@ class BudgetLease:
         return None
 
     def unhold(self, amounts: Amounts) -> None:
-        """Free amounts that `hold` set aside for some work. The caller must then `charge` that work's actual price at once."""
+        """Release the `amounts` that `hold` set aside for a call.
+
+        The caller must then `charge` the actual cost of that call at once.
+        """
         for unit, amount in amounts.items():
             left = self._held.get(unit, 0) - amount
             if left < 0:
@@ -651,7 +668,7 @@ class BudgetLease:
         add(self._spent, amounts)
 
     def request(self, need: Amounts | None = None) -> LeaseRequest | None:
-        """Return a request to the ledger for the amounts in `need`, plus some budget in advance.
+        """Return a request for more budget from the ledger. It covers `need`, plus a reserve for later spending.
 
         Return None if no request is needed, or if another request is in flight.
         """
@@ -665,7 +682,8 @@ class BudgetLease:
             short = max(0, need.get(unit, 0) - left)
             if short or (left * LOW_WATER < chunk and unit not in self._dry):
                 wanted[unit], at_least[unit] = short + chunk, short
-        # Even if no more budget is needed, send a request if spending is unreported or the last answer was lost.
+        # If `has_unreported` is true, send a request even though no more budget is wanted. The ledger then learns of the
+        # spending, or repeats an answer that was lost.
         if not wanted and not self.has_unreported:
             return None
         self._asked = self._drawing = True
@@ -688,7 +706,7 @@ class BudgetLease:
         for unit, amount in grant.reservation.amounts.items():
             (self._dry.discard if amount > self._granted.get(unit, 0) else self._dry.add)(unit)
             self._granted[unit] = amount
-        # The ledger's total may be higher than this lease's own count of its spending, so keep the higher figure.
+        # The ledger may have recorded more spending for this reservation than the lease has counted. Keep the higher figure.
         for unit, amount in grant.reservation.spent.items():
             self._spent[unit] = max(self._spent.get(unit, 0), amount)
         self._low = {unit: self._chunk(unit) // LOW_WATER for unit in self._granted if unit not in self._dry}
@@ -701,8 +719,8 @@ class BudgetLease:
     def close(self) -> LeaseReturn | None:
         """Begin to close the lease, and return its final spending report for the ledger.
 
-        Return None if the lease has no reservation, if a request to the ledger is in flight, or if `hold` has set budget aside
-        for an unfinished call. In the last case, that call's owner closes the lease afterwards.
+        Return None if the lease has no reservation, or if a request to the ledger is in flight. Also return None while `hold`
+        has budget set aside for an unfinished call. The code that called `hold` then closes the lease after the call.
         """
         if self._drawing or not self._reservation or self._held:
             return None

@@ -1,15 +1,16 @@
 """The Common Expression Language (CEL): its syntax tree, the cost of an evaluation, and the library that evaluates.
 
-`expression.Expression` checks and prices an expression by this tree before the library compiles its text.
+`expression.Expression` uses the syntax tree to check an expression and estimate its cost. Only then does the library compile
+the expression.
 
-Syntax. The grammar is that of cel-spec, `doc/langdef.md`, "Syntax", read by precedence climbing. `parse` refuses unknown
-functions, macros without a variable, and `matches` with a pattern that is not written out, because its cost depends on the
+Syntax. The grammar is that of cel-spec, `doc/langdef.md`, "Syntax", and is parsed by precedence climbing. `parse` refuses
+unknown functions, and macros without a variable. The pattern of `matches` must be a literal, because the cost depends on the
 pattern. Length, nesting and the depth of the tree are limited, since every walk over the tree is recursive.
 
-Cost. CEL has no loops but its macros, and macros nest. `Cost` measures the values that an expression will see and walks the tree
-once: each node adds its steps, each macro multiplies the steps of its body by the length of its list. `map` and `filter` are
-quadratic, because the library copies their list for every item. The estimate is an upper bound, and computing it takes time in
-the size of the expression and of the values, never in the work that it predicts.
+Cost. Macros are CEL's only loops, and they can nest. `Cost` measures the expression's input values and walks the tree once.
+Each node adds its steps, and each macro multiplies the steps of its body by the length of its list. `map` and `filter` are
+quadratic, because the library copies their list for every item. The estimate is an upper bound. The time to compute it depends
+on the sizes of the expression and the values, and not on the predicted work.
 """
 
 from __future__ import annotations
@@ -84,7 +85,7 @@ _INT_MIN, _INT_MAX = -(2**63), 2**63 - 1
 
 
 class _ExpressionError(UserError):
-    """An error in an expression, with its place. Details: `expression`, `column` (from 1, within the expression)."""
+    """An error in a CEL expression. `details` holds the `expression`, and the error's `column` within it (from 1)."""
 
     def __init__(
         self, problem: str, expression: str = "", at: int = 0, *, hint: str = "", **details: Any
@@ -124,7 +125,9 @@ class SyntaxProblem(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A node of the syntax tree. `start` is the offset where it begins, and `at` the offset of its operator or name.
+    """A node of the syntax tree.
+
+    `start` is the offset in the expression's text where the node begins. `at` is the offset of the node's operator or name.
 
     `kind`                  `name`               `children`
     name, text, number      the token's text     none
@@ -132,8 +135,8 @@ class Node:
     index                   -                    the indexed value, then the key
     list, map               -                    the members; for a map, keys and values alternate
     call, method            the function's name  the arguments; for a method, the receiver comes first
-    macro                   the macro's name     the list, then the bodies, in which `variable` is bound
-    has                     -                    the tested field
+    macro                   the macro's name     the list, then the expressions that run for each item (`variable`)
+    has                     -                    the field whose presence is tested
     unary, binary, choice   the operator         the operands
     """
 
@@ -412,7 +415,10 @@ class Cost:
         self._text = text
 
     def add(self, node: Node, bound: dict[str, Extent], seen: Mapping[str, Any]) -> Extent:
-        """Add the node's cost and return an upper bound of its value's size. `bound` holds the enclosing macros' variables."""
+        """Add the cost of evaluating `node` to `self.work`. Return an upper bound on the size of the node's value.
+
+        `bound` maps the loop variables of the enclosing macros to their sizes. `seen` holds the expression's input values.
+        """
         self.work += 1
         extent = self._of(node, bound, seen)
         self.largest = max(self.largest, extent.size)
@@ -516,7 +522,11 @@ class Cost:
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """An upper bound on a value's size: the number of nested values, the number of members, and the bound for each member."""
+    """An upper bound on the size of a CEL value.
+
+    `size` counts the value and all values nested in it. `count` is the length of a list or map. `inner` is an upper bound for
+    each member.
+    """
 
     size: int
     count: int = 0

@@ -68,7 +68,10 @@ class _Worked(msgspec.Struct):
 
 
 def _details(message: Mapping[str, Any]) -> Details:
-    """Parse a message's `turn` field, or ignore it if invalid: a caller could hide a system message among its tool calls."""
+    """Parse a message's `turn` field, and return empty `Details` if the field is invalid.
+
+    The field lists the turn's tool calls and results. Without validation, a caller could hide a system message in that list.
+    """
     try:
         details = msgspec.convert(message.get("turn", {}), Details)
         msgspec.convert(details.work, list[_Worked])
@@ -122,7 +125,7 @@ def model_messages(earlier: Iterable[Exchange]) -> History:
 
 
 def without_chat(part: dict[str, Any]) -> dict[str, Any]:
-    """Strip the chat-only fields from a part of `ask_stream`, for a caller without a history. The result may be empty."""
+    """Return `part`, an item that `ask_stream` yields, without the fields that only a chat needs. The result may be empty."""
     if "delta" in part:
         return part
     return {

@@ -5,9 +5,9 @@
     {"aip_history": [FIRST, COUNT]}         a model request       COUNT messages of the history, from index FIRST
     {"aip_history": [AT, 1, CHARS, END]}    a model request       message AT cut to CHARS characters, plus the text END
 
-The broker labels a chat turn with the digest of its arguments, and only a call whose arguments match that digest gets
-references in its transcript. A message is recognised as part of the history even if a framework has changed its format. A
-replay need not expand the references, because it compares digests of requests.
+The broker attaches a digest of the arguments to the message that starts a chat turn. A transcript uses references only if the
+call's arguments match that digest. A history message is recognised even if a framework has changed its format. A replay need
+not expand the references, because it compares digests of requests.
 """
 
 from __future__ import annotations

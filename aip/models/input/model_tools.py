@@ -15,18 +15,18 @@ A tool's parameters come from its agent's own description (`aip.describe`). Endp
 a function name, so `web.search` is offered as `web_search`. If two names collide, the agent's name is prepended. A model can
 call only the offered names.
 
-The model reads a call's result or error as text of limited length (`result_text`, `error_text`). It never sees the errors that
-end its agent's turn, so it cannot try to work around them. They are in `ENDS_THE_TURN`: an exhausted budget, a needed approval,
-a question for the caller, a kill order, a cancellation, and an effect whose outcome is unknown.
+The model reads a call's result or error as text of limited length (`result_text`, `error_text`). Some errors end the agent's
+turn instead. The model never sees these errors, so it cannot try to work around them. `ENDS_THE_TURN` lists them: an exhausted
+budget, a needed approval, a question for the caller, a kill order, a cancellation, and an effect with an unknown outcome.
 
-Pictures, sounds and files in a result become placeholders, such as `[picture 1f0c…: image/png, 60 kB]`. `Pictures` adds the
-pictures of one turn to the messages for a model that accepts pictures. Endpoints differ in where they accept a picture, and
-this cannot be queried. So these places are tried in order until one is accepted (a refusal costs nothing):
+Pictures, sounds and files in a result become placeholders, such as `[picture 1f0c…: image/png, 60 kB]`. If the model accepts
+pictures, `Pictures` also adds the turn's pictures to the messages. Endpoints differ in where they accept a picture, and offer
+no way to ask. So the positions below are tried in order. A refused request costs nothing.
 
     where the picture goes                              works for
     in a user message after the tool results            OpenAI, Azure, Gemini, Ollama, vLLM
     inside the tool result                              Mistral, which accepts no user message after a result
-    nowhere: its placeholder, caption and a note stay   text-only models, and budgets that have no room for a picture
+    nowhere: its placeholder gets a "not shown" note    text-only models, and budgets that have no room for a picture
 """
 
 from __future__ import annotations
@@ -73,7 +73,8 @@ PICTURE_CHARS_MAX = 6 * 2**20
 # Every endpoint that accepts pictures supports these types.
 PICTURE_MIMES = ("image/png", "image/jpeg", "image/webp", "image/gif")
 NOT_REPEATED = "\n[note: this call has failed before and may have acted, so it was not made again]"
-# Extra time for queueing: a capability's own timeout starts when its message leaves the mailbox.
+# Seconds that are added to a tool call's timeout, because the call may wait in the recipient's mailbox. The capability's own
+# timeout does not cover that wait.
 QUEUED_S_MAX = 60.0
 ENDS_THE_TURN = (BudgetExceeded, ApprovalNeeded, InputNeeded, Killed, Cancelled, Fenced, EffectInDoubt)
 ANY_AGENT = "capability:"
@@ -127,7 +128,7 @@ class Tool:
     schema: Mapping[str, Any]
     timeout_s: float | None = None  # The timeout of a call, or None for the platform's default.
     is_effect: bool = False
-    # Whether the tool changes something: it is an effect, or its MCP server's `effects` lists it.
+    # Whether the tool changes something. This is true of effects, and of MCP tools listed in their server's `effects` setting.
     writes: bool = False
 
     def outcome_of(self, error: AIPError) -> AIPError:
@@ -138,8 +139,9 @@ class Tool:
         if self.is_effect and isinstance(error, DeadlineExceeded):
             return EffectInDoubt(
                 f"{self.agent}.{self.capability} was cut off, and its outcome is not known: {error.message}",
-                # This id matches no effect that awaits a person's decision. So the message or task is redelivered once, and the
-                # repeated call finds out from the effect's own record whether it was performed.
+                # This id is deliberately generic: it matches no effect that awaits a person's decision. So the agent's message
+                # or task is redelivered once. The repeated call then reads the effect's record to learn whether the effect was
+                # performed.
                 doubt=doubt_id(f"{self.agent}.{self.capability}"),
             )
         return error
@@ -325,7 +327,7 @@ def mime_of(data: bytes) -> str:
 
 
 class Pictures:
-    """Collects the pictures in one turn's tool results, and finds the form in which the model accepts them."""
+    """Collects the pictures in one turn's tool results, and finds the position in a request where the model accepts them."""
 
     def __init__(self) -> None:
         self._urls: dict[str, str] = {}  # Data URLs by the name in their placeholder, oldest first.

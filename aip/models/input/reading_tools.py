@@ -1,12 +1,12 @@
 """The three tools with which a model reads documents: it can list them, search them, and open a page.
 
-The tools read the files that user messages and tool results link to, and the documents in the agent's `knowledge` folder. An
-agent with `knowledge` already has these tools, so only its calls about a linked file are intercepted here. Other agents are
-offered the tools when a file is linked. `aip/memory/linked_files.py` serves the files.
+The tools read two kinds of documents: the agent's `knowledge` folder, and *linked files*. A file is linked if a user message or
+a tool result contains its link. An agent with `knowledge` already has these tools, so this module intercepts only the calls
+about linked files. Other agents are offered the tools once a file is linked. `aip/memory/linked_files.py` serves the files.
 
-Reads of linked files are not recorded for replay. A read changes nothing, and a replay uses the model's recorded answers even
-if the read returns something else. The messages alone determine whether a call reads a linked file or `knowledge`, so a retry
-makes the same choice.
+Reads of linked files are not recorded for replay. That is safe, because a read changes nothing. A replay uses the model's
+recorded answers, even if a read returns different content. The conversation's messages alone determine whether a call reads a
+linked file or `knowledge`. So a retry makes the same choice.
 """
 
 from __future__ import annotations
@@ -78,9 +78,9 @@ def opened_pictures(message: Mapping[str, Any]) -> list[tuple[File, int]]:
 
 
 async def viewed(ctx: Context, file: File, page: int = 0) -> View:
-    """Load a linked file as a `View`, whose `problem` is set if the file is gone.
+    """Load a file that a message links to, and return it as a `View`. If the file is gone, `View.problem` says so.
 
-    A successful read labels the current turn as having read untrusted data.
+    After a successful read, the guard treats the current turn as having read untrusted data.
     """
     try:
         return msgspec.msgpack.decode(await turn_of(ctx).view_file(file.link, page), type=View)
@@ -89,7 +89,7 @@ async def viewed(ctx: Context, file: File, page: int = 0) -> View:
 
 
 def is_reading_tool(tool: Mapping[str, Any]) -> bool:
-    """Return whether a request's tool is one of the reading tools that are offered only for linked files."""
+    """Return whether `tool` is one of this module's tools for listing, searching and opening the files of a conversation."""
     return isinstance(function := tool.get("function"), Mapping) and str(function.get("description")) in _DOCS
 
 
@@ -98,7 +98,7 @@ def _is_of_knowledge(tool: Tool) -> bool:
 
 
 class Library:
-    """The files that are linked while an agent answers one prompt, keyed by the names that the model sees."""
+    """The files that the messages for one prompt link to. Each file is stored under the name that the model sees."""
 
     def __init__(self, ctx: Context, tools: Mapping[str, Tool]) -> None:
         self._ctx = ctx
@@ -118,9 +118,11 @@ class Library:
                 self._files[next(name for name in names if name not in self._files)] = file
 
     def offered(self, taken: list[str], messages: Iterable[Mapping[str, Any]]) -> dict[str, Tool]:
-        """Return the reading tools to offer besides the tools named in `taken`.
+        """Return the tools for listing, searching and opening linked files, by name.
 
-        The result is empty if there are no files, or if `knowledge` already provides the tools.
+        `taken` holds the names of the other tools.
+
+        The result is empty if no file is linked, or if the agent's `knowledge` folder already provides these tools.
         """
         if not (self._has_read or (self._files and any(map(linked, messages)))):
             return {}
@@ -147,7 +149,10 @@ class Library:
     async def read(
         self, tool: Tool, arguments: Mapping[str, Any], send: Callable[[], Awaitable[Any]] | None = None
     ) -> Any:
-        """Run a reading tool on the linked files. `send`, if given, runs it on `knowledge`."""
+        """Run a list, search or open call on the files that the conversation links to.
+
+        If the agent has a `knowledge` folder, `send` runs the same call on that folder.
+        """
         try:
             call = msgspec.convert(
                 {**arguments, "tool": tool.capability, "links": {}}, FilesCall, strict=False

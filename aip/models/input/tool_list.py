@@ -1,11 +1,11 @@
 """Finds the tools to offer to an agent's model, omitting servers that are down. `LLMAgent` and the adapters use it.
 
-The description of an agent in `tools` is fetched once, for the first prompt, so that agent need not exist earlier. An MCP
-server's description is fetched for each prompt, since its tools may change and depend on the user. A server that is down is
-omitted and reported in `gaps`. Any other failure to fetch a description is raised.
+The `tools` setting names agents and MCP servers. An agent's description is fetched once, at the first prompt, so the agent need
+not exist earlier. An MCP server's description is fetched for each prompt, since its tools may change and depend on the user. If
+a server is down, `ToolList.found` omits its tools and reports that. Any other failure to fetch a description is raised.
 
-In a durable turn, the servers' tool lists are recorded. So every attempt to answer a prompt has the same tools, and the model's
-recorded answers still name valid tools, whichever servers are up by then.
+In a durable turn, the servers' tool lists are recorded. So every attempt to answer a prompt has the same tools, even if a
+server has gone down since. The model's recorded answers therefore still name valid tools.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from .model_tools import Found, Reference, chosen
 SERVERS = "tools."
 START_S_MAX = 60.0  # The time limit for a server to start. It is capped at half of the turn's remaining time.
 SILENT_S_MAX = 5.0  # The shorter wait for the tool list of an MCP server whose previous request timed out.
-# The fields of a tool's description that are recorded for replay. `model_tools.offered` needs only these.
+# Only these fields of a tool's description are recorded for replay, since `model_tools.offered` needs no others.
 RECORDED = (
     "doc",
     "input",
@@ -51,7 +51,10 @@ def _is_down(error: AIPError) -> bool:
 
 
 class ToolList:
-    """The tools of one agent activation: the referenced ones, plus the `owner`'s workspace, knowledge and skills."""
+    """The tools that one running agent offers to its model.
+
+    They are the tools named in `references`, plus the tools for the workspace, knowledge and skills of the agent `owner`.
+    """
 
     def __init__(self, references: Sequence[Reference], owner: Agent | None = None) -> None:
         self._folders = {} if owner is None else _folder_agents(owner)
@@ -67,7 +70,7 @@ class ToolList:
     async def found(self, ctx: Context, gaps: list[str] | None = None) -> list[Found]:
         """Return the tools for one prompt, in their configured order.
 
-        Append a line to `gaps` for each entry whose server is down.
+        If an entry of the `tools` setting names an MCP server that is down, append a notice to `gaps`.
         """
         for agent in self._others:
             if agent not in self._described:
@@ -87,10 +90,12 @@ class ToolList:
             else:
                 tools += chosen(ref, self._described.get(ref.agent or ""))
         for agent, setting in self._folders.items():
-            # List the folder's tools anew for each prompt: a plan update may change skills without restarting this agent.
+            # A folder such as `skills` is served by its own agent. Fetch that agent's tools again for each prompt, since a plan
+            # update may change the folder without a restart.
             try:
                 tools += chosen(Reference(agent, ""), await ctx.call(agent, "aip.describe"))
-            # Only warn: the agent's class may use an attribute such as `knowledge` for its own purposes.
+            # Log a warning instead of failing. The class may use an attribute such as `knowledge` for its own purposes, and not
+            # to name a folder.
             except (NotFound, UsageError) as error:
                 ctx.log.warning("%s is not used, since it is no folder of a plan: %s", setting, error.message)
         return tools
@@ -132,7 +137,10 @@ def _given(owner: Agent) -> dict[str, Any]:
 
 
 def _folder_agents(owner: Agent) -> dict[str, str]:
-    """Find the agents that serve `owner`'s folders, such as `knowledge`. Map each agent's name to the setting, for warnings."""
+    """Find the agents that serve the folders in `owner`'s settings, such as `knowledge`.
+
+    The result maps each agent's name to a text such as `knowledge: docs`, which warnings quote.
+    """
     folders = folders_of(type(owner), _given(owner)).items()
     return {agent_name(setting, path): f"`{setting}: {path[:80]}`" for setting, path in folders if path}
 

@@ -2,9 +2,9 @@
 
     instructions │ summary │ earlier turns │ recalled memories, prompt │ rounds: a model's tool calls with their results
 
-Only the request is shortened: the stored conversation keeps everything. Parts are removed in the order below, oldest first.
-`fit` runs before a request if the window's size is known. It applies steps 1 to 3, and may drop the oldest of many rounds.
-`shorten` runs after the endpoint has refused a request, and may apply every step.
+Only the request is shortened: the stored conversation keeps everything. Content is removed in the order below, oldest first.
+`fit` runs before a request if the window's size is known. It applies steps 1 to 3, and may also drop rounds before the last
+`ROUNDS_KEPT`. `shorten` runs after the endpoint has refused a request, and may apply every step.
 
     1. the ends of large tool results, and of earlier texts that fill a quarter of the window
     2. earlier turns
@@ -12,17 +12,18 @@ Only the request is shortened: the stored conversation keeps everything. Parts a
     4. recalled memories, then the ends of the last round's results
     5. the summary, then whole rounds, then most of the last round's results
 
-A truncated text ends in a notice that lets the model read the rest: `READ` is offered as a tool from then on. Turns that are
-dropped without a summary are replaced by the notice `GAP`.
+A truncated text ends in a notice that tells the model how to read the rest. The tool `READ` is offered for that purpose. If
+turns are dropped without a summary, the notice `GAP` replaces them.
 
 The instructions, the prompt and the last round's tool calls always stay. Each tool call keeps a result, since endpoints refuse
 a call without its result.
 
-A vendor's prompt cache covers only the prefix that a request shares with the previous one. To keep that prefix stable, more is
-removed than necessary and nothing is restored, so later requests only append. The amount removed is a multiple of a fixed size,
-so that a chat's next turn cuts at the same place.
+A vendor's prompt cache covers only the prefix that a request shares with the previous request. To keep that prefix stable, the
+window removes more than necessary and never restores anything. Later requests then only append. The amount removed is a
+multiple of a fixed size, so a chat's next turn cuts at the same position.
 
-Sizes are in bytes of text. The token count that the endpoint reports for a request shows how many bytes fit (`room_bytes`).
+Sizes are in bytes of text. The endpoint reports the token count of each request, and `room_bytes` derives from it how many
+bytes fit.
 """
 
 from __future__ import annotations
@@ -43,19 +44,20 @@ Message = dict[str, Any]
 
 # The estimate for text that no endpoint has counted yet. English has about 4, code and CJK about 3.
 BYTES_PER_TOKEN = 3
-# A higher measured ratio is not trusted: the endpoint may have cut the prompt, as Ollama does.
+# A measured ratio of bytes to tokens is capped at this value. A higher ratio suggests that the endpoint truncated the prompt
+# before counting, as Ollama does.
 BYTES_PER_TOKEN_MAX = 5
 ANSWER_PART = 4  # At most a quarter of the window is kept free for the answer.
 FREED_PART = 3  # Each call of `Window.shorten` tries to remove a third of the request.
-# The characters kept of an old result. A short one, such as "refunded", stays complete.
+# An old tool result is truncated to this many characters. A short result, such as "refunded", stays complete.
 OLD_RESULT_CHARS = 80
-# The latest tool results are cut to fewer characters than this only when nothing else can be removed.
+# The latest tool results keep at least this many characters, unless nothing else can be removed.
 LAST_RESULT_CHARS = 1_000
 # This many of the latest rounds of tool calls are kept, unless the endpoint refuses the request as too long.
 ROUNDS_KEPT = 10
 LARGE_PART = 4  # A text longer than 1/4 of the context window is truncated before any turn is dropped.
 WINDOW_BYTES_MAX = 4 * 2**20  # The limit for any model, since a message between agents holds at most 8 MiB.
-# The size limit for the full texts that are kept after truncation, so that the model can still read them.
+# The originals of truncated texts are stored, so that the model can read the rest. This limits their total length.
 READABLE_CHARS_MAX = 16 * 2**20
 MARK_CHARS = 100
 READ = "read_more"
@@ -88,7 +90,10 @@ def size_bytes(*values: Any) -> int:
 
 
 def _sizes(messages: Iterable[Mapping[str, Any]]) -> int:
-    """Return the messages' size in bytes, without extra fields, which have far fewer tokens than bytes."""
+    """Return the size in bytes of the messages' content and tool calls.
+
+    Vendor-specific fields are not counted, since they use few tokens for their size.
+    """
     return sum(
         size_bytes(
             message.get("content"), *(call.get("function") for call in message.get("tool_calls") or ())
@@ -115,7 +120,8 @@ def room_bytes(answer: Mapping[str, Any], sent_bytes: int, output_tokens: int | 
 class Window:
     """The messages that are sent to a model while it answers one prompt.
 
-    `asked` is `prompt` with the recalled memories prepended. `fixed_bytes` is the size of the tool definitions.
+    `prompt` is the user's text. `asked` is the same text, preceded by any items recalled from long-term memory. `fixed_bytes`
+    is the size of the tool definitions.
     """
 
     def __init__(
@@ -130,7 +136,8 @@ class Window:
         self.summary = summary  # The summary of the dropped turns.
         self.notes = ""  # The summary of the dropped tool results.
         self.has_gap = False  # Whether turns were already missing from the given history.
-        # This is prepended to the first prompt, since some endpoints require the user to begin.
+        # The assistant's opening message, if any. Some endpoints require the user to speak first, so the greeting is prepended
+        # to the first prompt.
         self.greeting = ""
         self.is_conversation = True  # If false, each prompt is independent, so no turn counts as missing.
         self.forgotten: list[Exchange] = []
@@ -197,7 +204,8 @@ class Window:
     def read(self, arguments: Mapping[str, Any]) -> str:
         """Return the result of a `READ` tool call: the next page of a truncated text."""
         id, offset = str(arguments.get("id")), arguments.get("offset", 0)
-        # Also search the uncut messages: a retry replays the model's request for a text that only the first attempt truncated.
+        # Search the untruncated messages too. An earlier attempt may have truncated a text that is complete in this attempt. A
+        # retry still replays the model's request to read that text.
         texts = (
             message["content"]
             for message in self.messages(has_lead_in=False)
@@ -237,14 +245,17 @@ class Window:
         return self.greeting and f"[{GREETING}\n{cut(self.greeting, GREETING_CHARS_MAX)}]\n\n"
 
     def size_bytes(self) -> int:
-        """Return the request's size, without the text that `_lead_in` prepends to the first prompt.
+        """Return the request's size in bytes, not counting the greeting or gap notice that precedes the first prompt.
 
-        Earlier AIP releases had no such text, and a replay of their recordings must truncate exactly as they did.
+        Earlier AIP releases sent neither of these texts. A replay of their recordings must truncate at exactly the same points.
         """
         return self._fixed_bytes + _sizes(self.messages(has_lead_in=False))
 
     def bound_turns(self, turns_max: int, bytes_max: int, *, halves: bool) -> None:
-        """Drop the oldest turns until the rest fit both limits. With `halves`, exceeding a limit shrinks them to half of each."""
+        """Drop the oldest turns until at most `turns_max` turns and `bytes_max` bytes remain.
+
+        If `halves` is set and a limit is exceeded, drop turns until only half of each limit is used.
+        """
         if _sizes(self._earlier()) > bytes_max:
             sum(self._cut_earlier(bytes_max))
         held, part = _sizes(self._earlier()), 2 if halves else 1
@@ -267,7 +278,10 @@ class Window:
         return excess < size - bytes_max
 
     def shorten(self) -> str:
-        """Remove the least important kind of content that is left, and return its name, or "" if nothing can be removed."""
+        """Remove some of the least important content that is left, to make the request shorter.
+
+        Return a description of the removed content, such as "earlier turns", or "" if nothing can be removed.
+        """
         size = self.size_bytes()
         needed = size // FREED_PART + 1
         stages: dict[str, Callable[[], Iterator[int]]] = {
@@ -377,7 +391,10 @@ def _free(cuts: Iterator[int], needed_bytes: int) -> int:
 
 
 def _share(message: Message, bytes_max: int) -> int:
-    """Return how many characters of `message` fit in a quarter of `bytes_max`, rounded down to a power of two unless all fit."""
+    """Return how many characters of `message` fit in a quarter of `bytes_max`.
+
+    If the whole text does not fit, the count is rounded down to a power of two.
+    """
     text = str(message["content"] or " ")
     chars = bytes_max // LARGE_PART * len(text) // size_bytes(text)
     return len(text) if len(text) <= chars else 1 << max(chars, OLD_RESULT_CHARS).bit_length() - 1

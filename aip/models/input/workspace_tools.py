@@ -37,9 +37,10 @@ async def attach(
 
 
 def without_undone(earlier: Sequence[Exchange], tools: Mapping[str, Tool]) -> list[Exchange]:
-    """Remove the workspace tool calls from those `earlier` turns that a later chat turn has replaced.
+    """Return the `earlier` chat turns without the workspace tool calls whose file changes were undone.
 
-    The file changes of such a turn were undone, but the model is told that every call it sees remains in effect.
+    A chat turn can be replaced by a later turn, which undoes the replaced turn's file changes. The model is told that every
+    call in its history remains in effect. So it must not see the undone calls.
     """
     names, turns = _names(tools), []
     for turn in earlier:

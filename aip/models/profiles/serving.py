@@ -42,7 +42,7 @@ _VARIABLES = (
 
 
 class Served(TypedDict):
-    """The facts about a plan's model that agents may see.
+    """The description of a plan's model that agents may see.
 
     `address` is only a digest of the model's URL, because this record reaches sandboxed agents and transcripts.
     """
@@ -72,7 +72,10 @@ def served(configs: Iterable[tuple[str, Mapping[str, Any]]]) -> list[Served]:
 
 
 def own_address(name: str, base_url: str, environment: Mapping[str, str]) -> str:
-    """Return a client's custom address, or "" if it points to a vendor or to the URL in the vendor's environment variables."""
+    """Return the custom server address that a framework's client uses for the model `name`, or "" if there is none.
+
+    A vendor's own URL does not count as custom. Neither does a URL from a variable such as `OPENAI_BASE_URL`.
+    """
     if local := LOCAL.intersection(re.split("[:/]", name)[:-1]):
         return base_url if "://" in base_url else f"model:{min(local).partition('_chat')[0]}"
     if not base_url or _place(base_url).partition("/")[0] in _HOSTS:
@@ -119,10 +122,11 @@ def usual_model(models: Sequence[Served]) -> Served | None:
 
 
 def embedders(models: Sequence[Served]) -> list[Served]:
-    """Return the models that may serve embeddings, so that a broad pattern such as `gemini-*` does not select a chat model.
+    """Return the models that may answer requests for embeddings.
 
-    A model that `traits.py` does not know is included too, unless it is named `writer`. Such a model keeps only the `serves`
-    patterns that have no wildcard or that name embedding models.
+    Chat models are left out, so that a broad `serves` pattern such as `gemini-*` cannot select one. A model unknown to
+    `traits.py` might be either kind. It is included with only some of its patterns: exact names, and patterns for embedding
+    models. An unknown model named `writer` is left out.
     """
     usable = []
     for model in models:
@@ -136,7 +140,10 @@ def embedders(models: Sequence[Served]) -> list[Served]:
 
 
 def clashes(own: Iterable[str], others: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """Yield the pairs of patterns that match a common name while neither is more specific than the other."""
+    """Yield each ambiguous pair of a pattern from `own` and a pattern from `others`.
+
+    A pair is ambiguous if some model name matches both patterns, and neither pattern is more specific.
+    """
     for pair in itertools.product(own, others):
         first, other = map(_bare, pair)
         is_within, is_around = fnmatchcase(first, other), fnmatchcase(other, first)
@@ -159,14 +166,17 @@ def _bare(pattern: str) -> str:
 
 
 def _spellings(name: str) -> list[str]:
-    """Return the name with and without each of its prefixes, also with `:` written as `/`, as in patterns."""
+    """Return the spellings of a model name that a pattern may match.
+
+    For example, `openai:gpt-4o` gives `openai:gpt-4o`, `openai/gpt-4o` and `gpt-4o`.
+    """
     name = name.lower()
     forms = [name, *(name[match.end() :] for match in re.finditer("[:/]", name))]
     return [*forms, *(form.replace(":", "/") for form in forms)]
 
 
 def _place(url: str) -> str:
-    """Normalize a URL by removing the parts in which different clients of the same server differ."""
+    """Normalize a server's URL for comparison. For example, `http://127.0.0.1:8000/v1/` becomes `localhost:8000`."""
     place = re.sub(r"^https?://", "", url.strip().lower())
     place = re.sub(r"^(127\.0\.0\.1|\[::1\])(?=[:/]|$)", "localhost", place)
     return re.sub(r"(/openai)?(/v1)?/*$", "", place, count=1)

@@ -18,7 +18,7 @@ BUFFER_BYTES_MAX = 128 * 2**20
 EVENT_ENDS = (b"\n\n", b"\r\n\r\n")
 IDS_MAX = 256  # The maximum number of ids to collect from one response and its items.
 
-# These patterns cannot match inside a JSON string, where the quotes would be escaped.
+# These patterns search raw JSON. Text inside a JSON string cannot match them by accident, because its quotes are escaped.
 _ID = re.compile(rb'"id": ?"([\w-]{1,200})"')
 _NO_USAGE = re.compile(rb', ?"usage": ?null')
 _NO_CHOICES = re.compile(rb'"choices": ?\[\]')

@@ -1,9 +1,9 @@
-"""Runs one request through the proxy. Its maximum cost is reserved before anything is sent, and is settled however it ends.
+"""Runs one request through the model proxy. The request's maximum cost is reserved first, and its charge is settled last.
 
-    the request                                            is charged
+    if the request                                         the charge is
     is answered with a plausible usage                     that usage
     is answered with an error status, or not sent          nothing
-    is a stream of one choice, and is stopped              an upper bound on its usage so far (`meter.StreamMeter`)
+    streams a single answer, and is stopped early          an upper bound on its usage so far (`meter.StreamMeter`)
     is cut off otherwise, or answered without a usage      its whole reservation
 
 The proxy sets two request fields if it cannot enforce the budget without them:
@@ -13,9 +13,9 @@ The proxy sets two request fields if it cannot enforce the budget without them:
 
 The proxy does not retry. Each retry by the client is a new request with its own reservation.
 
-`meter.py` computes the bound and the charge, as for an agent's call (`models/exchange.py`). The reservation code differs: an
-agent's reservation belongs to its turn, but a request here has no turn. It reserves durably under an id, and tries lower output
-limits until one fits.
+`meter.py` computes the maximum cost and the charge, as for an agent's call (`models/exchange.py`). Reserving works differently.
+An agent's reservation belongs to its turn, but a proxied request has no turn. So the proxy makes a durable reservation under an
+id. It tries lower and lower output limits until the reservation fits the budget.
 """
 
 from __future__ import annotations

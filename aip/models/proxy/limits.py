@@ -1,8 +1,9 @@
 """Chooses the output token limit for a proxied request. No I/O.
 
-The entire limit is reserved, and a call that is cut off is charged in full. Frameworks send no limit or the model's maximum,
-which may cost more than the entire budget. Such a limit is lowered until several concurrent calls fit the budget. A limit that
-the program chose itself is lowered only if the request would otherwise be refused.
+The proxy reserves budget for the entire limit, and charges all of it if the call is cut off. Frameworks often send no limit, or
+the model's maximum. That many tokens may cost more than the entire budget. So the limit is lowered until several concurrent
+calls fit the budget. A limit below the model's maximum counts as the client's deliberate choice. It is lowered only if the
+request would otherwise be refused.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def output_limits(
     if is_chosen:
         yield stated or 0, False
     elif not configured and not budget.keys() & {"usd_micro", "tokens"} and stated is None:
-        # The request is sent without an output limit. This number only estimates the charge if the call is cut off.
+        # The request is sent without an output limit. If the call is cut off, the yielded number serves to estimate its charge.
         yield config.max_output_tokens, False
         return
 
@@ -44,8 +45,8 @@ def output_limits(
     least = request.thinking_tokens + min(configured or ANSWER_TOKENS, ANSWER_TOKENS)
     usual = max(least, configured or config.max_output_tokens)
     limit = usual if unchanged is None else unchanged
-    # If `limit` is only the size of the context window, go straight to `usual` instead of halving: vendors refuse even half the
-    # window as an output limit.
+    # If no output limit is known, `limit` starts as the size of the context window. Vendors refuse even half of that size as an
+    # output limit. So in that case, skip the halving and go straight to `usual`.
     halves = not configured and bool(stated or largest)
     while limit > usual and (configured or not is_a_share(limit)):
         limit = max(usual, limit // 2) if halves else usual

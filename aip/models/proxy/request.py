@@ -139,7 +139,8 @@ class ProxyRequest:
     def limited_to(self, limit: int, chat_field: str) -> Json:
         """Return the request fields that cap the output at `limit` tokens.
 
-        These are the limit fields that the request already has, or else its API's default, which is `chat_field` for a chat.
+        If the request already has limit fields, those fields are used. Otherwise the API's default limit field is used. For
+        chat completions, `chat_field` names that field.
         """
         names = LIMIT_FIELDS[self.api]
         lowered = {name: min(limit, self.document[name]) for name in names if self.document.get(name)}
@@ -153,7 +154,10 @@ class ProxyRequest:
         return max(filter(None, limits), default=None)
 
     def output_tokens_max(self, limit: int) -> int:
-        """Return an upper bound on the output tokens of all choices. Rejected tokens of a prediction are billed as output."""
+        """Return an upper bound on the output tokens, if each of the `n` requested answers has at most `limit` tokens.
+
+        The request's `prediction` field counts too, since the vendor bills rejected predicted tokens as output.
+        """
         predicted = len(json.dumps(self.document["prediction"])) if "prediction" in self.document else 0
         return (limit + predicted) * (self._count("n", CHOICES_MAX) or 1)
 
@@ -227,9 +231,10 @@ def _objects(value: Any) -> Iterator[Json]:
 
 
 class PromptBound:
-    """Computes an upper bound on a prompt's `tokens`. If `fault` is set, part of the request is unbounded and not counted.
+    """Computes `tokens`, an upper bound on the tokens of a request's prompt.
 
-    `stored` returns the token count of an earlier response or item by its id, or None if unknown.
+    If a part of the request has no upper bound, `fault` is set and `tokens` omits that part. A prompt may refer by id to an
+    earlier response or output item. The callback `stored` returns the token count for such an id, or None if it is unknown.
     """
 
     def __init__(
@@ -329,9 +334,10 @@ class PromptBound:
                     self._parts(inner)
 
     def _reasoning(self, id: Any) -> None:
-        """Add the tokens of stored reasoning, which frameworks refer to by id.
+        """Add the tokens of the earlier reasoning item `id`, which the vendor has stored, to the prompt's bound.
 
-        All items of unknown size together count as one full context window.
+        If an item's size is unknown, add the size of the whole context window. That covers all further items of unknown size
+        too.
         """
         if self._window is not None and self._stored(str(id)) is None:
             self.tokens, self._window = self.tokens + self._window, 0

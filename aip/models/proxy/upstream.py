@@ -28,7 +28,8 @@ KEY_HEADER = "x-api-key"
 SILENT_S_MAX = 600.0  # The read timeout, the same as in the vendors' own SDKs.
 KEY_CHARS_MIN = 12  # Shorter keys are placeholders such as `ollama`, and are not redacted.
 MODELS_MAX = 1_000  # The maximum number of models whose settings are cached.
-# The maximum number of responses and items whose sizes are remembered, at about 200 bytes each.
+# A prompt may refer by id to an earlier response or output item, so the proxy remembers their token counts. This limits the
+# number of remembered counts, which take about 200 bytes each.
 STORED_MAX = 100_000
 
 

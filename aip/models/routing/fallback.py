@@ -1,16 +1,17 @@
 """Fallback among models: a call that meets an outage goes to the next model of its `fallback` list (docs/guides/models.md).
 
-Each fallback call is a message of the same turn. So the guard checks it with the caller's rights, labels and budget, and it
-appears in the trace and the audit log. All calls belong to one recorded step, which records only the final answer.
+Each fallback call is a message of the caller's turn. So the guard checks it with the caller's rights, security labels and
+budget. It also appears in the trace and the audit log. For replay, the original call and its fallbacks form one step, which
+records only the final answer.
 
     outcome of a call                         what happens next
     any model has an outage                   the next model is called
     the call to a fallback model is denied    the next model is called
     any other failure                         the caller gets that error
 
-A fallback's own fallbacks come before the rest of the list, and no model is called twice. If no model answers, the call waits
-for the earliest one that was only rate-limited. If none was, the caller gets the original model's error. A stream falls back
-only before its first part.
+A fallback's own fallbacks come before the rest of the list. Models that have already failed are skipped. If every model fails,
+the first model that was merely rate-limited is called again, and this call waits for the rate limit. If no model was
+rate-limited, the caller gets the original model's error. A stream falls back only before its first part.
 
 A model lists its fallbacks in its outage error. If the call never reached the model's agent, the list is read from that agent's
 description.
@@ -128,7 +129,8 @@ class Fallback:
 
     def _is_outage(self, error: AIPError) -> bool:
         if isinstance(error, DeadlineExceeded):
-            # A call with a spending `limit` gets no fallback after a timeout, since it is unknown how much it has spent.
+            # After a timeout, the cost of the call is unknown. So a call with a spending `limit` gets no fallback, which might
+            # exceed that limit.
             return self._turn.remaining_s() > 0 and not self._arguments.get("limit")
         return error.code in OUTAGES or isinstance(error, UNANSWERED)
 

@@ -1,6 +1,7 @@
 """One turn's call to a model vendor, while it waits for the vendor's concurrency and rate limits (`vendor_gate.py`).
 
-This module sets the call's priority, extends its deadlines by the wait (guarantee D1), and checks kill orders afterwards.
+This module sets the call's priority, and extends the deadlines by the time spent waiting (guarantee D1). After the wait, it
+checks whether a kill order forbids the call.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from .model_calls import ModelCalls
 from .vendor_gate import Lane
 from .vendor_queue import LaneQueue, Place
 
-# The priorities of work that has already begun; lower goes first. For new work, add 1.
+# The priorities of model calls for chats, client calls and batches. A lower number is served first. The first call of a task or
+# message gets the number plus 1.
 CHAT, CLIENT, BATCH = 0, 2, 4
 WAIT_S_MIN = 0.5  # After a shorter wait, extending the callers' deadlines is not worth the messages.
 STEP_S_MAX = 15.0  # The longest interval between two deadline extensions.

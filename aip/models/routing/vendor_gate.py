@@ -1,18 +1,20 @@
 """A vendor gate limits the calls to one model on one account, across all runs and nodes. Gates run in the orchestrator. No I/O.
 
-Calls wait in their cells (`vendor_queue.py`). A few times a second, however many calls it makes, a cell reports its running and
-waiting calls and the vendor's responses. In return it gets its share of two limits:
+Calls wait in their cells (`vendor_queue.py`). Each cell reports to the gate a few times a second, regardless of its number of
+calls. A report counts the running calls, the waiting calls and the vendor's responses. The reply gives the cell its share of
+two limits:
 
 - `slots` limits concurrent calls. A cell keeps its slots from call to call. Calls with the same configured `concurrency` share
   that many slots, and form a `Lane`. The other calls share an adaptive limit, which grows while answers arrive in time.
 - `starts` limits how many calls may begin, once the vendor has shown a rate limit. The waiting call with the highest priority,
   in any cell, begins next.
 
-**Estimating the rate limit.** A 429 means that the vendor's allowance is used up, and pauses all calls. So the calls accepted
-between two pauses show the vendor's rate limit, whether it counts tokens or requests. The gate continues at that rate and
-probes for a higher one, slowly at first. Rate limit headers slow the gate before any 429.
+**Estimating the rate limit.** A 429 means that the vendor's allowance is used up, so the gate pauses all calls. The number of
+calls accepted between two pauses reveals the vendor's rate limit. This works for limits on tokens and on requests. The gate
+continues at that rate and probes for a higher one, slowly at first. If the vendor sends rate limit headers, the gate slows down
+before any 429.
 
-A configured `concurrency` is never exceeded among live cells, because a slot moves to another cell only after its holder has
+Live cells together never exceed a configured `concurrency`. A slot moves to another cell only after the previous cell has
 reported it free. Nothing here is journaled. A wrong estimate costs 429s or time, never money.
 """
 
@@ -25,7 +27,9 @@ from dataclasses import dataclass
 
 import msgspec
 
-RANKS = 6  # Priority order: chats, client calls, batches. Within each, work that has begun precedes new work.
+# The number of priority levels: two each for chats, client calls and batches, in that order. In each pair, tasks and messages
+# that have already called the model precede new ones.
+RANKS = 6
 WINDOW_MAX = 100_000
 REPORT_S = 0.1  # The report interval of a cell whose calls wait for the rate limit.
 # A cell that has not reported for this long gets no further share of the concurrency and rate limits.
@@ -34,7 +38,8 @@ FORGET_S = 120.0  # A rate limit that no call has hit for this long is forgotten
 TOLD_S = 30.0  # A call rate that was derived from rate limit headers expires after this long.
 FIRST_PER_S_MIN = 4.0
 PER_S_MIN = 1 / 60
-# The call rate stops growing when this fraction of calls gets a 429 that does not pause the others.
+# The estimated call rate grows over time, and each 429 response sets it back a little. Growth stops when this fraction of all
+# calls gets a 429.
 REFUSED_PART = 0.05
 RATE, CONCURRENCY, WINDOW = "rate_limit", "concurrency", "capacity"  # Reasons to wait.
 
@@ -51,13 +56,16 @@ class Lane(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Report(msgspec.Struct, array_like=True):
-    """A cell's report to the orchestrator on the calls in `lane`: how many run and wait, and how the vendor has responded."""
+    """A cell's report to the orchestrator on the model calls that share the concurrency limit `lane`.
+
+    It counts the running and the waiting calls, and summarises the vendor's responses.
+    """
 
     lane: Lane
     slots: int = 0
     running: int = 0
     waiting: list[int] = msgspec.field(default_factory=lambda: [0] * RANKS)
-    # The waiting calls, as tuples of run, agent name, whether the vendor has refused them, and their number.
+    # The waiting calls, in groups: (run, agent name, whether the vendor has refused these calls, number of calls).
     runs: list[tuple[str, str, bool, int]] = []
     sent: int = 0
     refused: int = 0
@@ -97,7 +105,8 @@ class _Rate:
         self._accepted = 0.0
         self._busy_s = 0.0  # Seconds with waiting calls since the last pause began.
         self._span_s = 0.0  # How many seconds calls were waiting between the last two pauses after a 429.
-        # The seconds for which calls have run at the estimated rate. Below one call per second, this advances more slowly.
+        # How many seconds calls have run at the estimated rate limit; `per_s` grows with this value. At rates below one call
+        # per second, each second counts only in part.
         self._tried = 0.0
 
     @property
@@ -130,10 +139,14 @@ class _Rate:
             self.starts = min(self.starts + open_s * per_s, 1 + 3 * REPORT_S * per_s)
 
     def _resume(self) -> None:
-        """Estimate the vendor's rate limit at the end of a pause, when all 429s that caused the pause have been reported."""
+        """Estimate the vendor's rate limit when calls resume after a pause.
+
+        The pause began with a 429 response. By its end, the cells have reported all other 429s of that moment.
+        """
         self._is_measured = self._found < math.inf
         if self._is_measured:
-            # Leave the pause (about 1 s) out of a long interval: a vendor that allows no bursts grants no calls for that time.
+            # `_span_s` is the time between the last two pauses for a 429, and includes one pause of about 1 s. Subtract that
+            # pause if the span is long. A vendor that allows no bursts does not make up for the paused time.
             span_s = self._span_s - 1.0 if self._span_s > 4.0 else max(self._span_s, REPORT_S)
             self._found = max(PER_S_MIN, max(1.0, self._accepted) / span_s)
         else:
@@ -181,7 +194,10 @@ class _Gate:
         return Share(slots, starts, max(0.0, rate.paused_until - now))
 
     def _heard(self, now: float) -> list[_Holder]:
-        """Return the cells that reported within `SILENT_S`, the one that was granted a call longest ago first."""
+        """Return the cells that have reported within `SILENT_S`.
+
+        They are sorted by when they last got to start a call, oldest first.
+        """
         heard = (holder for holder in self.holders.values() if now - holder.at < SILENT_S)
         return sorted(heard, key=lambda holder: holder.served_at)
 
@@ -243,8 +259,8 @@ def divide(total: int, demands: Sequence[int]) -> list[int]:
 class VendorGates:
     """The concurrency and rate limiters of all model vendors that a platform calls.
 
-    Until the time `grows_at`, no cell gets a larger share of a configured `concurrency`. After a restart, other cells may still
-    be using the shares that the previous orchestrator granted.
+    After the orchestrator restarts, cells may still use the shares of a configured `concurrency` that its predecessor granted.
+    So no cell's share grows before the time `grows_at`.
     """
 
     def __init__(self, grows_at: float = -math.inf) -> None:

@@ -1,9 +1,9 @@
-"""Queues one cell's calls until a vendor's concurrency and rate limits admit them, and reports to the limiters
-(`vendor_gate.py`).
+"""Queues one cell's model calls until a vendor's concurrency and rate limits admit them.
 
-Calls are served by priority. Among calls for newly started tasks and messages, runs alternate, so that a small run does not
-wait for an entire batch. A call that the vendor refuses keeps its place. While the orchestrator does not respond, the cell
-keeps its share of the concurrency limit.
+The queues report to the limiters in the orchestrator (`vendor_gate.py`). Calls are served by priority. Runs take turns to start
+the first call of a task or message. So a small run does not wait behind another run's entire batch. If the vendor refuses a
+call, the call keeps its queue position. If the orchestrator stops responding, the cell keeps its share of the concurrency
+limit.
 """
 
 from __future__ import annotations
@@ -25,18 +25,20 @@ from ...runtime.ports import CellLost, NotSent
 from .vendor_gate import RANKS, REPORT_S, Lane, Report, Share, VendorGates
 
 Gates = Callable[[list[Report]], Awaitable[list[Share]]]
-# A queue position, sorted by priority, then round-robin round, then order of arrival.
+# A position in the queue: (priority, round, arrival number). Runs take turns, with one new call per run in each round.
 Place = tuple[int, int, int]
 
 QUIET_REPORT_S = 0.5
 IDLE_S = 2.0  # After this long without calls, a cell gives up its share of a concurrency limit.
 # The maximum number of concurrent calls from one queue of a cell. One core cannot read more responses in time.
 CONNECTIONS_MAX = 2_000
-BEGUN_MAX = 50_000  # The most tasks and messages whose queue position is remembered, at about 200 bytes each.
+# Later model calls of a task or message reuse the queue position of its first call. This limits the number of remembered
+# positions, which take about 200 bytes each.
+BEGUN_MAX = 50_000
 
 
 class LaneQueue:
-    """A cell's queue of the model calls that share one concurrency limit. `news` collects the next orchestrator report."""
+    """A cell's queue of the model calls that share one concurrency limit. `news` is its next report to the orchestrator."""
 
     def __init__(self, lane: Lane, hurry: Callable[[], None]) -> None:
         self.news = Report(lane)
@@ -86,9 +88,10 @@ class LaneQueue:
         return any(self._waiting) and (self.is_paced or not self._slots) and self.pause_s < QUIET_REPORT_S
 
     def place(self, rank: int, run: str, work: str) -> Place:
-        """Return the queue position for a call of `work`, which identifies a task or message.
+        """Return the queue position for a model call. `work` identifies the task or message that makes the call.
 
-        If `work` has called before, it keeps its position, at priority `rank`. New work gets `rank + 1`, which is served later.
+        The first call of `work` gets a new position at the lower priority `rank + 1`. Later calls reuse that position at
+        priority `rank`.
         """
         if (first := self.begun.get(work)) is not None:
             return rank, first[1], first[2]
@@ -176,10 +179,12 @@ class LaneQueue:
 
     def adopt(self, share: Share) -> None:
         if self.running <= share.slots <= self._slots // 2 < self._slots:
-            # Another cell is waiting for the slots that this cell has just lost, so report them free soon.
+            # The orchestrator has cut this cell's share of concurrent calls, because another cell is waiting. Report soon, so
+            # that the other cell can use the freed share.
             self._hurry()
         self._slots = min(share.slots, self._slots_max)
-        # If a 429 has paused the queue since the last report, the rate limit in `share` is out of date.
+        # A 429 may have paused this queue after it sent its report. The rate limit in `share` is then out of date, and is
+        # ignored.
         if self.news.pause_s is None:
             self._starts, self.paused_until = share.starts, self._now() + share.pause_s
         self._admit()
@@ -216,7 +221,8 @@ class VendorQueues:
             queue.used_at = asyncio.get_running_loop().time()
 
     async def _keep_reporting(self) -> None:
-        # The final reports of closed queues. They free slots, so they are resent until delivered.
+        # The final reports of closed queues. Each report releases its queue's share of the concurrency limit, so it is resent
+        # until delivered.
         last: list[Report] = []
         try:
             while self._lanes or last:

@@ -1,14 +1,14 @@
 """The backup file format: a gzip-compressed GNU tar archive, which is written and read in one pass.
 
-    backup.json      `Head`: the version of the format, and the origin
-    home/PATH        the files. A later member replaces an earlier one with the same name
-    home/PATH/       the folders
-    contents.json    `Contents`: the time of the snapshot, the keys, and the members to ignore
+    backup.json      `Head`: the versions of the format and of AIP, and the path of the data directory
+    home/PATH        the data directory's files. A later member replaces an earlier one with the same name
+    home/PATH/       the data directory's folders
+    contents.json    `Contents`: the snapshot's time, the included and omitted key files, and the members to ignore
     sha256           the SHA-256 of all bytes of the archive before this member, in hex
 
 The checksum detects damage but not forgery, as it is not a signature. The reader accepts only files and folders with plain
-relative names, and ignores owners and permissions. It parses the headers one by one, since `tarfile.open` keeps all of them in
-memory and reads extended headers of any size.
+relative names, and ignores owners and permissions. It parses the tar headers itself, one by one. `tarfile.open` would keep all
+headers in memory, and would read extended headers of any size.
 """
 
 from __future__ import annotations

@@ -12,7 +12,8 @@ class Kind(Enum):
     DATA = "data"
     OF_AGENTS = "of agents"  # Files that agents write themselves, in place.
     KEY = "key"  # Private keys and secrets.
-    # The state of an audit log witness. It is backed up with the keys, because a witness rejects a log whose key has changed.
+    # A node's record of the audit log that it has seen. It is backed up only together with the keys, because the node would
+    # reject a log with a new signing key.
     WITNESS = "witness"
     TRANSIENT = "transient"  # Locks, drafts, caches, and records of processes and replicas.
     FOREIGN = "foreign"  # Files that AIP did not write.
@@ -34,7 +35,10 @@ def kind_of(path: str) -> Kind:
 
 
 def is_copied(path: str, *, with_keys: bool, with_data: bool = True) -> bool:
-    """Return whether a path is backed up. Key folders are always scanned, since they also contain public records."""
+    """Return whether a path is backed up.
+
+    Folders of keys are included even without `with_keys`, since they also contain files that are not secret.
+    """
     kind = kind_of(path)
     if kind is Kind.KEY:
         return with_keys or path.endswith("/")

@@ -2,8 +2,8 @@
 
 The copy is isolated from the outside world as follows:
 
-- It calls no effects, models, tools or triggers: all restored work is held, and a kill order refuses every other message.
-- It has only the settings in `KEPT_SETTINGS`. So it contacts no configured receiver, OPA server or replica, and makes no backup.
+- It calls no effects, models, tools or triggers. Restored messages and runs are on hold, and a kill order refuses new ones.
+- It has only the settings in `KEPT_SETTINGS`. So it contacts no outside service, OPA server or replica, and makes no backup.
 - Its broker sends no webhooks.
 - It opens no gateway, so nobody can call it.
 """

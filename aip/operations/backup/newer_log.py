@@ -1,17 +1,19 @@
-"""Decides what to do with each restored message and run, from the original platform's audit log after the backup (guarantee
-H7).
+"""Decides what to do with each message and run that was restored from a backup (guarantee H7).
+
+The original platform kept running after the backup, and its audit log shows what happened next. Below, *work* means a message
+or run. Released work continues, resolved work counts as finished, and held work waits for a person.
 
     what the log shows                                             verdict
     the work has ended, as have the messages that it caused        resolved
     the work is a run that a person cancelled                      cancelled
     nothing about the work, and the log is complete                released
-    the work caused other work, none of which had an effect        released, so that it causes that work again
+    the work caused other work, none of which had an effect        released, so that the other work is repeated
     the work is a repeating timer whose firings have all ended     released, skipping those firings
     anything else, such as an effect by unfinished work            held
 
-An effect's log entry lists in `work` the message or run that performed it, and those that caused that one. The effect counts
-for all of them. The log does not contain the results of effects, so a message or run that has performed an effect cannot
-continue until a person decides.
+The log entry of an effect has the field `work`. It lists the message or run that performed the effect, and every message or run
+that led to it. The effect counts for all of them. The log does not contain the results of effects. So work that has performed
+an effect cannot continue until a person decides.
 """
 
 from __future__ import annotations
@@ -181,7 +183,8 @@ class NewerLog:
     def verdict(self, work: str, held: Container[str] = (), *, repeats: bool = False) -> Verdict:
         """Decide whether to release, resolve, cancel or hold the message, run or schedule firing whose id is `work`.
 
-        The ids in `held` get their own verdicts, and do not count as caused by `work`. `repeats` marks a repeating timer.
+        `held` contains the ids of all restored messages and runs that are on hold. Each of them gets its own verdict, even if
+        `work` caused it. `repeats` means that `work` is a repeating timer.
         """
         caused, state, effects = (
             self._caused_by(work, held),
@@ -232,14 +235,18 @@ class NewerLog:
     def _may_run_again(self, work: str) -> bool:
         """Return whether the message or run `work` can safely run again.
 
-        That is unsafe if it has performed an effect, was stopped, is an external event, or has received such an event.
+        It cannot if it has performed an effect, or was cancelled, paused or unsuccessful. Nor can it if a run has consumed
+        `work` as an external event, or if `work` has consumed such an event.
         """
         marked = self._effects_of, self.claims, self._claimers
         stopped = self.cancelled_runs, self.paused_runs, self.unsuccessful_runs
         return self.states.get(work) not in STOPPED and not any(work in ids for ids in (*marked, *stopped))
 
     def _caused_by(self, work: str, held: Container[str]) -> dict[str, None]:
-        """Return the ids of the messages and runs that `work` caused after the backup, even indirectly. Skip those in `held`."""
+        """Return the ids of the messages and runs that `work` caused after the backup, directly or indirectly.
+
+        `work` is the id of a message or run. The ids in `held` are skipped, together with everything that they caused.
+        """
         caused, unvisited = dict[str, None](), [work]
         while unvisited:
             new = [id for id in self.caused.get(unvisited.pop(), ()) if id not in caused and id not in held]
@@ -253,9 +260,10 @@ def _some(names: list[str], most: int = 5) -> str:
 
 
 def verified_entries(source: Path, home: Home, restore: Restore) -> tuple[Iterator[dict[str, Any]], bool]:
-    """Verify the original platform's audit log. Return its entries after the backup, and whether `source` is a data directory.
+    """Verify the audit log at `source`, which comes from the platform that was backed up.
 
-    Raises `NotFound`, `UsageError` and `NotVerified`.
+    Return the entries written after the backup, and whether `source` is a data directory rather than a copy of the log. Raises
+    `NotFound`, `UsageError` and `NotVerified`.
     """
     keys = verifiers(log_path(home.audit))
     is_home = source.is_dir() and is_log(log_path(Home(source).audit))

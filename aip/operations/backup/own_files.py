@@ -22,7 +22,9 @@ from typing import BinaryIO, NamedTuple
 MAGIC = b"SQLite format 3\0"
 COPIES_MAX = 3  # After this many copies of a changing database, it is locked with a read transaction.
 LOCK_WITHIN_S = 2.0
-HELD_S_MAX = 1.0  # How long a lock is kept after the copy. Python's writers wait five seconds by default.
+# How long a database stays locked after it was copied. Python's sqlite3 waits five seconds for a lock by default, so writers do
+# not time out.
+HELD_S_MAX = 1.0
 CHUNK_BYTES = 2**20
 IN_MEMORY_BYTES_MAX = 16 * 2**10
 
@@ -46,8 +48,8 @@ class OwnFiles:
     def copy(self, path: str, file: BinaryIO) -> BinaryIO:
         """Return a copy of an open file, positioned at its start. Takes ownership of `file`."""
         with ExitStack() as stack:
-            # Keep the file open while the lock is held, since closing any of its descriptors releases this process's locks on
-            # it.
+            # Keep the file open for as long as the database is locked. Closing any descriptor of a file releases all of this
+            # process's locks on that file.
             stack.enter_context(file)
             self._copies[path] += 1
             is_restless = self._copies[path] > COPIES_MAX and os.pread(file.fileno(), len(MAGIC), 0) == MAGIC

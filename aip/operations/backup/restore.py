@@ -1,13 +1,13 @@
 """Restores a backup into a data directory that has no data yet.
 
     1. Verify: read and check the whole file, without writing anything.
-    2. Unpack into `.restoring/` inside the data directory, which may be its own volume. No platform starts while it exists.
+    2. Unpack into `.restoring/` in the data directory, which may be a separate volume. That folder blocks platform starts.
     3. Prepare: verify the unpacked audit log, and append the entry `home.restored`.
     4. Move: list the paths in `.restoring/moves.json`, move them into place, sync them, and remove `.restoring/`.
 
-A failed restore undoes its moves and removes what it created. After `kill -9` or a power cut, the next restore does that.
-Existing settings, keys, secrets and agents' folders take precedence over those in the backup. Restored files are accessible
-only to their owner.
+A failed restore undoes its moves and removes what it created. After `kill -9` or a power cut, the next restore does this
+cleanup. Existing settings, keys, secrets and agents' folders take precedence over those in the backup. Restored files are
+accessible only to their owner.
 """
 
 from __future__ import annotations
@@ -128,9 +128,9 @@ def _verify(archive: ArchiveReader) -> _Verified:
 
 
 def _is_reserved(path: str) -> bool:
-    """Return whether a backup may not contain this path.
+    """Return whether this path is forbidden in a backup.
 
-    That applies to files that AIP did not write, and to its records of running processes and replicas.
+    Files that AIP did not write are forbidden. So are AIP's records of running processes and replicas.
     """
     top, slash, _ = path.partition("/")
     if top == "platform":
@@ -240,7 +240,10 @@ def _refuse_later(staged: Home, backup: Path) -> None:
 
 
 def _keep_own_folders(home: Home, staged: Home) -> list[str]:
-    """Do not restore agent folders that `home` already has, since mixed files could corrupt a database. Return their paths."""
+    """Delete from the unpacked backup `staged` each agent's folder that already has files in `home`. Return those paths.
+
+    Mixing the files of both folders could corrupt a database.
+    """
     folders = (path.relative_to(staged.root) for path in stores.DATA.at(staged).glob("*/*/"))
     kept = sorted(folder for folder in folders if any(_files_in(home.root / folder)))
     for folder in kept:
@@ -266,7 +269,8 @@ def _prepare(home: Home, staged: Home, found: _Verified, report: Report, by: str
             f"bring the keys and secrets that {stores.TO_BRING.at(home)} lists before the first start"
         )
     problems = audit_problems(staged)
-    # Record the restore only if the backup may have runs or messages to put on hold, or a Kubernetes pod waits for this record.
+    # The restore record puts restored runs and messages on hold, so it is written only if the backup may contain some. In a
+    # Kubernetes pod it is always written, because the pod waits for it.
     if stores.ORCHESTRATOR.at(staged).is_dir() or IN_POD in os.environ:
         _write_record(
             staged, found.contents, is_held=report.is_held, is_intact=not problems, is_drill=is_drill
@@ -283,7 +287,10 @@ def _prepare(home: Home, staged: Home, found: _Verified, report: Report, by: str
 def _write_record(
     staged: Home, contents: Contents, *, is_held: bool, is_intact: bool, is_drill: bool
 ) -> None:
-    """Write the `Restore` record. With `is_held`, restored work waits for an operator, as does work still held from before."""
+    """Write the `Restore` record. With `is_held`, all restored messages and runs wait for an operator.
+
+    Messages and runs that an earlier restore put on hold keep waiting in any case.
+    """
     restored_at_s, log = max(contents.taken_at_s, time.time()), log_path(staged.audit)
     index = last_index(log) if is_intact and is_log(log) else None
     last = None if index is None else next(entries(staged.audit, index), None)

@@ -76,8 +76,8 @@ class Settler:
             )
         later, is_home = verified_entries(source, home, restore)
         self._log = NewerLog(restore.taken_at_s, restore.is_traced and (is_complete or is_home))
-        # Decrypt entries with the per-person keys of both data directories. Only the original one has the keys of people who
-        # first appeared after the backup.
+        # Audit entries are encrypted with per-person keys. Try the keys of the restored data directory, and then those of the
+        # original data directory. Only the original has keys for people who first appeared after the backup.
         openers = [Disclosure(Vault(PersonKeyFolder(home), os.urandom), log_path(home.audit))]
         openers += [Disclosure.of(Home(source))] if is_home else []
 
@@ -164,7 +164,8 @@ class Settler:
 
     def _verdicts(self, platform: Platform) -> list[tuple[ApprovalRow, Verdict]]:
         rows = platform.approvals(all=True, kinds=[RESTORED])
-        # Map the id of each item on hold to whether it is a repeating timer. Only such timers have a name.
+        # Map the id of each message or run on hold to whether it is a repeating timer. Only the row of a repeating timer has a
+        # `name`.
         held = {work_of(row): bool(row["name"]) for row in rows}
         verdicts = {work: self._log.verdict(work, held, repeats=repeats) for work, repeats in held.items()}
         # If a child run is not released, hold its parent run too. Otherwise the parent would see the child as failed, and might
@@ -183,7 +184,10 @@ class Settler:
         return [(row, verdicts[work_of(row)]) for row in rows]
 
     def _enter_effects(self, platform: Platform) -> None:
-        """Record the logged effects as performed, so that neither released work nor new work with the same key repeats them."""
+        """Record the effects from the audit log as performed, each under its idempotency key.
+
+        Then no restored or new message or run repeats them.
+        """
         effects = []
         for (agent, key), effect in self._log.effects.items():
             if effect.has_key and (not effect.run or (self._home.runs / effect.run).is_dir()):

@@ -1,19 +1,20 @@
 """Takes a consistent snapshot of a data directory, without stopping its writers and without writing to it.
 
-No copying order is safe, because journals refer to each other cyclically: an agent sends a message and then checkpoints, and
+No copying order is safe, because journals refer to each other cyclically. An agent sends a message and then checkpoints, but
 the broker marks a message as done after its recipient's checkpoint. So this module uses "double collect" (Afek et al., "Atomic
-Snapshots of Shared Memory", 1993): if no file changed between two checks of all files, then all files had these contents at the
-same instant.
+Snapshots of Shared Memory", 1993). It checks all files twice. If no file changed between the checks, then all the contents
+existed at the same instant.
 
-1. Scan. Old files are copied at once. Recent files are *pinned*, that is, captured for a later copy: a small file is read, and a
-   large one is opened and its size noted. AIP only appends to large files or replaces them, so the open file keeps those bytes
-   through compaction and deletion. Agents change their own files in place, so those are pinned by a copy (`own_files.py`).
+1. Scan. Old files are copied at once. Recent files are *pinned*, that is, captured for a later copy. A small file is read. A
+   large file is opened and its size noted. AIP only appends to large files or replaces them, so the open file keeps its data
+   through compaction and deletion. Agents change their own files in place, so pinning copies those files (`own_files.py`).
 2. Repeat. Files that have changed since are pinned again, until a check finds no change. That check is the snapshot's instant.
 3. Copy. The pinned files are written to the backup. A later copy of a path replaces an earlier one.
 
-With inotify(7) a check takes microseconds for a directory of any size, since the kernel queues an event before the writer's
-system call returns. Some folders have no inotify watch: all on macOS, and those beyond the limit on Linux. After the snapshot's
-instant they are compared by stat(2) with their last scan, and the check succeeds only if they are still unchanged.
+With inotify(7), a check takes microseconds for a directory of any size. It misses nothing, since the kernel queues an event
+before the writer's system call returns. Some folders have no inotify watch: all folders on macOS, and those beyond the watch
+limit on Linux. Their files are compared with the last scan by stat(2), just after the snapshot's instant. The check succeeds
+only if these files are unchanged.
 
 Limit: inotify does not see writers on other machines, as on a network file system, nor writes through mmap(2).
 """
@@ -42,7 +43,8 @@ if TYPE_CHECKING:
 RECENT_S = 60.0  # A file that changed this recently is likely to change again.
 # Small files are read at once, since erasing a key overwrites its file in place.
 SMALL_BYTES_MAX = 16 * 2**10
-# The most files that are kept open or in memory to be copied later. Beyond it, the oldest is copied early.
+# The maximum number of files that are kept open or in memory to be copied later. Above this limit, the oldest file is copied
+# early.
 PINS_MAX = 4_000
 CHUNK_BYTES = 2**20
 LOOK_EVERY_S = 0.05  # Events are read often, since the kernel queues only 16,384.
@@ -116,7 +118,10 @@ class _Events:
 
 
 class Snapshot:
-    """Copies the paths that `is_wanted` accepts to a sink, as of one instant. Close it after `take`."""
+    """Copies the files under `root` to `sink`, as they all were at one instant.
+
+    `is_wanted` selects the paths to copy. Close the snapshot after calling `take`.
+    """
 
     def __init__(
         self,
@@ -147,7 +152,8 @@ class Snapshot:
     def take(self) -> Taken:
         """Take the snapshot. Raises `OSError`, or `Unavailable` if the files never stop changing."""
         self._scan("", is_busy=False)
-        # After the first scan, no changed file counts as old enough to be copied at once, whatever its timestamp.
+        # The first scan copied old files at once. A file that changes from here on may change again, so its copy is always
+        # deferred, whatever its timestamp.
         self._old_before_s = -math.inf
         deadline_s = time.monotonic() + SETTLE_WITHIN_S
         while True:
@@ -189,7 +195,7 @@ class Snapshot:
             self._changed[""] = None
 
     def _keep_up(self) -> None:
-        """Drain the kernel's event queue during long work, since an overflow forces a rescan of all folders."""
+        """Read the pending inotify events during a long scan or copy. If their queue overflows, all folders must be rescanned."""
         if time.monotonic() - self._looked_at_s > LOOK_EVERY_S:
             self._look()
 
@@ -226,7 +232,8 @@ class Snapshot:
             self._pin(path)
 
     def _scan(self, folder: str, *, is_busy: bool) -> None:
-        # `is_busy` bypasses the limit on inotify watches. Set it for an already watched folder, so that it stays watched.
+        # With `is_busy`, a folder gets an inotify watch even if the limit on watches is reached. Set the flag if this folder
+        # already has a watch, so that it stays watched.
         is_busy |= folder in self._stamps and folder not in self._unwatched
         try:
             # Watch before listing, so that a file created in between is either listed or reported by an event.
@@ -256,7 +263,8 @@ class Snapshot:
     def _list(self, folder: str) -> list[str]:
         """Return the paths to back up in a folder.
 
-        They are in reverse alphabetical order, so that `state/` and the newest runs are watched before inotify watches run out.
+        The paths are in reverse alphabetical order, because the number of inotify watches is limited. This order gives `state/`
+        and the newest runs their watches first.
         """
         wanted: set[str] = set()
         with os.scandir(self._root + folder) as entries:
@@ -333,7 +341,8 @@ class Snapshot:
         with pin.file:
             self._sink.add_file(path, pin.size_bytes, pin.changed_s, chunks())
         self._copied.add(path)
-        # The file shrank during the copy, as when its writer removes an incomplete last record. Mark it to be copied again.
+        # The file shrank during the copy, for example because its writer removed an incomplete last record. Mark the file to be
+        # copied again.
         if not is_whole:
             self._changed[path] = None
         return is_whole

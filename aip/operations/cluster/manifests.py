@@ -1,11 +1,12 @@
 """Renders and validates cluster manifests: the files that `ray up` and KubeRay read.
 
-`render` writes YAML with an explanatory comment above each part. `problems_of` checks a file against the schema that its
-launcher publishes. For `ray up` that is `ray-schema.json` of the installed Ray. For Kubernetes it is the
-CustomResourceDefinition of the target cluster (`kubectl get crd rayclusters.ray.io -o yaml`), which matches the installed
-version as a bundled copy would not. `kuberay_rules.py` has the further rules of KubeRay's operator, whose Deployment shows
-which feature gates are on. `kubernetes.json` has the schemas of the built-in kinds that our files use, which change seldom and
-only by additions. A file with an unknown kind is an error, so that nothing passes unchecked.
+`render` writes YAML with an explanatory comment above each section. `problems_of` checks a file against a published schema. For
+`ray up`, the schema is `ray-schema.json` of the installed Ray. For KubeRay, it is the target cluster's CustomResourceDefinition
+(`kubectl get crd rayclusters.ray.io -o yaml`). A bundled copy of that definition might not match the installed version.
+
+KubeRay's operator applies further rules, which are in `kuberay_rules.py`. The operator's Deployment shows which feature gates
+are on. `kubernetes.json` has the schemas of the built-in Kubernetes kinds that AIP uses. These schemas change seldom, and only
+by additions. A file with an unknown kind is an error, so that nothing passes unchecked.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ from .spec import ClusterSpec, Provider
 
 Json = Mapping[str, Any]
 LINE_CHARS = 110
-# A resource of this Kubernetes kind, passed along with the CRDs, is taken to be KubeRay's operator.
+# The user may pass a Deployment together with the CustomResourceDefinitions. It is assumed to be KubeRay's operator, and shows
+# which feature gates are on.
 OPERATOR = "Deployment"
 # Prefer the faster C loader, since each of KubeRay's CustomResourceDefinitions is a megabyte of YAML.
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
@@ -134,7 +136,10 @@ def _schema_problems(schema: Json, document: Json, prefix: str) -> Iterator[str]
 
 
 def _ray_stop(document: Json) -> Iterator[str]:
-    """Yield a problem for each list of start commands that would run `ray stop`, as Ray's default commands do."""
+    """Yield a problem for each list of start commands that runs `ray stop`.
+
+    A missing list is a problem too, because Ray's default commands run `ray stop`.
+    """
     for key in ("head_start_ray_commands", "worker_start_ray_commands"):
         commands = document.get(key)
         if commands is None:

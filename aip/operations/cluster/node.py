@@ -2,11 +2,11 @@
 
 Three rules, each of which prevents a failed cluster start:
 
-- All variables are set in `~/.aip/cluster.env`, which `~/.bashrc` reads. `ray up`, `ray exec` and `ray down` log in by ssh with a
-  login shell that has no other setup; without Ray on its PATH, `ray down` would stop nothing and report success.
-- No `ray stop` before a start: it stops every Ray on that machine. If this cluster's head is already up, it keeps running, and
-  the autoscaler takes the new sizes from the file that `ray up` has just copied.
-- A node is given its own address. Otherwise Ray derives it from the route to 8.8.8.8, or uses 127.0.0.1 without that route.
+- All variables are set in `~/.aip/cluster.env`, which `~/.bashrc` reads. `ray up`, `ray exec` and `ray down` use an ssh
+  login shell with no other setup. Without Ray on the PATH, `ray down` would stop nothing and report success.
+- A start never runs `ray stop`, which would stop every Ray on the machine. A head that is already up keeps running.
+  Its autoscaler reads the new node counts from the configuration file that `ray up` has just copied.
+- Each node is told its IP address. Otherwise Ray derives it from the route to 8.8.8.8, or falls back to 127.0.0.1.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ PORT = 6379  # The usual port of Ray's control store, which `ray` and KubeRay ex
 DASHBOARD_PORT = 8265
 # The raylet needs 3 files per worker process, so the usual 1,024 allow only about 330 workers.
 OPEN_FILES = 65_536
-# Ray's default of 30 % of memory is not needed, since AIP stores large results on disk.
+# The size of Ray's object store. By default it takes 30 % of memory, but AIP stores large results on disk.
 OBJECT_STORE_BYTES = 512 * 2**20
 ORPHAN_S = 20  # How long a worker waits for a lost head if there is no Redis from which the head can recover.
 # Make Ray declare a node dead after 4 health checks of 3 s, 2 s apart; its defaults take more than a minute. The node's agents
@@ -32,7 +32,7 @@ SILENCE = {
 }
 # Serve metrics without authentication, or Prometheus would send Ray's token unencrypted. That token can run code on any node.
 OPEN_METRICS = {"RAY_AUTH_SKIP_METRICS": "1"}
-# Limit the dead actors and workers that Ray remembers, to save memory. The default is 100,000, and each run adds one.
+# Ray remembers up to 100,000 dead actors and workers by default, and each run adds one. Lower these limits to save memory.
 ENDED_KEPT = {
     "RAY_maximum_gcs_destroyed_actor_cached_count": "100",
     "RAY_maximum_gcs_dead_worker_cached_count": "100",
@@ -98,7 +98,8 @@ def head_start(spec: ClusterSpec) -> str:
     ]
     if spec.hosts is None:
         return f"{_LISTENS} || {{ {_FILES}; ray start --head {' '.join(flags)}; }}"
-    # Autoscaler v2 of Ray 2.61 does not see the head on existing hosts, and so starts no workers on them.
+    # Turn off autoscaler v2 for a cluster of existing hosts. In Ray 2.61 it does not see the head node of such a cluster, and
+    # so starts no workers.
     address = f"--node-ip-address={spec.hosts.head}"
     resources = f"--resources='{json.dumps(head_resources())}'"
     begin = f"export RAY_enable_autoscaler_v2=0; {_FILES}; ray start --head --num-cpus=0"
@@ -114,8 +115,8 @@ def worker_start(spec: ClusterSpec) -> str:
     if spec.hosts.edge:
         edge = json.dumps(worker_resources(spec.edge.slots, edge=True))
         resources += f"; case $3 in {'|'.join(map(str, spec.hosts.edge))}) resources='{edge}';; esac"
-    # Neither `ray down` nor the autoscaler logs in to an existing host to stop it, so kill Ray's processes when the raylet
-    # exits.
+    # On an existing host, neither `ray down` nor the autoscaler logs in to stop Ray. So the start command itself kills Ray's
+    # remaining processes when the raylet exits.
     start = f'ray start --block --node-ip-address=$address --resources="$resources" {" ".join(flags)}'
     alone = f"setsid bash -c '{start} & {_UNTIL_RAYLET_ENDS}; kill -KILL 0' </dev/null >~/.aip/ray.log 2>&1 &"
     return f"{_FILES}; set -- $SSH_CONNECTION; {resources}; {alone}"

@@ -156,7 +156,7 @@ class ClusterSpec(_Part):
         )
 
     def hosts_in_use(self, hosts: Hosts) -> tuple[int, int]:
-        """Return the minimum and maximum number of listed hosts that run a worker. Without `workers.min` they are equal."""
+        """Return the minimum and maximum number of `hosts` that run a worker. The two are equal unless `workers.min` is set."""
         count = len(hosts.workers) + len(hosts.edge)
         if hosts.edge:  # Start all hosts, since Ray's autoscaler cannot tell edge hosts from the others.
             return count, count

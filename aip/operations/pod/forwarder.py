@@ -18,7 +18,7 @@ from ...gateway.overload import SPARE_CONNECTIONS, GatewayFull, is_urgent
 
 CONNECTIONS_MAX = 16_000  # The same limit as that of a gateway replica.
 CONNECT_WITHIN_S = 3.0
-# The time that a client has to send its request and read the answer, when the request may be refused.
+# The timeout when the forwarder itself reads a request's headers or answers 503. Forwarded traffic has no such timeout.
 REQUEST_WITHIN_S = 5.0
 PART_BYTES = 2**16
 RETRY_AFTER_S = 2
@@ -69,7 +69,8 @@ class Forwarder:
             await _refuse(reader, writer, head, "the head does not answer")
             return
         self._open[requests] = address
-        # Force `Connection: close`, or the client could reuse a connection reserved for urgent requests for any request.
+        # An urgent request may use a connection beyond the normal limit. Force `Connection: close`, so that the client cannot
+        # reuse that connection for ordinary requests.
         requests.write(head.replace(b"\r\n", b"\r\nConnection: close\r\n", 1) if _is_urgent(head) else head)
         sending = asyncio.ensure_future(_send(reader, requests))
         try:

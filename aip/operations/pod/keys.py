@@ -50,9 +50,10 @@ class KeySecret:
         return data.get(TOKEN, b"").decode()
 
     async def take_over(self, *, with_files: bool) -> str:
-        """Write a new Ray token to the Secret and return it, which stops the former head's writes.
+        """Write a new Ray token to the Kubernetes Secret, and return the token.
 
-        With `with_files`, then copy the key files from the Secret to this pod.
+        The former head stops writing the Secret when it sees the new token. If `with_files` is true, also copy the key files
+        from the Secret to this pod.
         """
         self._token, self._stored = secrets.token_hex(32), None
         await self._replace(await self._api.get(SECRETS, self._name), TOKEN, self._token.encode())

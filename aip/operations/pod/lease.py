@@ -102,13 +102,14 @@ class Lease:
         if self._first_term is None:
             self._first_term = notes.term
         if self.is_held and (notes.term == self._own_term or not (notes.term or self.holder)):
-            # Keep this pod's notes, even if the Lease was recreated empty: the next renewal reclaims it if it is still free.
+            # This pod is the holder, so keep its own `notes` instead of the stored ones. Do so even if the Lease was deleted
+            # and recreated empty. The next renewal then reclaims the Lease, unless another pod has taken it.
             return
         self.notes = notes
 
     def _is_free(self) -> bool:
-        # The Lease is also free if an earlier process of this pod took it. That process must have exited, since Kubernetes runs
-        # only one container per pod name.
+        # The Lease is also free if this pod took it before restarting. The earlier process must have exited, since Kubernetes
+        # runs only one container per pod name.
         if not self.holder or (self.holder == self._pod and self.notes.term == self._first_term):
             return True
         duration_s = self._spec.get("leaseDurationSeconds") or DURATION_S
@@ -116,8 +117,8 @@ class Lease:
 
     async def _take(self) -> None:
         self._own_term = os.urandom(8).hex()
-        # `writer` names the pod whose local data is current. Clear it if it names another pod: this pod will restore from the
-        # replicas, and even a failed restore makes the other pod's data stale.
+        # `writer` names the pod whose local data is current. If that is another pod, clear the field. This pod is about to
+        # restore from the replicas, and even a failed restore makes the other pod's data stale.
         notes = Notes(self.notes.group, self._pod if self.notes.writer == self._pod else "", self._own_term)
         transitions = self._spec.get("leaseTransitions", -1) + 1
         if await self._write(notes, self._pod, acquireTime=_now(), leaseTransitions=transitions):

@@ -16,7 +16,8 @@ from aip.actors.records.platform import PlatformRecord, nodes_of, write_private
 from ...storage.settings import Home
 from ..cluster.node import PORT, SILENCE
 
-# The time for a stopping node's agents to move away. Ray always waits all of it, since the node's Raft process never exits.
+# The seconds that a stopping node gives its agents to move to other nodes. Ray always waits the full time, because the node's
+# Raft process never exits by itself.
 DRAIN_S = 20
 END_S = 5  # The extra seconds that Ray gets to exit after `DRAIN_S`.
 

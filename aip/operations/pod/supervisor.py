@@ -43,9 +43,11 @@ LEASE_EVERY_S = 1.0
 LOOK_EVERY_S = 0.2
 KEYS_EVERY_S = 5.0  # How often a node fetches the keys. The head stores a change within a second.
 REST_S = 5.0  # The pause after failing as the head, which lets another pod try.
-# A pod without a replica waits this long before taking the Lease: pods with one take over faster.
+# A pod that stores no replica of the data waits this long before taking the Lease. Pods with a replica are preferred, because
+# they become the head faster.
 NEWCOMER_S = 30.0
-# A head resigns after this long without a majority, since it may be cut off from the network or run an old version.
+# The head gives up its role after this long without a majority of the Raft replicas. It may be cut off from the network, or may
+# run an old AIP version.
 NO_MAJORITY_S = 30.0
 # The timeout for each step of a start, since a restore that loses a Raft member would wait forever.
 STEP_WITHIN_S = 150.0
@@ -62,7 +64,7 @@ class Pod:
     slots: int
     home: Home
     mounted: Path
-    # If set, the first head must be a pod into which a backup was restored. Other pods do not take the Lease before that.
+    # If true, only a pod with a restored backup may become the first head. Until then, no other pod takes the Lease.
     awaits_restore: bool = False
 
     def __post_init__(self) -> None:
@@ -101,7 +103,8 @@ class Supervisor:
         self._versions = versions_here()
         self._writing = asyncio.Lock()  # Serialises writes to the Lease.
         self._is_ending = False
-        # Whether this pod forwards requests. It is never reset, since an unready pod would stall a Kubernetes rollout.
+        # Whether this pod has begun to forward requests, which makes it ready for Kubernetes. The flag never goes back to
+        # false, since an unready pod would stall a rollout.
         self._has_joined = False
         self._resting_until_s = 0.0
         self._new_until_s = 0.0 if self._has_replica() else time.monotonic() + NEWCOMER_S
@@ -192,7 +195,10 @@ class Supervisor:
             await self._attempt("Lease", self._lease.release())
 
     def _note_members(self, own: str, notes: Notes) -> None:
-        """Start forwarding requests once the replica on this pod's node, named `own`, has caught up, or enough others have."""
+        """Start forwarding requests once this pod's Raft replica has caught up, or once `REPLICAS` other replicas have.
+
+        `own` is the name of this pod's node. `notes.members` lists the nodes whose replicas have caught up.
+        """
         is_settled = own in notes.members or len(notes.members) >= REPLICAS
         if own and notes.is_serving and is_settled and not self._has_joined:
             self._has_joined = True
@@ -303,8 +309,8 @@ class Supervisor:
 
     async def _follow(self, head: Notes) -> None:
         if difference := version_difference(head.versions, self._versions):
-            # Ray would reject a node of another version. Still forward requests, so that this pod counts as ready and the
-            # rollout continues until the new version has a majority.
+            # This pod and the head run different versions, so Ray would reject this pod as a node. Forward requests anyway, so
+            # that Kubernetes counts the pod as ready. The rollout then continues until most pods have the new version.
             say(f"only forwarding to the head {self._lease.holder}: {difference}")
             while self._follows(head):
                 self._has_joined |= self._lease.notes.is_serving
