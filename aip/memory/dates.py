@@ -19,12 +19,13 @@ import numpy.typing as npt
 DAY_S = 86_400.0
 DATES_MAX = 4  # The maximum number of dates read from one query. A text with more is a pasted document.
 YEARS_MAX = 10  # A date without a year matches in this many years, ending with the year of the newest item.
-# An item's closeness to a date halves with these distances. People mention an event for days afterwards, but only shortly
-# before.
+# An item scores higher the nearer its time is to a date in the query. The score halves every BEFORE_HALVED_S before that date,
+# and every AFTER_HALVED_S after it. People mention an event for days afterwards, but only shortly before.
 BEFORE_HALVED_S, AFTER_HALVED_S = 0.5 * DAY_S, 2 * DAY_S
-# The date score of today's items if a query says "today". It is low, since "What shall I cook today?" is not about those items.
+# The date score of the items from today, if a query says "today". The score is low because the word often does not ask for
+# them, as in "What shall I cook today?".
 TODAY = 0.25
-# The closeness of any time within an open-ended period, such as "before 3 June" or "since May".
+# The date score of every item within an open-ended period, such as "before 3 June" or "since May".
 OPEN_END = 0.5
 
 _MONTHS = "january|february|march|april|may|june|july|august|september|october|november|december"
@@ -165,14 +166,22 @@ def _relative(parts: dict[str, str], now_s: float) -> Iterator[Period]:
 
 
 def _open_end(lead: str, named: list[Period], latest_s: float) -> Iterator[Period]:
-    """Yield the open-ended period before or after a date, if a word like "before" or "since" precedes it."""
+    """Yield the open-ended period that a phrase like "before 3 June" or "since May" means, if there is such a phrase.
+
+    `lead` is the text before the date, and `named` holds the date's interpretations. The first interpretation that starts by
+    `latest_s` is preferred.
+    """
     if side := _SIDE.search(lead):
         start_s = next((period for period in named if period.start_s <= latest_s), named[0]).start_s
         yield Period(-np.inf, start_s, OPEN_END) if side[1] else Period(start_s, np.inf, OPEN_END)
 
 
 def _between(ends: list[Period]) -> Iterator[Period]:
-    """Yield the period between two dates, given all their interpretations in `ends`. Only the closest pairs are used."""
+    """Yield the periods that a phrase like "between 3 May and 9 May" may mean.
+
+    `ends` holds every interpretation of both dates, such as one per year. Only the closest pairs of interpretations form
+    periods.
+    """
     ends = sorted(ends)
     gaps_s = np.diff([end.start_s for end in ends])
     for place in np.flatnonzero(gaps_s <= gaps_s.min() + DAY_S):

@@ -32,7 +32,8 @@ _log = logging.getLogger("aip.memory")
 Embeddings = npt.NDArray[np.float32]  # One row per text.
 
 BATCH_TEXTS = 16  # A batch needs this many times the RAM of its longest text.
-# The weight of a non-English query's vector: it breaks ties, but cannot outweigh a word.
+# The weight of a non-English query's vector. It is so low that vector similarity breaks ties, but never outweighs a matching
+# word.
 FOREIGN_WEIGHT = 0.2
 
 _CHOOSE = f"set memory.embedding to static, or to a model such as {MULTILINGUAL}"

@@ -237,8 +237,8 @@ class FolderIndex:
 
 
 def _checksum(data: bytes | memoryview) -> bytes:
-    """Return a record's CRC-32, which is needed because packed arrays decode even when corrupted.
+    """Return the CRC-32 of a cache entry. Decoding alone would not detect corruption in the entry's packed arrays.
 
-    The checksum goes at the record's end, since the first byte shows whether the file is encrypted.
+    The checksum is stored at the end of the entry's file, because the file's first byte shows whether it is encrypted.
     """
     return zlib.crc32(data).to_bytes(4)

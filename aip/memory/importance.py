@@ -1,12 +1,14 @@
 """Estimates the importance of a text: how likely it is to be asked for later.
 
-People ask for what others said about themselves, with its names, numbers and dates. They rarely ask for greetings, questions,
-or remarks about the listener. The estimate is a logistic function of such cues. Length, questions and digits count in any
-script, and names in scripts with capitals. The words below are English, German, French, Spanish, Portuguese, Italian, Russian,
-Arabic, Hindi, Korean, Chinese, Japanese and Thai, without those that mean something else in English.
+People ask for what others said about themselves, especially names, numbers and dates. They rarely ask for greetings, questions,
+or remarks about the listener. The estimate is a logistic function of such cues.
 
-The weights were fitted to English chats and rounded (`scripts/bench_rows/importance.py`). Length is weighted higher than
-fitted, because it is the main cue in other languages and in facts about third persons.
+Length, question marks and digits are detected in any script. Names are detected only in scripts that have capital letters. The
+lists of cue words cover English, German, French, Spanish, Portuguese, Italian, Russian, Arabic, Hindi, Korean, Chinese,
+Japanese and Thai. They omit foreign words that mean something else in English.
+
+The weights were fitted to English chats and rounded (`scripts/bench_rows/importance.py`). The weight of length was then raised,
+because length is the main cue in other languages and in facts about third persons.
 """
 
 from __future__ import annotations

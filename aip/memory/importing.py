@@ -2,9 +2,9 @@
 
 Guarantees
   - A file with an invalid row is refused before the first call.
-  - An import that is repeated, after completing or being interrupted, adds only what is missing (`Contents.decide_rows`).
-  - A corrected item is never found, even before its correction has arrived.
-  - Items get new ids, and corrections, summaries and relations refer to those. So an erasure still removes derived items.
+  - Repeating a complete or interrupted import adds only the missing rows (`Contents.decide_rows`).
+  - If the file marks an item as replaced, no search finds it, even before the replacement is imported.
+  - Items get new ids, and references to them are updated. So erasing an item still erases its summaries and relations.
 """
 
 from __future__ import annotations
@@ -196,7 +196,8 @@ def _columns(names: Collection[str], chosen: Mapping[str, str]) -> dict[str, str
     """Map each field to its column. The extra field `time` is the time of day, if it has a separate column."""
     free = {_key(name): name for name in reversed(list(names)) if name}
     columns = {target: free.pop(_key(name)) for target, name in chosen.items() if name and _key(name) in free}
-    # In AIP's exports, `speaker` is an agent. In other files without `person`, it is the person.
+    # In AIP's own exports, the column `speaker` names an agent. In any other file, that column can stand in for a missing
+    # `person` column.
     is_export = free.keys() >= {"id", "at", "text", "importance"}
     for target in COLUMNS:
         keys = (
@@ -207,7 +208,8 @@ def _columns(names: Collection[str], chosen: Mapping[str, str]) -> dict[str, str
             columns[target] = free.pop(key)
     if _key(columns.get("at", "")) == "date" and "time" in free:
         columns["time"] = free["time"]
-    # Without a `relation` or `id` column, names such as `subject` mean something else, such as the subject of an email.
+    # The columns `subject`, `object` and `source` are ignored unless the file has a `relation` column. Likewise, `sources`
+    # needs an `id` column. In other files these names mean something else, such as the subject of an email.
     unused = (() if "relation" in columns else (*PARTS, "source")) + (() if "id" in columns else ("sources",))
     return {target: name for target, name in columns.items() if target not in unused}
 
@@ -333,7 +335,8 @@ def send(found: Import, call: Callable[..., Any]) -> Iterator[int]:
             fields["replaced_by"] = ids.get(row.replaced_by, UNKNOWN)
         return fields
 
-    # An item that was later corrected is sent a second time, since the id of its correction is known only after the first pass.
+    # A replaced item must refer to its replacement, whose new id is known only after the first pass. So a second pass sends the
+    # replaced items again.
     for rows in (found.items, [row for row in found.items if row.replaced_by]):
         for batch in _batches(rows):
             stored = call("remember", text=[item(row) for row in batch])

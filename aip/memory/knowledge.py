@@ -71,7 +71,8 @@ class Knowledge(Agent):
     async def _read(self) -> None:
         while await asyncio.to_thread(self._index.read_next):
             continue
-        # Keep the new index for the next run. The previous index is dropped only now, so its shards could be reused above.
+        # Keep the new index alive for the next run. This drops the previous index, so it must come last: the loop above reuses
+        # unchanged parts of that index.
         _latest.append(self._index)
 
     async def _embed(self) -> None:
@@ -81,7 +82,8 @@ class Knowledge(Agent):
 
     async def _ready(self, ctx: Context) -> None:
         await asyncio.shield(self._reading)
-        # Warn at the first call within a run, since the agent's start may have had no run to log to.
+        # A warning needs a run to be logged to, and this agent may have started outside any run. So log the warnings at the
+        # first call from a run.
         if ctx.run and not self._has_warned:
             self._has_warned = True
             for problem in self._warnings():

@@ -29,7 +29,11 @@ NOTE_CHARS_MAX = 300
 
 
 async def answer(encoded: bytes, view_of: Callable[[str], Awaitable[bytes]]) -> Any:
-    """Execute an encoded `FilesCall` and return its result. `view_of` returns the encoded `View` of a link."""
+    """Execute a call of a file-reading tool (list, search or open), and return its result.
+
+    `encoded` is a `FilesCall` in MessagePack. `view_of` takes a link to a file, and returns that file's content as an encoded
+    `View`.
+    """
     try:
         call = msgspec.msgpack.decode(encoded, type=FilesCall)
     except msgspec.DecodeError as error:  # The call is untrusted input, since it may come from a sandbox.
@@ -87,7 +91,8 @@ def _search(call: FilesCall, views: Mapping[str, View]) -> list[dict[str, Any]]:
     )
     gaps = {name: _gap(view) for name, view in views.items()}
     hits = [msgspec.structs.replace(hit, left_out=gaps.pop(hit.file, "")) for hit in passages]
-    # Also list files with no text or with scanned pages: they cannot be searched fully, but may contain the answer.
+    # A file cannot be searched fully if it has no text or has scanned pages. It may still contain the answer, so add it to the
+    # hits.
     unseen = (name for name, gap in gaps.items() if name not in files or SCAN in gap)
     hits += [Passage(file=name, text="", weak=True, left_out=gaps[name]) for name in unseen]
     return list(msgspec.to_builtins(hits))

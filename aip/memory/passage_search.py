@@ -47,8 +47,8 @@ VECTORS_STATIC, VECTORS_TRANSFORMER = 0.5, 1.5
 CANDIDATES = 50
 # The maximum number of postings read per query. The least informative terms are skipped.
 POSTINGS_MAX = 1_000_000
-# A common term is skipped if it has more postings than max(POSTINGS_MIN, POSTINGS_A_SHARE * share), where share is the term's
-# fraction of the query's weight.
+# A search skips a query term that occurs in too many passages. The limit is POSTINGS_A_SHARE times the term's fraction of the
+# query's weight, but at least POSTINGS_MIN.
 POSTINGS_MIN, POSTINGS_A_SHARE = (
     20_000,
     4_000_000,
@@ -313,7 +313,10 @@ def _saturated(counts: Scores, damping: Scores) -> Scores:
 
 
 class _Wording:
-    """Scores a text by its shared phrases with a question, and by its best-matching table cell and line."""
+    """Scores how closely a text's wording matches a question.
+
+    The score adds three parts: the phrases that both share, the text's best table cell, and the text's best line.
+    """
 
     def __init__(self, question: str, information: Mapping[str, float]) -> None:
         self._question, terms = question, keywords(question, question)

@@ -1,13 +1,14 @@
-"""Finds mentions of a person's id in a memory's contents for an erasure, and grades them as certain or doubtful.
+"""Finds mentions of a person's id in a memory, so that the person's data can be erased.
 
-An erasure cannot be undone, so it removes only certain matches and lists the doubtful ones. A mention is certain if both hold:
+Each mention is graded as certain or doubtful. An erasure cannot be undone, so it removes only certain matches and lists the
+doubtful ones. A mention is certain if both of these conditions hold:
 
-    the id is distinctive   an address (`li@example.org`), an id with its kind (`user:will`), a telephone number with `+`, or
-                            a code of letters and digits (`cust-4711`). `will`, `4711` and `王伟` are words and numbers too.
-    it stands alone         nothing beside it could be a part of a longer id: `wei.li@example.org` is not `li@example.org`.
+1. The id is distinctive. It is an email address, a prefixed id (`user:will`), a telephone number with `+`, or a code of letters
+   and digits (`cust-4711`). The ids `will`, `4711` and `王伟` are not distinctive, since they could be ordinary words or numbers.
+2. The id is not part of a longer id. For example, `wei.li@example.org` is not a certain mention of `li@example.org`.
 
 Many languages write no spaces, or join particles to a word. So a change of script ends an id, as in `请联系li@example.org谢谢`.
-Case and the width of characters do not count.
+Matching ignores case and the width of characters.
 """
 
 from __future__ import annotations
@@ -31,8 +32,9 @@ _WITH_KIND = re.compile(r"[a-z]+:\S+")
 _TELEPHONE = re.compile(r"\+[0-9]{8,}")
 _ESCAPED_SPACE = re.compile(r"\\[nrt]")  # Matches whitespace escapes in embedded JSON.
 _POSSESSIVE = re.compile("['\u2019]s(?![a-z0-9])")
-# Punctuation that can make an id part of a longer id: before the id, after it, and after an email address. A colon does not
-# join before an id, so that `mailto:li@example.org` matches. An email address can be extended only by a longer domain.
+# Punctuation can join an id to adjacent text, and so form a longer id. The three sets apply before an id, after an id, and
+# after an email address. The first set lacks the colon, so that `mailto:li@example.org` matches `li@example.org`. The last set
+# is small because only a longer domain can extend an email address.
 _JOIN_BEFORE = ".-+@'\u2019"
 _JOIN_AFTER = f"{_JOIN_BEFORE}:"
 _JOIN_DOMAIN = ".-"
@@ -94,8 +96,9 @@ class Person:
 class Mentions:
     """Finds unmistakable mentions of a person in other people's data: events, messages, transcripts and log lines.
 
-    The platform itself writes an approver's id, such as `user:ada`, into the work that they approved or denied. So the method
-    `are_in(value, given=…)` ignores ids of that form in `value`. They count only in `given`, the sender's own content.
+    The platform writes an approver's id, such as `user:ada`, into every message that they approve or deny. That must not count
+    as a mention. So `are_in(value, given=…)` ignores ids of the form `user:NAME` in `value`. It does count them in `given`,
+    which is the content that the sender supplied.
     """
 
     def __init__(self, id: str) -> None:
@@ -159,9 +162,10 @@ def _mentions(id: str, text: str) -> Iterator[Match]:
 
 
 def _ends(id: str, beyond: str, joining: str) -> Match:
-    """Grade how certain it is that the id ends where the adjacent text `beyond` begins.
+    """Grade how certainly an occurrence of `id` ends there, rather than continuing into the following text `beyond`.
 
-    To test the id's start, pass the id and the preceding text reversed.
+    `joining` holds the punctuation that can join an id to more text. To test the start of an occurrence instead, reverse both
+    `id` and the preceding text.
     """
     last, first = id[-1], beyond[:1]
     if last.isdigit() and first.isdigit():

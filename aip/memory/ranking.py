@@ -3,15 +3,17 @@
     component      what it measures
     words          the fraction of the question's terms, weighted by rarity, that the text contains
     meaning        vector similarity and synonyms; until a text has a vector, its `words` score is used instead
-    conversation   how well the surrounding turns, a question just before the text, and the session's best turn match
-    relation       the text's closeness to an entity that the question names, and names that it shares with the best hits
-    speaker        whether the question names the text's speaker, or a speaker whom the text is about
+    conversation   how well nearby turns match the question; a preceding question and the session's best turn count extra
+    relation       whether the text is about an entity related to one in the question, or shares names with the best hits
+    speaker        whether a speaker named in the question said the text, or is mentioned in it
     time           whether the text was said near a date in the question; on a tie, the newer item comes first
     reranker       the score from a cross-encoder model, if one is configured
 
-An item without a session has no surrounding turns, so it serves as its own context. This lets standalone facts compete with
-chat messages. The weights were chosen with the tuning splits of REALTALK and FriendsQA
-(`scripts/bench_rows/memory_questions.py`), and with HotpotQA for standalone facts.
+An item without a session has no surrounding turns, so its own scores are scaled up instead. This lets standalone facts compete
+with chat messages.
+
+The weights were chosen with the tuning splits of REALTALK and FriendsQA (`scripts/bench_rows/memory_questions.py`), and with
+HotpotQA for standalone facts.
 """
 
 from __future__ import annotations
@@ -30,20 +32,22 @@ from .words import Match, Rows, Scores, Words
 MEANING_STATIC, MEANING_TRANSFORMER = 0.5, 0.7  # The weight of vector similarity; words get the rest.
 LENGTH_WEIGHT = 0.2  # BM25's b. The usual value favours small talk, but useful messages tend to be long.
 
-# The context is this many turns on each side, and each step multiplies the weight by FADING.
+# A turn's score includes the REACH turns on each side of it. A neighbour's weight is FADING to the power of its distance.
 REACH, FADING = 5, 0.85
 COVERED = 0.7  # The weight of the query terms that the surrounding turns cover together.
 NEIGHBOUR = 0.5  # The weight of the best surrounding turn.
 ANSWER = 0.7  # The weight of the previous turn's score, counted only if that turn is a question.
 SESSION = 0.9  # The weight of the session's best turn.
-# An item without a session gets no score from surrounding turns. To compensate, its own scores are multiplied by this.
+# An item outside any chat session has no neighbouring turns to add to its score. To compensate, its word and vector scores are
+# multiplied by this factor.
 ALONE = 1 + COVERED + NEIGHBOUR + SESSION
 # People tend to share news early in a session, and in the first person. So a turn loses these fractions of its conversation
 # score if it is late in its session, is not in the first person, or addresses the listener.
 LATE, IMPERSONAL, ADDRESSING = 0.2, 0.2, 0.08
 
-# The boosts for a speaker whom the query names: they said the turn, spoke near it, or are mentioned in it. Speaker and date
-# boosts are multiplied by (the turn's relevance + BASE), so a matching name or date alone does not outrank a real answer.
+# If a query names a speaker, a turn gets a boost in three cases. That speaker said the turn (SAID), said a nearby turn
+# (PRESENT), or is mentioned in the turn (MENTIONED). Speaker and date boosts are multiplied by (the turn's relevance + BASE).
+# So a matching name or date alone does not outrank a real answer.
 SAID, PRESENT, MENTIONED = 0.5, 0.4, 0.3
 DATED, WHEN = 1.2, 0.2
 BASE = 0.7
@@ -75,8 +79,8 @@ def context(
 ) -> Scores:
     """Score each turn by how well the surrounding turns match the query.
 
-    Each column of `around` holds the indexes of the items said in one turn and in its neighbouring turns. `own` holds each
-    item's score without context, at those indexes.
+    `around` is a matrix of item indexes, with one column per turn to score. The middle of a column is that turn's item, and the
+    other entries are its neighbours. `own[index]` is an item's score without its neighbours.
     """
     fading = (FADING ** np.abs(np.arange(-REACH, REACH + 1, dtype=np.float32)))[:, None]
     nearby = own.take(around)

@@ -17,9 +17,8 @@ import numpy as np
 from .items import Relation
 
 HOPS = 2
-NEIGHBOURS_MAX = (
-    50  # Only an entity's newest neighbours are followed. More would cost time and rank far lower.
-)
+# Follow only this many of an entity's neighbours, newest first. Following more is slow, and they would rank far lower.
+NEIGHBOURS_MAX = 50
 PAGERANK_STEPS = 20  # Each step brings the ranks 15 % closer to convergence.
 NAME_WORDS_MAX = 4  # The maximum number of words in an entity name that is recognized in a query.
 

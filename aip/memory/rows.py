@@ -64,7 +64,10 @@ class RelationRow(TypedDict):
 
 
 def said_of(row: ItemRow, now_s: float, run: str = "", labels: Iterable[str] = ()) -> Said:
-    """Validate a row and convert it to an incoming item. `run` and `labels` are the caller's. Raises `InvalidPayload`."""
+    """Validate a row and convert it to an item to be stored. Raises `InvalidPayload`.
+
+    `run` and `labels` are the run id and the data labels of the calling agent.
+    """
     earlier = row.get("earlier", ())
     if len(earlier) > EARLIER_MAX:
         raise InvalidPayload(f"too many earlier times: {len(earlier)}, limit {EARLIER_MAX}")

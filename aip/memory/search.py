@@ -1,12 +1,13 @@
 """Searches a memory's items by words, meaning, relation and time.
 
-The index is built from the journal's items and lives in one process's RAM. Additions and removals take effect in the next
-search. Filters apply before ranking, so a query within one conversation ranks only that conversation.
+The index is built from the memory's stored items, and lives in one process's RAM. Additions and removals take effect in the
+next search. Filters apply before ranking, so a query within one conversation ranks only that conversation.
 
-A search takes the speakers and dates out of the question, finds candidates for the rest by words and by meaning, adds the turns
-around the best of them, and scores each turn (`ranking.py`). An item has the score of its best turn.
+A *turn* is one occasion on which an item was said. A search first removes speakers' names and dates from the question. It
+matches the remaining text by words and by meaning, which gives the candidate turns. It then adds the neighbours of the best
+candidates, and scores each turn (`ranking.py`). An item has the score of its best turn.
 
-A hit is weak if it and its adjacent turns match little of the query, and no relation or date leads to it.
+A hit is marked as weak if it and its adjacent turns match little of the query. A matching relation or date can prevent that.
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ CANDIDATES, CANDIDATES_MIN = 4, 400
 
 SCORED = 100  # The number of candidates that are scored in addition to the requested number of hits.
 TALKING = 30  # The surrounding turns of this many top candidates are scored too.
-# The top LINKING hits boost items that share names with them. LINKED is the weight of that boost, and LINKED_MOST caps it at a
-# multiple of the hit's own score.
+# Each of the top LINKING hits boosts the other items that contain the same names. LINKED is the weight of that boost. The boost
+# is at most LINKED_MOST times the score of the boosting hit.
 LINKING, LINKED, LINKED_MOST = 5, 10.0, 1.5
 # Scales the boost for shared names if the hit is a chat message, whose rare words are seldom names.
 LINKED_IN_SESSION = 0.3
@@ -54,14 +55,17 @@ TIES_AMONG, TIE = (
     10,
     0.03,
 )
-TIE_LOG_ODDS = 3.0  # Two hits are not tied if the reranker prefers the older one by at least these log-odds.
+# Of two tied hits, the newer comes first. They do not count as tied if the reranker scores the older hit higher by this margin,
+# in log-odds.
+TIE_LOG_ODDS = 3.0
 LOG_ODDS_MAX = 12.0  # A reranker's scores are clipped to plus or minus this value.
 CONTEXT_CHARS_MAX = 160  # The maximum length of the preceding question that the reranker sees with a hit.
 WHOLE = 3.0  # A hit's score is 1 - exp(-total / WHOLE), where total is the sum of its score components.
 # A hit whose support (its match with the query) is below this value is weak. On the tuning data, this flags 1 to 13 % of
 # correct hits, and 92 % of the best hits for unrelated queries.
 STRONG = 0.25
-# Replaces STRONG for non-English queries without a usable vector, whose words match only partly.
+# A lower threshold for weak hits, used instead of STRONG for a non-English query without a usable vector. Such a query is
+# matched by parts of words, so even good hits score lower.
 STRONG_BY_PARTS = 0.15
 
 
@@ -102,7 +106,10 @@ class MemorySearch:
         self._relations = Relations()
 
     def add(self, items: Sequence[Item]) -> None:
-        """Add items that are not in the index yet. If many lack vectors, embedding them is deferred to `embed`."""
+        """Add items that are not in the index yet.
+
+        If only a few items still need vectors, these are computed at once. Otherwise the caller must call `embed` later.
+        """
         for item in items:
             row = self._free.pop() if self._free else len(self._items)
             if row == len(self._items):

@@ -1,8 +1,11 @@
 """`Skills`: the agent that offers folders with a `SKILL.md` (agentskills.io) as one tool.
 
-The tool's schema has each skill's name and description, so these stay in the model's context; the rest is loaded on demand.
-`allowed-tools` is ignored, and scripts run only in a workspace, which gets the `contents` of the folder. Published skills often
-break the specification's rules on names and lengths, so only a skill without a description is skipped, with a warning.
+The tool's schema lists each skill's name and description, so the model always sees them. The model loads the rest of a skill on
+demand. A skill's `allowed-tools` field is ignored. Its scripts run only in a workspace, which fetches the skills' files with
+the capability `contents`.
+
+Published skills often break the specification's rules on names and lengths, so those rules are not enforced. A skill without a
+description is skipped, with a warning.
 """
 
 from __future__ import annotations

@@ -156,7 +156,11 @@ class MemoryStore:
     def remember(
         self, texts: Sequence[str], like: Item, replaces: Collection[int] = (), *, estimated: bool = False
     ) -> list[int]:
-        """Store texts and return their ids. Other fields come from `like`. With `estimated`, the importance is estimated."""
+        """Store each text as an item, and return the items' ids.
+
+        The items' other fields are copied from `like`. With `estimated`, each item's importance is estimated from its text
+        instead.
+        """
         with self._changing():
             ids, records = self.contents.decide_remember(texts, like, replaces, estimated=estimated)
             self._write(records)
@@ -251,9 +255,9 @@ class MemoryStore:
 
     @contextmanager
     def _changing(self) -> Iterator[None]:
-        """Hold the lock during a change, then wait until a majority of the replicas have stored the journal.
+        """Hold the lock while the `with` block changes the memory. Then wait until most replicas have stored the change.
 
-        A repeated request writes nothing, but still waits, since its first attempt may not be replicated yet.
+        A retried request writes nothing. It still waits, because the write of its first attempt may not be replicated yet.
         """
         with self._lock:
             yield

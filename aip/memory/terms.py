@@ -1,14 +1,15 @@
 """Splits text into search terms, in any language and without configuration.
 
+    language                         search terms
     English                          the Snowball stem of each word
-    other languages with spaces      the stem, and the parts of the word: runs of four letters, so "Farbe" finds "Lieblingsfarbe"
-    Arabic                           the stem, its runs of three letters, and its consonants, which most plurals keep
-    Chinese, Japanese, Korean        each character, and each pair
+    other languages with spaces      the stem, and each run of four letters in the word, so "Farbe" finds "Lieblingsfarbe"
+    Arabic                           the stem, its runs of three letters, and its consonants (most plurals have the same ones)
+    Chinese, Japanese, Korean        each character, and each pair of adjacent characters
     Thai, Lao, Khmer, Burmese        each consonant with its vowel signs, and each pair of those
 
 Case, width, accents and optional vowel signs are ignored. A word's script determines its language. For Latin letters, the
-language is guessed from the text's stop words, so each such word also gets its English stem and matches itself whatever the
-guess.
+language is guessed from the text's stop words, and the guess may be wrong. So every word in Latin letters also gets its English
+stem as a term. The same word then always matches, even in texts with different guesses.
 
 All functions are thread-safe, and a text always has the same terms.
 """
@@ -39,8 +40,9 @@ COMPOUND_CHARS_MIN = 11
 
 # The weights of query terms, relative to a weight of 1 for an ordinary word.
 STOP_WEIGHT = 0.05  # Stop words keep a small weight, so that "The Who" is found.
-# The fraction of a query word's weight that goes to its character n-grams; its stem gets the rest. The first value is the
-# default. The second is for a bare keyword that may be English. The third is for a word whose stem is in no stored text.
+# A query word's weight is split between its stem and its character n-grams. These are the fractions that go to the n-grams.
+# PARTS_WEIGHT is the default. KEYWORD_PARTS_WEIGHT applies to an ASCII word if the query's language is unknown.
+# ONLY_PARTS_WEIGHT applies if no stored text contains the word's stem.
 PARTS_WEIGHT, KEYWORD_PARTS_WEIGHT, ONLY_PARTS_WEIGHT = 0.5, 0.2, 0.9
 CHARACTER_WEIGHT = 0.4  # The weight of a Chinese character or a Korean syllable.
 SOUND_WEIGHT = 0.15  # The weight of a kana or Thai character, which has no meaning alone.
@@ -143,8 +145,8 @@ def keyword_stem(word: str) -> str:
 def question_terms(text: str, indexed: Callable[[str], object] = bool) -> Mapping[str, float]:
     """Return the search terms of a question with their weights.
 
-    `indexed` returns whether any stored text has a term. Word parts and character pairs that no text has are dropped: most are
-    not words, and they would make every hit look like a poor match.
+    `indexed(term)` returns whether any stored text contains `term`. A word part or character pair is dropped if no stored text
+    contains it. Most such terms are not words, and keeping them would lower the score of every hit.
     """
     words = _words(text)
     language = _language(words)

@@ -71,7 +71,10 @@ class Vectors:
         return grown(self._has, count)[:count]
 
     def nearest(self, vector: Embeddings, count: int, allowed: npt.NDArray[np.bool_] | None = None) -> Rows:
-        """Return the `count` rows nearest to `vector`, unordered. A large index is approximate, so ask for 40 times too many."""
+        """Return the `count` rows nearest to `vector`, in no particular order.
+
+        A large index gives only approximate results. So callers should request about 40 times as many rows as they need.
+        """
         if not len(self):
             return np.empty(0, np.int32)
         parameters = None

@@ -64,7 +64,10 @@ class Postings:
 
 
 class Match(NamedTuple):
-    """The BM25 score of each row: the share of the question's IDF weight that its text matches, discounted for long texts."""
+    """The BM25 scores of all indexed texts for one question, in arrays with one row per text.
+
+    A score is the fraction of the question's terms that the text contains, weighted by rarity. Long texts score lower.
+    """
 
     exact: Scores
     similar: Scores  # Each row's additional score from synonyms of the question's terms.
@@ -125,11 +128,11 @@ class Words:
         )
 
     def linked(self, texts: Sequence[str], question: str) -> list[tuple[Rows, Scores]]:
-        """For each of `texts`, return the rows that share rare terms with it, and a link score for each of those rows.
+        """Find the indexed texts (rows) that share rare terms with each of `texts`. Return one (rows, scores) pair per text.
 
-        The score is the fraction of the text's IDF weight that the row matches. A term's weight is divided among the rows that
-        contain it. The question's own terms do not count: a query for Ada's employer finds the text that names Ada, and through
-        it other texts that name the employer.
+        A score is the fraction of the text's terms that the row also contains, weighted by rarity. A term's weight is divided
+        among the rows that contain it. The terms of `question` are ignored, since the aim is to follow new names. For example,
+        a search for Ada's employer finds "Ada works at Acme", which leads to other texts about Acme.
         """
         linked: list[list[tuple[Rows, float]]] = [[] for _ in texts]
         totals = [0.0] * len(texts)
@@ -175,7 +178,11 @@ class Words:
 
 
 def _share(information: npt.NDArray[Any], total: float, saturation: Scores) -> Scores:
-    """Return BM25 scores capped at 1: the IDF weight that each text matches (`information`), relative to `total`."""
+    """Return each text's BM25 score, `information / total / saturation` times a constant, capped at 1.
+
+    `information` is the IDF weight of the terms that each text matches, and `total` is that of all the terms sought.
+    `saturation` lowers the scores of long texts.
+    """
     return np.asarray(
         np.minimum(1, information * ((LENGTH_SATURATION + 1) / (total or 1)) / saturation), np.float32
     )

@@ -1,12 +1,15 @@
-"""Messages whose work waits for people: for approvals (`aip.runtime.guard.approval`), answers, and outcomes of effects in doubt.
+"""Suspends and resumes messages whose work waits for a person.
+
+A *wait* is for an approval (`aip.runtime.guard.approval`), for an answer, or for the unknown outcome of an effect.
 
 `aip.runtime.guard.transitions` defines how a wait ends, and what follows. If the work continues, its message is delivered again
-with all grants and answers so far. Otherwise the message ends as refused, or as expired if no person decided.
+with all approvals and answers so far. Otherwise the message ends as refused, or as expired if no person decided.
 
 Work may have several waits (`aip.runtime.waits`). When the first ends, the message is delivered again. The other waits stay
-open with their ids and times, and are withdrawn if the new attempt no longer requests them.
+open, and keep their ids and times. They are withdrawn if the new attempt no longer requests them.
 
-A decision names its approval, so a repeated decision cannot settle the next approval of the same message.
+Each decision identifies the approval that it is for. So a decision that is sent twice cannot settle the message's next
+approval.
 """
 
 from __future__ import annotations
@@ -41,7 +44,8 @@ HELD_MAX = 200_000  # The limit per project on messages that await an approval o
 HELD_BYTES_MAX = 2**30
 # The maximum number of approvals for one message. All of them are sent with each call that the message's work makes.
 APPROVALS_MAX = 100
-# The maximum size of one message's open waits. Approvals that do not fit are requested once earlier ones are decided.
+# The maximum total size of one message's pending approval requests. Further approvals are requested after earlier ones are
+# decided.
 WAITS_BYTES_MAX = 2 * 2**20
 
 
@@ -66,9 +70,11 @@ def waits_of(message: Message, progress: Progress) -> tuple[Wait, ...]:
 
 
 def _waits_in(error: ErrorRecord, now: float, since: float) -> Iterator[Wait]:
-    """Yield the approvals, questions, unknown effect outcomes and sleeps that an attempt's error says the work waits for.
+    """Yield a `Wait` for each approval, question, unknown effect outcome and sleep in `error`.
 
-    A wait for budget is omitted, since the next attempt reports it again.
+    An attempt raises such an error to say what its work is waiting for.
+
+    The work may also be waiting for budget. No `Wait` is yielded for that, since the next attempt reports it again.
     """
     for record in records(error):
         if asked := asked_in(record):
@@ -104,10 +110,10 @@ def _is_full(messages: Messages) -> bool:
 
 
 def hold(messages: Messages, id: str, error: ErrorRecord, began: Progress, now: float) -> Written | None:
-    """Return the journal record that suspends a message whose attempt raised `error` in order to wait for a person.
+    """Return the journal record that suspends the message `id` until a person responds.
 
-    Return None if nothing in `error` needs a person. `began` is the message's progress at the start of the attempt. Raises
-    `AIPError` if the attempt must fail instead.
+    `error` is what the message's attempt raised, and says what the work is waiting for. Return None if nothing in `error` needs
+    a person. `began` is the message's progress at the start of the attempt. Raises `AIPError` if the attempt must fail instead.
     """
     message, progress = messages.get(id)
     requested = list(_waits_in(error, now, age_from(message, progress)))
@@ -163,7 +169,8 @@ def hold(messages: Messages, id: str, error: ErrorRecord, began: Progress, now: 
 
 def _is_decided(wait: Wait, progress: Progress) -> bool:
     asked = asked_in(wait.error)
-    # Only an approval by this request's own approvers counts: two policy rules may require different people for one effect.
+    # Two policy rules may require different approvers for the same effect. So an approval counts only if it came from an
+    # approver whom this request lists.
     approvers = asked.approvers if asked else ()
     grantors = (grant.by for grant in progress.approved if grant.digest == wait.name)
     is_given = any(by in approvers or by.startswith(CORRECTED) for by in grantors)
@@ -171,9 +178,13 @@ def _is_decided(wait: Wait, progress: Progress) -> bool:
 
 
 def _check_decided(wait: Wait, progress: Progress, began: Progress) -> None:
-    """Raise an error if the decision that `wait` requests had already been made when the attempt began.
+    """Raise an error if an attempt asks for a decision that it already had.
 
-    If the request was denied, and the work cannot continue after a denial, raise `ApprovalDenied` even for a later denial.
+    `wait` is the attempt's request. `began` is the message's progress at the start of the attempt, and `progress` is its
+    progress now.
+
+    Some work cannot continue after a denial. For such work, raise `ApprovalDenied` even if the denial arrived during the
+    attempt.
     """
     asked, error = asked_in(wait.error), from_record(wait.error)
     if asked and not asked.goes_on and isinstance(error, ApprovalNeeded):
@@ -213,15 +224,18 @@ def decide(messages: Messages, id: str, digest: str, decision: Decision, now: fl
 def resolved(messages: Messages, id: str, doubt: str, now: float) -> Written:
     """Resume a message now that the outcome of the effect with the id `doubt` is known."""
     answers = messages.get(id)[1].answers
-    # Record that the outcome is known, so that work which still reports it as unknown fails instead of looping. The message can
-    # resume without this record, so a failure to encode it is ignored.
+    # Note among the message's answers that the effect's outcome is known. If the work then waits for that outcome again, it
+    # fails instead of looping. The message can resume without this note, so an encoding error is ignored.
     with suppress(AIPError):
         answers = encode_answers(decode_answers(answers) | {doubt: True})
     return _go_on(messages, id, doubt, now, answers=answers)
 
 
 def expire(messages: Messages, id: str, wait: Wait, now: float) -> Written:
-    """Return the journal record that ends a wait which has timed out. A finished sleep is handled like an event's timeout."""
+    """Return the journal record that ends `wait`, whose time is up.
+
+    Depending on the kind of wait, the message `id` resumes or expires. After a sleep, it resumes.
+    """
     if asked := asked_in(wait.error):
         return _end_approval(messages, id, asked, Ending(Verdict.EXPIRE), now)
     if TRANSITIONS["event" if wait.kind == "sleep" else wait.kind][Verdict.EXPIRE] is Next.REPEATED:
@@ -231,7 +245,8 @@ def expire(messages: Messages, id: str, wait: Wait, now: float) -> Written:
 
 def _end_approval(messages: Messages, id: str, asked: WaitRequest, ending: Ending, now: float) -> Written:
     progress, sequel = messages.get(id)[1], transitions.follows(asked, ending)
-    # Only a suspended message is ended here. A running attempt ends by itself when it requests the expired approval again.
+    # This function ends a message only if it is suspended. If an attempt is running, the outcome is only recorded. That attempt
+    # ends the message later, when it requests the same approval again.
     is_held = progress.state is State.HELD
     decided = with_decided(progress, Decided(asked))
     if sequel.goes_on or not is_held:

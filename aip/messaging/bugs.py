@@ -12,8 +12,8 @@ _BUGS = frozenset(
         *(NotImplementedError, OverflowError, RecursionError),
     )
 ) | {"return"}  # "return" marks a result that does not match its type annotation.
-# Agents also raise these errors for data that is not ready yet, where a retry may help. So they count as bugs only if a person
-# is waiting for the answer.
+# These errors may be bugs, but agents also raise them when data is not ready yet. A retry may then help. So they count as bugs,
+# which get fewer retries, only if a person is waiting for the answer.
 _BAD_VALUES = frozenset(
     {"InvalidOperation", "JSONDecodeError", "UnicodeDecodeError", "ValidationError", "ValueError"}
 )

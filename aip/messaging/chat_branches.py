@@ -1,15 +1,16 @@
-"""Matches the history that a client sends to a position in one of the person's stored conversations.
+"""Finds where in a person's stored conversations a client's new prompt belongs, from the history that the client sends.
 
-Clients reproduce a conversation loosely: they change white space, keep only the beginning of a stopped answer, and omit failed
+Clients reproduce a conversation loosely. They change white space, keep only the beginning of a stopped answer, and omit failed
 or old turns. OpenAI's API has no conversation id, so for its clients the history must also identify the conversation:
 
     conversations that match the history                 what the new turn does
     exactly one                                          continues that conversation
-    several, and the newest just received this prompt    regenerates the turn that has this prompt
-    several, but only the newest ends with the history   continues the newest, if it began after the others last changed
-    any other case                                       starts a new conversation, since wrong state is worse than none
+    several; the newest just got the same new prompt     regenerates the answer to that prompt
+    several; all but the newest go on past the history   continues the newest, if the others were idle since it began
+    any other case                                       starts a new conversation, which is safer than a wrong one
 
-A match that ends in a turn which a client supplied, such as an example exchange, is not continued.
+A client may also supply turns that the agent never ran, such as an example exchange. If the match ends in such a turn, the
+conversation is not continued.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ SEARCHED_TURNS = 4  # The number of turns at the end of a history that are looke
 COMPARED_MAX = 20  # The maximum number of conversations that are read for one request, newest first.
 REGENERATED_WITHIN_S = 3_600.0
 NOTICED_WITHIN_S = TEMPORARY_S  # Repeats of an earlier chat's effects are detected for this long.
-# The maximum number of earlier answers to the same first message whose effects the model is shown.
+# A client may start a new conversation by resending a first message. The model is then shown the effects of earlier answers to
+# that message, from at most this many answers.
 CARRIED_MAX = 5
 
 
@@ -50,7 +52,7 @@ class Place(NamedTuple):
         )
 
     def repeats(self, prompt: str) -> bool:
-        """Return whether the conversation's last turn comes directly after this position, and its prompt equals `prompt`."""
+        """Return whether `prompt` repeats the prompt of the conversation's last turn, at the same point in the conversation."""
         last = self.chat.turns[-1]
         return len(self.chat.turns) - 1 - last.back == self.after and squeezed(last.prompt) == squeezed(
             prompt
@@ -60,13 +62,14 @@ class Place(NamedTuple):
 def place_in(chat: Chat, given: Sequence[Exchange]) -> Place:
     """Find the branch that matches the longest prefix of a history. The latest branch wins a tie."""
     shown = [(squeezed(exchange.prompt), squeezed(exchange.answer)) for exchange in given]
-    # Maps a turn's index to the partial matches that end there, each as (history exchanges matched, stored turns spanned).
+    # Maps a stored turn's index to the partial matches that end at that turn. Each match is a pair: the number of exchanges
+    # matched in `given`, and the number of stored turns that they span.
     reached: dict[int, list[tuple[int, int]]] = {}
     best = 0, -1, 0
     for place, turn in enumerate(chat.turns):
         before, prompt, here = place - turn.back, squeezed(turn.prompt), []
-        # Compare only the prompt if the client may have altered the answer. Clients add a notice to the answer of a turn that
-        # waited, and may prefix the next answer with the outcome of that wait.
+        # Compare only the prompt if the client may have altered the answer. When a turn waits, as for an approval, clients add
+        # a notice to its answer. They may also put the outcome of that wait before the next turn's answer.
         is_noted = turn.state != DONE or turn.has_waited or (before >= 0 and chat.turns[before].has_waited)
         for count, length in (*reached.get(before, ())[:SEARCHED_TURNS], (0, 0)):
             if (
@@ -115,7 +118,8 @@ def find(
         return None
     newest, *older = matches
     is_alone = all(place.chat.changed_at < newest.chat.created_at and not place.is_last for place in older)
-    # If the history ends in an unanswered turn, older conversations match it only by its prompt. So prefer the newest.
+    # If the client's history ends in an unanswered turn, there is no answer to tell the matching conversations apart. So prefer
+    # the newest conversation.
     is_abandoned = newest.chat.turns[newest.after].state != DONE
     if newest.is_last and not newest.chat.turns[newest.after].is_given and (is_alone or is_abandoned):
         return newest
@@ -124,10 +128,11 @@ def find(
 
 
 def first_again(chat: Chat, turn: Turn, is_left: bool, now: float) -> Place | None:
-    """Decide what to do when a client resends the first message of `chat`, which started `turn`.
+    """Decide whether to regenerate `turn`, the first turn of `chat`, because a client has sent its prompt again.
 
-    If the conversation has called a tool and `turn` is unfinished, return the position at which to regenerate the turn.
-    Otherwise return None, which starts a new chat. `is_left` means that the client that sent `turn` has disconnected.
+    Return the position at which to regenerate it, or None to start a new conversation. Regenerating requires that `chat` has
+    called a tool, and that `turn` is its last turn. `turn` must also be in the state `held`, or be a recent turn that was
+    interrupted. `is_left` means that the original client has disconnected, which counts as an interruption.
     """
     has_calls = any(event.kind == "tool_call" for other in chat.turns for event in other.output.events)
     is_cut = (is_left or turn.state not in (DONE, *OPEN)) and now - turn.at < REGENERATED_WITHIN_S
@@ -139,10 +144,13 @@ def first_again(chat: Chat, turn: Turn, is_left: bool, now: float) -> Place | No
 
 
 def effects_before(chat: Chat, prompt: str, now: float) -> list[Turn]:
-    """Return a copy of each recent turn that began `chat` with `prompt` and caused effects. Regenerating creates several.
+    """Return copies of the recent first turns of `chat` that had this `prompt` and caused effects.
 
-    A new conversation with the same first message stores the copies as earlier answers to that message. It gets nothing else
-    from `chat`, neither the agent nor later turns, since `chat` may belong to another person who shares the API key.
+    A conversation has several first turns if its first answer was regenerated.
+
+    The caller starts a new conversation with the same `prompt`, and stores the copies there as earlier answers. Nothing else is
+    taken from `chat`, neither its agent nor its later turns. The reason is that `chat` may belong to another person who shares
+    the API key.
     """
     acted = [
         turn
@@ -155,7 +163,8 @@ def effects_before(chat: Chat, prompt: str, now: float) -> list[Turn]:
             prompt,
             turn.at,
             DONE,
-            # Show the model only recent effects. It might otherwise treat a daily request as already done.
+            # Show the model only recent effects. If a user sends the same request daily, the model might otherwise see
+            # yesterday's effects and skip today's.
             Output(_effects(turn) if now - turn.at < REGENERATED_WITHIN_S else ()),
             back=number,
             effects={name: name for name in _names(turn)},
@@ -165,10 +174,10 @@ def effects_before(chat: Chat, prompt: str, now: float) -> list[Turn]:
 
 
 def repeated(chat: Chat, turn: Turn) -> list[str]:
-    """Return the names of the effects that `turn` repeats from an earlier answer to the same message.
+    """Return the names of the effects that both `turn` and an earlier answer to the same prompt performed.
 
-    Only answers at the same position in the conversation count. The effects of background work are unknown, so if one of the
-    two turns started such work, that work is assumed to perform every effect of the other turn.
+    Only answers at the same position in the conversation count. A turn may have started background work, whose effects are
+    unknown. Such work is assumed to perform every effect of the other answer.
     """
     if not (called := _names(turn)):
         return []
@@ -194,7 +203,8 @@ def _effects(turn: Turn) -> tuple[Event, ...]:
     events = turn.output.events
     ids = {event.id for event in events if event.is_effect}
     if not {event.name for event in events if event.is_effect}.issuperset(turn.effects.values()):
-        # The turn has an effect that cannot be traced to a particular tool call, so any call may have caused it.
+        # The turn has an effect that matches none of its tool calls by name. Any call may have caused that effect, so start
+        # from all calls.
         ids = {event.id for event in events}
     ids -= {verdict.tool_call for verdict in turn.decisions if verdict.decision != "approved"}
     ids -= {event.id for event in events if event.kind == "tool_result" and event.text.startswith("error: ")}
@@ -204,9 +214,10 @@ def _effects(turn: Turn) -> tuple[Event, ...]:
 
 
 def origins(chats: Chats, sender: str, given: Sequence[Exchange]) -> list[set[str]]:
-    """Find the conversations of `sender` from which the answers in the client's history `given` may have come.
+    """Find the stored conversations of `sender` that contain answers from `given`, the history that a client sent.
 
-    Return one set for each answer that is found, with the agent addresses of the conversations that contain that answer.
+    Return one set per answer, skipping answers that no conversation contains. A set holds the agent address of each
+    conversation with that answer.
     """
     tags = {answer_tag(turn.answer) for turn in given if turn.answer.strip()}
     tags |= {answer_tag(turn.prompt, has_waited=True) for turn in given}

@@ -21,7 +21,8 @@ from .chat_order import agent_state, seen_from
 from .turn_log import Event
 
 HISTORY_BYTES_MAX = 512 * 2**10  # The maximum size of the history that an agent receives with each new turn.
-# The size limit for a turn's answer, and separately for its tool calls, so that both fit alongside the longest prompt.
+# In a history, a turn's answer is limited to this size, and so are its tool calls. Even a turn with the longest prompt then
+# fits within `HISTORY_BYTES_MAX`.
 PART_BYTES_MAX = 120 * 2**10
 RESULTS_BYTES_MAX = 3 * 2**20  # The latest tool results are included in full, up to this additional size.
 RESULT_CHARS = 300  # Older tool results are cut to this length.
@@ -50,7 +51,10 @@ RANK_S = 1e-6
 
 
 class _Entry(NamedTuple):
-    """A prompt and its answer in a history. `number` is the turn's index plus 1, or 0 if it was regenerated or edited."""
+    """A prompt and its answer in a conversation's history.
+
+    `number` is the turn's index plus 1. It is 0 for a turn that a regenerated or edited turn has replaced.
+    """
 
     position: Position
     turn: Turn
@@ -88,10 +92,10 @@ def _sized(chat: Chat, place: int) -> list[tuple[int, History]]:
 
 
 def _entries(chat: Chat, reader: int) -> Iterator[_Entry]:
-    """Yield the entries of the history that the turn at index `reader` receives.
+    """Yield the entries of the conversation history for the turn `chat.turns[reader]`.
 
-    A turn that was answered only after later turns yields two entries: its prompt, and its late answer. Only the second entry
-    has the tool calls, so that each call is next to its result.
+    A turn may get its answer only after later turns have run. Such a turn yields two entries: its prompt, and its late answer.
+    The tool calls are all in the second entry, so that each call is next to its result.
     """
     reach, branch = chat.turns[reader].reach, chat.branch(reader)[:-1]
     own, first = set(branch), branch[-reach:][0] if reach and branch else 0
@@ -106,8 +110,9 @@ def _entries(chat: Chat, reader: int) -> Iterator[_Entry]:
             prompt = f"{RESUMED}\n{cut(turn.prompt, QUOTED_CHARS)}"
             at = chat.turns[position.place].at + position.rank * RANK_S
             turn = msgspec.structs.replace(turn, prompt=prompt, at=at)
-        # An answer that arrived after later turns takes the number of the turn that it follows. A cached summary that covers
-        # this answer is then reused only for histories that also contain that turn.
+        # A late answer is placed after a later turn, and takes that later turn's number. A saved summary of the history records
+        # the last number that it covers. So a summary with this answer is reused only for histories that also contain the later
+        # turn.
         yield _Entry(
             position, turn, branch[bisect_right(branch, position.place) - 1] + 1 if place in own else 0
         )
@@ -124,7 +129,7 @@ def _pair(prompt: str, answer: str, extra: bytes, **more: Any) -> History:
 
 
 def _with_state(text: str, turn: Turn) -> str:
-    """Append a notice to the text that explains why the turn has no answer."""
+    """Return `text` followed by a notice that `turn` is waiting, was stopped or has failed."""
     note = {HELD: WAITS, CANCELLED: STOPPED}.get(turn.state, FAILED)
     return f"{text}\n\n{note}".lstrip()
 
@@ -189,8 +194,8 @@ def _rounds(turn: Turn) -> tuple[list[History], str]:
 
 def _unique(turn: Turn, id: str) -> str:
     """Return a unique tool call id. Some endpoints restart ids in each answer, and Mistral accepts only nine alphanumerics."""
-    # A turn that awaits approval needs a temporary id. An agent that stores its own messages will later receive the same call
-    # again, with its result, under the final id.
+    # While a turn awaits approval, its tool calls get temporary ids. Some agents store the messages that they receive. Such an
+    # agent later receives the same call again with its result, and the two ids must differ.
     if turn.state == HELD:
         return hashlib.sha256(f"{turn.id} {id} {turn.at}".encode()).hexdigest()[:9]
     return id if len(id) >= 16 else hashlib.sha256(f"{turn.id} {id}".encode()).hexdigest()[:9]
@@ -202,10 +207,10 @@ def _round_bytes(messages: History) -> int:
 
 
 def _latest(sized: Sequence[tuple[int, History]]) -> Iterator[History]:
-    """Yield the latest turns that fit the size limit, from (size, messages) pairs.
+    """Yield the messages of the latest turns, within `HISTORY_BYTES_MAX`. `sized` has a (size, messages) pair per turn.
 
-    At the limit, the older half is dropped at once, so that the history's start rarely changes and the model's prompt cache
-    stays valid.
+    Whenever the history exceeds the limit, its older half is dropped at once. So the start of the history rarely changes, and
+    the model's prompt cache stays valid.
     """
     size_bytes = first = 0
     for count, (size, _) in enumerate(sized, 1):

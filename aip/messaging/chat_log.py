@@ -1,8 +1,10 @@
 """The log of a conversation: its turns, each with a prompt, the agent's events, people's decisions and an outcome.
 
-Turns are only appended, and a turn never changes after it has ended. Each turn follows an earlier turn, usually the last. A
-regenerated or edited turn is kept, so the turns form a tree. All branches share one agent, as they share the outside world.
+Turns are only appended, and a turn never changes after it has ended. Each turn has an earlier turn as its parent, usually the
+previous one. Regenerating or editing a turn adds a sibling and keeps the original, so the turns form a tree. All branches share
+one agent, since the effects of every branch happened in the same outside world.
 
+    related module      what it does
     chats.py            stores the logs of a project
     chat_branches.py    matches a client's history to a stored log
     chat_order.py       decides which turn is next, and where a late answer is placed
@@ -43,9 +45,10 @@ class Output(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Position(NamedTuple):
-    """The position of an answer in a conversation: after the prompt of the turn at index `place`.
+    """The position of an answer in a conversation. The answer comes after the prompt of `chat.turns[place]`.
 
-    `rank` orders the answers there: 0 is that turn's own answer, and higher ranks are delayed answers to earlier turns.
+    Several answers can follow one prompt, and `rank` orders them. Rank 0 is the answer to that prompt. Higher ranks are late
+    answers to earlier prompts.
     """
 
     place: int
@@ -89,8 +92,8 @@ class Turn(msgspec.Struct, array_like=True):
     rating: str = ""
     comment: str = ""  # The comment that came with the rating.
     effects: dict[str, str] = {}  # The names of the effects that any agent began for this turn, by effect id.
-    # True if the plan lets later turns run while this turn waits, and lets it run while earlier turns wait. The module
-    # `chat_order.py` explains this field and the following ones.
+    # True if the plan lets turns of this conversation overtake each other. This turn may then run while earlier turns wait, and
+    # later turns may run while it waits. `chat_order.py` explains this field and the following ones.
     allows_background: bool = False
     has_begun: bool = False
     is_in_background: bool = False
@@ -167,7 +170,7 @@ def squeezed(text: str) -> str:
 
 
 def call_of(capability: str, arguments: Any, events: Sequence[Event]) -> str:
-    """Return the id of the tool call in `events` that has no result yet, and matches this capability and arguments.
+    """Return the id of the unanswered tool call in `events` that matches `capability` and `arguments`.
 
     Return "" unless there is exactly one such call.
     """

@@ -1,12 +1,14 @@
 """Decides the order of a conversation's turns and of their answers.
 
-Turns begin in the order in which they were sent, and share a delivery queue, so only one runs at a time. A turn begins when
-every earlier turn has ended or waits *in the background*. A turn waits in the background if its plan allows that, it waits only
-for approvals, and its agent has not asked to keep the order. Any other wait blocks later turns. After a question, the next
-message may be the answer; and while an effect's outcome is unknown, a later turn's model could repeat the effect.
+Turns begin in the order in which they were sent. They share a delivery queue, so only one runs at a time. A turn begins when
+every earlier turn has ended or waits *in the background*.
 
-A background turn is *overtaken* when another turn runs. It then gets a `Pause`, which is a copy of its output so far. When it
-resumes, its answer moves after the latest turn that has begun:
+A turn can wait in the background only for approvals. Its plan must allow that, and its agent must not have asked to keep the
+order. Any other wait blocks later turns. A question blocks them because the user's next message may be the answer. An effect
+with an unknown outcome blocks them because a later turn could repeat the effect.
+
+A turn in the background is *overtaken* when another turn runs. The overtaken turn then gets a `Pause`, which is a copy of its
+output so far. After it resumes, its answer is placed behind the latest turn that has begun:
 
     turn   prompt               the history that this turn receives
     1      Refund A17           empty
@@ -14,9 +16,9 @@ resumes, its answer moves after the latest turn that has begun:
            (turn 1 is approved)
     3      Thanks               the prompt of turn 1, all of turn 2, and then the answer of turn 1
 
-A turn's history contains only the pauses and finished answers that have an earlier `Position`. Once the turn has begun, no
-earlier position is assigned, so all its attempts get the same history. Pauses and positions are derived from the states in the
-journal, and are not recorded.
+Each pause and each answer has a `Position` in the conversation. A turn's history contains only the pauses and finished answers
+that are positioned before that turn. Once a turn has begun, nothing more is positioned before it, so all its attempts get the
+same history. Pauses and positions are not journaled, but derived from the turns' journaled states.
 """
 
 from __future__ import annotations
@@ -48,7 +50,11 @@ def blocker(chat: Chat, turn: Turn) -> Turn | None:
 
 
 def advance(chat: Chat, turn: Turn, waits: Sequence[Wait]) -> Iterator[Turn]:
-    """Update the order after a turn has changed its state. Yield each other turn that received a new `Pause`."""
+    """Update the order of the turns in `chat` after `turn` has changed its state.
+
+    `waits` are the things that `turn` is waiting for. Yield each waiting turn that has just been overtaken, and so got a new
+    `Pause`.
+    """
     turn.has_begun |= turn.state == WORKING
     turn.is_in_background = turn.state == HELD and _may_be_overtaken(turn, waits)
     if turn.pauses:
@@ -71,8 +77,8 @@ def _ranks(chat: Chat, place: int) -> Iterator[int]:
 def _may_be_overtaken(turn: Turn, waits: Sequence[Wait]) -> bool:
     if not turn.allows_background or turn.output.keeps_order or not waits:
         return False
-    # A turn whose prompt itself awaits approval is not overtaken, or the agent would see that prompt in the next turn's
-    # history.
+    # The prompt itself may be what awaits approval. Later turns must then wait, or their history would show the unapproved
+    # prompt to the agent.
     return all(
         (asked := approval_in(wait.error)) is not None and (asked.goes_on or turn.output.events)
         for wait in waits
@@ -85,7 +91,11 @@ def position_of(turn: Turn, place: int) -> Position:
 
 
 def seen_from(chat: Chat, place: int, reader: int) -> tuple[Position, Turn]:
-    """Return the answer position and the turn at index `place`, as they were when the turn at index `reader` began."""
+    """Return the position of a turn's answer, and the turn itself, as a later turn saw them.
+
+    `place` is the index of the earlier turn, and `reader` is the index of the later turn. The earlier turn may still have been
+    waiting when the later one began. It is then returned in that waiting state.
+    """
     turn = chat.turns[place]
     position = position_of(turn, place)
     if not turn.pauses or (turn.state not in OPEN and position.place < reader):

@@ -1,20 +1,20 @@
-"""Collects the parts that `ask_stream` yields into the output of a turn.
+"""Builds the output of a chat turn from the parts that an agent's `ask_stream` capability yields.
 
     part                                             meaning
     "…" or {"delta": "…"}                            text
-    {"delta": "…", "aip.live": [CELL, TICKET]}       text whose continuation is buffered in CELL; the next part has the rest
-    {"call": {"id", "name", "arguments"}, "extra"}   a tool call; with `"effect": True`, it must not be interrupted
+    {"delta": "…", "aip.live": [CELL, TICKET]}       text; more is buffered in CELL, and also comes in the next part
+    {"call": {"id", "name", "arguments"}, "extra"}   a tool call; `"effect": True` forbids interrupting the call
     {"tool": NAME, "result": "…", "id"}              the result of a tool call
-    {"spent": {"tokens", "usd_micro", …}}            the usage so far
+    {"spent": {"tokens", "usd_micro", …}}            the tokens and money used so far
     {"state": {…}}                                   state that the agent receives with the next turn
-    {"keeps_order": True}                            no later turn may overtake this one (`chat_order.py`)
+    {"keeps_order": True}                            later turns must wait for this turn (`chat_order.py`)
     {"answer": …, "usage", "extra", "left_out"}      the final answer
 
 An agent can stream any value, so parts of any other form are ignored.
 
-A turn's `usage` holds two counts. One is reported by the agent. The other, under `CHARGED`, is what the budget ledger charged
-all agents that worked for the turn. Clients see the larger count. For models that the ledger does not meter, and for turns from
-earlier releases, only the agent's count exists.
+A turn's `usage` holds two counts of tokens and cost. The agent itself reports the first. The second is under the key `CHARGED`,
+and comes from the budget ledger. It covers all agents that worked for the turn. Clients see the larger count. The second count
+is missing for unmetered models, and for turns from earlier releases.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ CHARGED = "charged."
 AMOUNT_MAX = 2**48  # The upper limit for each usage amount, so that a conversation's total fits in 64 bits.
 # The maximum size of a turn's answer plus state. The turn's events may be twice as large.
 OUTPUT_BYTES_MAX = 4 * 2**20
-# Tool results are cut to this length once the events reach `OUTPUT_BYTES_MAX`. Transcripts keep them in full.
+# Once a turn's events total `OUTPUT_BYTES_MAX`, further tool results are cut to this length. Transcripts keep the results in
+# full.
 LATE_RESULT_CHARS = 500
 NAME_CHARS_MAX = 200
 LEFT_OUT_MAX, LEFT_OUT_CHARS_MAX = 100, 1_500
@@ -47,7 +48,10 @@ _CELL = re.compile(r"cell-[\w.-]{1,120}", re.ASCII)
 
 
 class OpenPassage(NamedTuple):
-    """Streamed text that is buffered in the agent's cell, and continues the log at `start` (`delivery/live_text.py`)."""
+    """Locates streamed text that is still buffered in the agent's cell (`delivery/live_text.py`).
+
+    The text belongs at the position `start` in the turn's event log.
+    """
 
     cell: str
     ticket: str
@@ -121,7 +125,8 @@ class Answering:
         match part:
             case str(text) | {"delta": str(text)}:
                 self._has_text |= bool(text)
-                # Skip any text at the start of this part that `catch_up` has already read from the cell.
+                # `catch_up` may already have fetched the start of this text directly from the agent's cell. Do not log that
+                # text twice.
                 self.log.add_text(text[self.log.end.position - passage.start.position :] if passage else text)
                 self.passage = self._passage_of(part)
             case {"call": {"id": str(id), "name": str(name), "arguments": arguments}}:
@@ -187,7 +192,11 @@ class Answering:
                 self.add(f"\n\n{answer}")
 
     def _count(self, usage: Any) -> None:
-        """Record the highest usage reported, since a repeated attempt counts its replayed answers again from zero."""
+        """Record the usage that the agent reports, keeping the highest amount of each unit.
+
+        A retry counts from zero again, and includes the model answers that it replays. Adding the reports would count those
+        twice.
+        """
         for unit in UNITS if isinstance(usage, dict) else ():
             if type(amount := usage.get(unit)) is int and amount < AMOUNT_MAX:
                 self._usage[unit] = max(amount, self._usage.get(unit, 0))

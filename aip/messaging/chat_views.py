@@ -20,8 +20,8 @@ from .chat_output import ESTIMATED, UNITS
 from .turn_log import Cursor, Event, text_of
 
 RESULT_CHARS_MAX = 16_000  # The maximum number of characters of a tool's result that clients see.
-# The maximum size of the turns in one response to a client. A response repeats each text up to four times, and must fit in 64
-# MiB.
+# The maximum total size of the turns in one response to a client. The response may contain four copies of each text, and must
+# fit in 64 MiB.
 VIEW_BYTES_MAX = 15 * 2**20
 AWAITED = {
     "approval": "an approval",
@@ -66,7 +66,10 @@ def outcome(turn: Turn, output: Output, interrupts: list[Interrupt]) -> TurnOutc
 
 
 def notice(kinds: Container[str]) -> str:
-    """Return the notice that a message is queued behind an earlier turn, which has waits of these kinds."""
+    """Return the text that tells a user why their message is queued behind an earlier turn.
+
+    `kinds` names what that turn is waiting for, such as "approval" or "question".
+    """
     awaited = (
         " and for ".join(words for kind, words in AWAITED.items() if kind in kinds) or "a time or an event"
     )
@@ -74,7 +77,11 @@ def notice(kinds: Container[str]) -> str:
 
 
 def latest(chat: Chat, last: int) -> list[int]:
-    """Return the indexes of the `last` newest turns, plus older turns that still wait or were answered after those began."""
+    """Return the indexes of the newest `last` turns of `chat`, oldest first.
+
+    An older turn is included too if later turns overtook it and it is still unfinished. It is also included if its late answer
+    falls among the newest turns.
+    """
     branch, places, size_bytes = chat.branch() if last > 0 else [], list[int](), 0
     for place in reversed(branch):
         turn = chat.turns[place]

@@ -1,14 +1,14 @@
 """Stores the chat conversations of one project, and enforces their order and limits.
 
-A turn is a message to the person's own agent (`aip/runtime/guard/conversations.py`), and shares that message's id and state.
-Its prompt, events and answer outlive the message, and stay until the conversation is deleted.
+A turn is a message from a person to their own agent (`aip/runtime/guard/conversations.py`). The turn has that message's id and
+state. Its prompt, events and answer outlive the message, and stay until the conversation is deleted.
 
-**Order.** `chat_order.py` decides when a turn is delivered. Every attempt gets the same `history`, so the attempts are one
-piece of durable work, and the agent needs no state of its own to remember the conversation.
+**Order.** `chat_order.py` decides when a turn is delivered. Every attempt at a turn gets the same `history` argument, so a
+retry continues the same durable work. The agent needs no state of its own to remember the conversation.
 
-**Storage.** Like `Messages`, `Chats` does no I/O, and the two share a journal. Conversations that have open turns or were
-recently used are in memory. All conversations are stored in a sorted on-disk map, in which each person's keys are adjacent.
-Lower-case letters in a key are literal, and a minus sorts the newest first:
+**Storage.** Like `Messages`, `Chats` does no I/O, and the two share a journal. A conversation is kept in memory if it has open
+turns or was recently used. All conversations are stored in a sorted on-disk map, in which each person's keys are adjacent. In
+the keys below, lower-case letters are literal. A time with a minus sign is negated, so that the newest sorts first:
 
     key                                   content
     p PERSON                              the number and total size of the person's conversations
@@ -16,7 +16,7 @@ Lower-case letters in a key are literal, and a minus sorts the newest first:
     p PERSON c ID 0 INDEX                 one turn of that conversation
     p PERSON r -CHANGED_AT ID             the index for listing a person's conversations
     p PERSON t DIGEST -CREATED_AT ID      the index by prompt, answer or idempotency key
-    e IS_TEMPORARY CHANGED_AT PERSON ID   the index for expiry; the value is the key in the agent's address
+    e IS_TEMPORARY CHANGED_AT PERSON ID   the index for expiry; its value is the KEY of the agent's address, TYPE/KEY
 """
 
 from __future__ import annotations
@@ -65,7 +65,8 @@ PERSON_BYTES_MAX = 4 * 2**30
 CACHED_BYTES_MAX = 8 * 2**20  # The cache size for conversations without an open turn.
 TAGGED_MAX = 200  # The maximum number of conversations that a search by tag returns, newest first.
 REMOVED_AT_ONCE_MAX = 1_000
-# The number of effects recorded per turn. Beyond it, only effects with a new name are recorded, up to twice this number.
+# A turn records this many effects in full. After that, it records an effect only if the effect's name is new to the turn. It
+# never records more than twice this number.
 EFFECTS_MAX = 100
 TITLE_CHARS_MAX = 200
 COMMENT_CHARS_MAX = 2_000
@@ -167,13 +168,19 @@ class Chats:
         return None if encoded is None else _head(encoded)
 
     def of(self, sender: str, before: Chat | None = None) -> Iterator[Chat]:
-        """Yield the conversations of `sender` without their turns, most recently used first. `before` ended the previous page."""
+        """Yield the conversations of `sender`, most recently used first. Their turns are not loaded.
+
+        To get the next page of a listing, pass the previous page's last conversation as `before`.
+        """
         prefix = _person(sender) + b"r"
         for key, _ in self.map.scan(prefix, _listed(before)[0] + b"\0" if before else b""):
             yield _head(self.map.get(_key(sender, key[len(prefix) + 8 :].decode())) or b"")
 
     def idle(self, before_s: float, *, is_temporary: bool) -> Iterator[Chat]:
-        """Yield the conversations, without turns, that have no open turn and no change since `before_s`, oldest first."""
+        """Yield the conversations that have been idle since the time `before_s`, oldest first.
+
+        A conversation with an unfinished turn is not idle. The turns of the yielded conversations are not loaded.
+        """
         for key, _ in self.map.scan(b"e%d" % is_temporary):
             head = _head(self.map.get(key[10:27] + b"c" + key[27:] + b"\0") or b"")
             if head.changed_at >= before_s:
@@ -454,9 +461,12 @@ class Chats:
             self.map.put(key, b"")
 
     def _untag(self, chat: Chat, turn: Turn) -> None:
-        """Remove the index entries by which an ended turn is found. Call this before changing the turn's output.
+        """Remove the index entries that lead from an ended turn's content to `chat`.
 
-        The entries are derived from the turn's answer, which can still change after the turn was stopped.
+        Call this before changing the turn's output.
+
+        A stopped turn's answer can still change. The entries are computed from that answer, so they could not be found
+        afterwards.
         """
         if turn.state not in OPEN:
             for key in _tags(chat, turn).difference(
@@ -520,9 +530,10 @@ def prompt_tag(user: str, agent: str, prompt: str) -> bytes:
 
 
 def answer_tag(text: str, *, has_waited: bool = False) -> bytes:
-    """Return the digest under which conversations are indexed by an answer's text.
+    """Return the digest of an answer's text, which is a key in the index of conversations.
 
-    For a turn that `has_waited`, pass its prompt as `text`, because clients alter the answer of such a turn.
+    Clients alter the answer of a turn that had to wait, as for an approval. For such a turn, pass its prompt as `text` and set
+    `has_waited`.
     """
     return _digest("waited" if has_waited else "answer", squeezed(text))
 

@@ -1,10 +1,11 @@
 """Maps the content of a message to a capability and its arguments.
 
-capability    the named capability; by default the agent's only capability, or else `ask`
-arguments     a map is passed unchanged; a text is passed as the only string parameter
+If the message names no capability, the agent's only capability is called. If the agent has several, `ask` is called. If the
+content is a map, it holds the arguments. If the content is a text, it goes to the capability's only string parameter.
 
-A complete `aip.Message` is passed to a parameter of that type. Any other capability receives the message's data as arguments,
-its text as the one remaining string parameter, and its files in a parameter of type `aip.File`.
+If the capability has a parameter of type `aip.Message`, that parameter receives the complete message. Otherwise the message is
+split up. Its data becomes keyword arguments, and its text goes to the one remaining string parameter. Its files go to a
+parameter of type `aip.File`.
 """
 
 from __future__ import annotations
@@ -68,7 +69,8 @@ def addressed(
 def _text_parameter(capability: str, schema: Mapping[str, Any], given: Mapping[str, Any]) -> str:
     """Return the name of the capability's parameter that receives a message's text.
 
-    Among the string parameters not in `given`, this is the only required one, or else the only one. Raises `InvalidPayload`.
+    The candidates are the string parameters that have no value in `given`. If any of them are required, only those count.
+    Raises `InvalidPayload` unless exactly one candidate remains.
     """
     properties = schema.get("properties", {})
     texts = [

@@ -29,7 +29,10 @@ T = TypeVar("T")
 
 
 class PartlyRead(NamedTuple):
-    """An answer, together with the parts of the message's files that the model did not receive."""
+    """An agent's answer to a message with files, when the model received only part of those files.
+
+    `left_out` describes the omitted content.
+    """
 
     answer: bytes
     left_out: tuple[str, ...]
@@ -54,7 +57,11 @@ class Delivery:
         has_ended: Callable[[str], bool] = lambda run: False,
         pool_lock: PoolLock | None = None,
     ) -> None:
-        """`append` journals records like `StateJournal`, `send` raises `AIPError`, and `note` writes an audit event."""
+        """Set up the delivery of `messages`.
+
+        `append` writes records to the journal, as `StateJournal` does. `send` makes one delivery attempt, and raises `AIPError`
+        if that fails. `note` writes an audit event.
+        """
         self._note = note
         self._has_ended = has_ended
         # The time of the next alarm; None if the alarm task is not running.
@@ -126,8 +133,8 @@ class Delivery:
     def wake(self, id: str, *, probes: bool = True) -> bool:
         """Retry the message `id` now if an outage has delayed it, and return whether it was woken.
 
-        A delay that its error explicitly requested is not cut short. Without `probes`, the retry does not first check whether
-        the outage is over.
+        The message's last error may have requested a minimum delay. The message is not woken before that delay ends. If
+        `probes` is false, the retry starts without first checking whether the outage is over.
         """
         (message, progress), now = self._messages.get(id), self._clock()
         if not (progress.is_stalled and progress.error and progress.due_at > now):
@@ -222,15 +229,17 @@ class Delivery:
         self.serve(message.line)
 
     def cancel(self, id: str, *, cuts: bool = True, cleans_up: bool = True) -> None:
-        """Cancel a message. If `cuts` is false, a running attempt is not aborted.
+        """Cancel the message `id`, and abort its running attempt if `cuts` is true.
 
-        That attempt then blocks the queue until it ends, or until this method is called again.
+        Otherwise the attempt keeps running, and blocks the later messages in its delivery queue. Call this method again to
+        abort it.
         """
         for written in self._messages.cancel(id, self._clock(), cleans_up=cleans_up):
             self._end_attempt(id, written)
         if cuts and (pending := self._pending.get(id)) is not None:
             pending.cancel()
-        # The queue can move on: deliver the message that cleans up the cancelled work, if any, or else the next message.
+        # Deliver the next message in this queue. That may be a clean-up message, which runs the `finally` blocks of the
+        # cancelled work.
         self.serve(self._messages.get(id)[0].line)
 
     def refuse(self, id: str, error: AIPError) -> None:

@@ -1,12 +1,14 @@
-"""Groups the messages that need a person's attention by cause and agent (semantics Q19).
+"""Groups failed and delayed messages by cause and agent, so that a person can deal with them (semantics Q19).
 
-A *dead letter* is a message that ended as failed, refused or expired without anyone being notified. That excludes a chat turn,
-whose user saw the error, and work that an approver denied. It remains a dead letter until it is retried or dismissed.
+A *dead letter* is a message that ended as failed, refused or expired without anyone being notified. A chat turn is never a dead
+letter, because its user saw the error. Neither is work that an approver denied. A dead letter stays listed until it is retried
+or dismissed.
 
-Stalled messages (`retries.py`) are grouped in the same way, since a bad API key or an exhausted budget also needs a person.
+A *stalled* message is waiting out an external problem (`retries.py`). Stalled messages are grouped in the same way, since a bad
+API key or an exhausted budget also needs a person.
 
-The console and the notifications list the groups every two seconds. A listing must therefore be cheap: its cost depends only on
-the number of groups, not of messages.
+AIP's console and its notifications list the groups every two seconds, so a listing must be cheap. Its cost depends on the
+number of groups, but not on the number of messages.
 """
 
 from __future__ import annotations

@@ -1,20 +1,22 @@
 """Stores the durable messages of one project, and enforces their order, limits and state changes.
 
-`Messages` is pure. Each method that changes something returns journal records, which the caller journals and applies (`apply`),
-so that a restarted process rebuilds the same state. Failed messages are dead letters (`failures.py`), which a person can send
-again as new messages. Neither dead letters nor the keys of events (`event_ids.py`) are evicted when space runs out.
+`Messages` does no I/O. A method that makes a change only returns journal records. The caller journals them and passes them to
+`apply`, so a restarted process can rebuild the same state. Failed messages are kept as dead letters (`failures.py`), which a
+person can send again as new messages. When space runs out, ended messages are evicted. Dead letters are not, and neither are
+the keys that detect duplicate events (`event_ids.py`).
 
 **Order.** Messages from one sender to one recipient form a delivery queue, called a `Line` in the code. The first message is
-delivered, and retried, before the next. A message in the state `asking`, `held` or `scheduled` leaves its queue and rejoins at
-the end; a message that an outage delays keeps its position (`retries.keeps_place`). All versions of an agent's code share a
-queue, because an upgrade hands queued messages from one version to another. The turns of a chat wait for each other even
-outside their queue (`chat_order.py`).
+delivered, and retried, before the next. A message in the state `asking`, `held` or `scheduled` leaves its queue, and later
+rejoins at the end. But a message keeps its position if an outage delays it (`retries.keeps_place`). All versions of an agent's
+code share a queue, because an upgrade hands queued messages from one version to another. The turns of a chat wait for each
+other even outside their queue (`chat_order.py`).
 
-**Clean-ups.** A message may be cancelled or expire, or its recipient's service may end, after its durable work may have begun.
-The same journal record then creates a *clean-up*: another message for the same work, labelled `aip.cancel`, which makes the
-work's `finally` blocks run. A clean-up waits, fails and is retried like any message, and is done when the work ends in
-`Cancelled`. It takes the original's position in the queue, or else joins at the end. The clean-up of a chat turn goes first,
-and leaves the queue during backoff.
+**Clean-ups.** A message is stopped when it is cancelled, when it expires, or when its recipient's service ends. Its durable
+work may already have begun, and the work's `finally` blocks must then still run. So the journal record that stops the message
+also creates a *clean-up*. That is another message for the same work, labelled `aip.cancel`. A clean-up waits, fails and is
+retried like any message. It is done when the work ends in `Cancelled`. It takes the stopped message's position in the queue, or
+joins at the end if that message was not queued. The clean-up of a chat turn goes to the front, and leaves the queue during
+backoff.
 """
 
 from __future__ import annotations
@@ -92,8 +94,8 @@ OVERHEAD_BYTES = 1_000  # The memory that a message takes in addition to its con
 ANSWERED_BYTES_MAX = 16 * 2**20
 KEPT_S = 7 * 86_400.0  # How long a message may stay unfinished, and how long it is kept after it has ended.
 RETRY_AFTER_S = 5.0  # The retry delay that `QueueFull` suggests to the sender.
-# After a restart, the last this many seconds of state changes are sent to the audit log again, since the crashed broker may not
-# have logged them.
+# A crashed broker may not have written its last state changes to the audit log. So after a restart, the changes from this many
+# final seconds are logged again.
 TRAIL_AGAIN_S = 60.0
 
 # The journal format, now at version 10. The versions added: (2) webhooks, subscriptions and conversations; (3) approvals and
@@ -189,11 +191,13 @@ class Messages:
         self.taken: dict[str, None] = {}  # Messages that are leased to queue consumers.
         self.held: dict[str, None] = {}
         self.asking: dict[str, None] = {}
-        # The size of each message that awaits a person, by id. It stays listed during a new attempt while any wait is open.
+        # Maps the id of each message that awaits a person to its size in bytes. A message stays here during a retry if it still
+        # awaits another decision.
         self.pending: dict[str, int] = {}
         # The total size of the messages that await a person. `approvals.py` limits it separately from other messages.
         self.pending_bytes = 0
-        # The ids of the `pending` messages that wait for an effect's unknown outcome ("doubt"), or that also sleep ("sleep").
+        # Two subsets of the ids in `pending`. The messages under "doubt" wait to learn an effect's outcome. Those under "sleep"
+        # wait for a time as well as for a person.
         self.by_wait: dict[str, dict[str, None]] = {"doubt": {}, "sleep": {}}
         # Called when a message's waits may have changed.
         self.on_wait: Callable[[str], None] = lambda id: None
@@ -216,9 +220,12 @@ class Messages:
         self.on_trail: Callable[[], None] = lambda: None
 
     def begin_trail(self) -> None:
-        """Start collecting audit rows for `take_trail`: one for each message that ends, or whose cause is known (`causes`).
+        """Start collecting the audit log rows that `take_trail` returns.
 
-        The journal's last `TRAIL_AGAIN_S` seconds of changes are collected again, in case a crash kept them from being logged.
+        A row is collected when a message ends. A row is also collected for a message that names its origin in `Message.causes`.
+
+        A crash may have kept the latest changes from being logged. So the journal's last `TRAIL_AGAIN_S` seconds of changes are
+        collected again.
         """
         self._trail = {}
         since = max((progress.at for progress in self._progress.values()), default=0.0) - TRAIL_AGAIN_S
@@ -306,7 +313,11 @@ class Messages:
         return self._by_key.get(key, "")
 
     def release_key(self, key: str) -> None:
-        """Free an idempotency key for reuse. When the journal is replayed, the later of two messages with that key gets it."""
+        """Free an idempotency key, so that a new message can use it.
+
+        This needs no journal record. If a replay of the journal finds two messages with one key, the key refers to the later
+        message.
+        """
         self._by_key.pop(key, None)
 
     def next_due(self) -> tuple[float, str] | None:
@@ -383,13 +394,17 @@ class Messages:
     def accept(self, message: Message, ahead: Ahead | None = None) -> list[Written]:
         """Accept a new message. Raises `QueueFull`.
 
-        `ahead` is the batch to which the message is added. Returns the records of the whole batch.
+        The message is added to `ahead`, a batch of new messages for one journal write. By default, a new batch is begun.
+        Returns the journal records of the whole batch.
         """
         self._accept([message], ahead := ahead or Ahead())
         return ahead.written
 
     def _accept(self, alike: list[Message], ahead: Ahead) -> None:
-        """Accept a series of messages atomically, evicting ended messages if their space is needed."""
+        """Add all the messages in `alike` to the batch `ahead`, or raise `QueueFull` and add none.
+
+        The messages have the same recipient. Ended messages are evicted if space is short.
+        """
         recipient = alike[0].recipient
         waiting = ahead.waiting.get(recipient, 0) + len(alike)
         waiting_max = KEPT_EFFECTS_MAX if alike[0].keep_s else WAITING_MAX
@@ -408,7 +423,8 @@ class Messages:
                     break
                 excess -= _size(self._messages[id], self._progress[id])
                 forgotten.append(id)
-            # Retries of dead letters are accepted even above the size limit, since the dead letters can then be evicted.
+            # A failed message (dead letter) cannot be evicted until it is retried. So accept such retries even above the size
+            # limit, since they free space.
             if excess > 0 and not all(message.retry_of in self.dead_letters for message in alike):
                 raise QueueFull(
                     f"the open and failed messages of this project take {SIZE_BYTES_MAX >> 20} MiB, the limit",
@@ -457,7 +473,8 @@ class Messages:
             return self.move(id, State.REFUSED if is_refusal else State.FAILED, now, error=record, **counts)
         if age_s >= (message.keep_s or KEPT_S) or now >= message.deadline:
             return self.stop(id, State.EXPIRED, now, error=record, **counts)
-        # A long pause uses the state `scheduled`, because callers that watch a message expect `accepted` to last only seconds.
+        # A message with a long delay before its retry goes to the state `scheduled`. Clients that watch a message expect the
+        # state `accepted` to last only seconds.
         is_long = is_stall and (not error.retryable or counts["stalls"] >= FAILURES_MAX)
         state = (
             State.SCHEDULED if is_long or (message.cancels and message.cancels.is_turn) else State.ACCEPTED
@@ -499,7 +516,10 @@ class Messages:
         return self.move(id, State.ACCEPTED, now, error=None, due_at=0.0, since=now, **changes)
 
     def continued(self, id: str, progress: Progress) -> Written:
-        """Return the record that sets a message's progress. A timer uses this to inherit from the timer that it replaces."""
+        """Return the journal record that sets the `Progress` of the message `id`.
+
+        This lets a new timer take over the progress of the timer that it replaces.
+        """
         return _PROGRESS, _encode((id, progress))
 
     def released(self, id: str, progress: Progress, held_s: float) -> Written:
@@ -510,7 +530,10 @@ class Messages:
         return _RELEASED, _encode((id, progress, held_s))
 
     def say(self, id: str, *said: bytes) -> Written:
-        """Return the journal record that appends `said`, encoded `aip.Message`s, to the exchange stored with the message `id`."""
+        """Return the journal record that appends `said` to the dialogue between the sender and the agent.
+
+        The dialogue is stored with the message `id`. Each item of `said` is an encoded `aip.Message`.
+        """
         return _SAID, _encode((id, said))
 
     def cancel(self, id: str, now: float, *, cleans_up: bool = True) -> list[Written]:
@@ -584,7 +607,10 @@ class Messages:
         return written
 
     def surplus(self) -> list[Written]:
-        """Return the journal records that delete the oldest messages of answered chat turns, down to `ANSWERED_BYTES_MAX`."""
+        """Return the journal records that delete old messages of answered chat turns.
+
+        The oldest are deleted first, until the remaining ones fit in `ANSWERED_BYTES_MAX`.
+        """
         written, excess = [], self._answered_bytes - ANSWERED_BYTES_MAX
         for id, size_bytes in self._answered.items():
             if excess <= 0:
@@ -764,8 +790,8 @@ class Messages:
         self._place(message, progress)
         if progress.state in ENDED or before.state in ENDED:
             self._add_to_trail(message, progress, is_changed=True)
-        # An ended message changes in only two cases: a person dismisses a dead letter, or the work that consumed an outside
-        # event returns that event to its queue.
+        # An ended message changes in only two cases. A person may dismiss a failed message. Or the message is an event, and the
+        # work that consumed it returns it to its queue.
         if before.state in ENDED:
             if progress.state is State.ACCEPTED:
                 self._requeue_event(message, before.lease)
@@ -901,9 +927,9 @@ class Messages:
 
 
 def _is_of_durable_work(wait: ErrorRecord) -> bool:
-    """Return whether the error `wait` describes a kind of wait that only durable work can have.
+    """Return whether the error `wait` shows that a message's work is durable. Only durable work can wait in some ways.
 
-    The agent's manifest is not consulted, since an upgrade may have changed whether the agent is durable.
+    The agent's manifest also says whether the agent is durable. It is not consulted, because an upgrade may have changed it.
     """
     if asked := approval_in(wait):
         return asked.goes_on

@@ -1,11 +1,13 @@
 """Outside events, which durable work awaits with `ctx.wait_for_event` (semantics W25).
 
-An event is a message in a queue named after the event, so it is stored, limited, listed and erased like any message. It may
-arrive before the work begins to wait. A wait *claims* the oldest event that arrived before the wait's deadline. The event then
-becomes `done` and records the wait's id in its `lease` field, so a repeated attempt gets the same event.
+An event is stored as a message in a queue that is named after the event. So it is limited, listed and erased like any message.
+It may arrive before the work begins to wait.
 
-If the code cancels a wait, the work *releases* the claim (`aip/runtime/durable/event_claims.py`), and the event returns to its
-earlier position in the queue. An event that is unclaimed after seven days expires, and is listed as failed work.
+Each call of `wait_for_event` is a *wait*. A wait *claims* the oldest event that arrived before the wait's deadline. The event
+then becomes `done`, and records the wait's id in its `lease` field. So a retry of the work gets the same event.
+
+If the agent's code cancels a wait, the claim is *released* (`aip/runtime/durable/event_claims.py`). The event then returns to
+its earlier position in the queue. An unclaimed event expires after seven days, and is listed as failed work.
 """
 
 from __future__ import annotations

@@ -66,7 +66,10 @@ class MovableMessages(Messages):
 
 
 def of_people(partitions: Sequence[MovableMessages]) -> set[str]:
-    """Return the ids of the messages stored in their sender's partition: chat turns, and messages that cancel or retry them."""
+    """Return the ids of the messages that belong in the same broker partition as their sender's conversations.
+
+    These are chat turns, and the messages that clean up after them or retry them.
+    """
     ids = {message.id for part in partitions[1:] for message in part.kept()}
     for message in partitions[0].kept():
         cancels = message.cancels

@@ -1,20 +1,22 @@
-"""Isolates possible poison messages, which may have crashed a process, from other messages.
+"""Isolates possible poison messages. A poison message is one that crashes the process that handles it.
 
-A crash loses all attempts that run in the process, and nothing shows which message caused it. So each of these messages becomes
-a *suspect*. Its next attempt is kept apart from other messages for the same pool of processes, more strictly after each crash:
+A crash loses every attempt that is running in the process, and nothing shows which message caused it. So the message of each
+lost attempt becomes a *suspect*. A suspect is retried apart from the other messages for the same pool of processes. The
+isolation gets stricter after each crash:
 
-    the message's last attempt     its next attempt may run alongside
-    was not lost in a crash        other messages that are not suspects
-    was lost, its first failure    all other first-time suspects, since most crashes are no message's fault
-    was lost, its second failure   one eighth of the waiting second-time suspects; none if fewer than eight wait
-    was lost, a later failure      no other message
+    the message's last failure       its next attempt may run alongside
+    none, or not a crash             other messages that are not suspects
+    a crash, as its first failure    all other first-time suspects, since most crashes are no message's fault
+    a crash, as its second failure   one eighth of the waiting second-time suspects; none if fewer than eight wait
+    a crash, as a later failure      no other message
 
-Suspects and other messages take turns, and an attempt blocks others only for its first `APART_S` seconds. That suffices because
-durable work replays its recorded steps, and soon reaches the point of the crash. Nothing here is journaled: a suspect is
-recognised by its last error.
+Suspects and other messages run alternately. An attempt blocks other attempts for at most `APART_S` seconds. That is long
+enough, because durable work replays its recorded steps and soon reaches the point of the crash. Nothing here is journaled: a
+suspect is recognised by its last error.
 
-Broker partitions do not see each other's attempts. So a suspect in the table's last two rows also needs a lock on the pool,
-which one partition holds at a time. Otherwise it could run alongside the poison message again.
+Broker partitions do not see each other's attempts. So after its second failure, a suspect also needs a lock on the pool. Only
+one partition holds that lock at a time. Without the lock, the suspect could again run alongside a poison message from another
+partition.
 """
 
 from __future__ import annotations
@@ -31,8 +33,8 @@ from .states import Message, Progress
 
 APART_S = 15.0  # Long enough for a process to restart and a short turn to end.
 LOOK_S = 0.05
-# Messages whose attempts were lost in two crashes are retried in groups of one eighth of those still waiting. A thousand
-# messages take about fifty groups.
+# Messages that were running during two crashes are retried in groups, to find the one that causes the crashes. Each group is
+# one eighth of the messages still waiting. A thousand messages take about fifty groups.
 PARTS = 8
 
 # Tries to lock a pool. Returns the function that releases the lock, or None if another partition holds it.
@@ -93,8 +95,8 @@ class Suspects:
         if (pool := self._pools.get(name)) is None:
             pool = self._pools[name] = _Pool()
         suspicion = _suspicion(progress)
-        # The first retries after a crash arrive at slightly different times. Let each join the retries that are already
-        # running, ahead of waiting messages, so that they run as one group.
+        # After a crash, the first retries of the lost messages arrive at slightly different times. They should run as one
+        # group. So such a retry joins a running group at once, even if other messages are waiting.
         joins = suspicion is Suspicion.FIRST or (suspicion is Suspicion.NONE and not pool.waiting)
         is_next = not (pool.waiting or self._needs_lock(suspicion)) and self._is_free(pool)
         if (joins and suspicion is pool.suspicion) or is_next:

@@ -59,7 +59,7 @@ def settle(messages: Messages, id: str, lease: str, error: str, now: float, rng:
 
 
 def overdue(messages: Messages, now: float, rng: random.Random) -> list[Written]:
-    """Return the records that fail the attempt of each message whose lease has expired."""
+    """Return the journal records that count each expired lease as a failed attempt of its message."""
     return [
         messages.failed(id, NotHandled("its consumer has not settled it within the lease"), now, rng)
         for id in messages.taken

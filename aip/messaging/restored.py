@@ -1,11 +1,12 @@
-"""Holds the open messages of a restored backup until they are released, resolved or cancelled (semantics H3).
+"""Puts the unfinished messages of a restored backup on hold, until each is released, resolved or cancelled (semantics H3).
 
-A held message waits outside its delivery queue, without a time limit. `Progress.before` keeps its progress from the backup.
+A held message waits outside its delivery queue, without a time limit. `Progress.before` stores the progress that the message
+had in the backup.
 
     action    effect on the message
-    release   It resumes from that progress. Approvals, questions and the deadline keep the time that they had left.
-    resolve   It is cancelled without running its work's `finally` blocks, since the backed-up platform did the work.
-              A repeating timer only skips its past firings.
+    release   It resumes where the backup left it. The time on hold does not count towards any of its time limits.
+    resolve   It is cancelled, and no `finally` blocks run. This is for work that was finished after the backup was made.
+              A repeating timer is not cancelled: it resumes, and skips its past firings.
     cancel    It is cancelled like any other message, and its work's `finally` blocks run.
 """
 

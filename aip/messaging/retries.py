@@ -1,23 +1,23 @@
-"""Decides whether a failed attempt is retried, stalls, or ends its message (semantics Q17, Q18).
+"""Decides what happens to a message after a failed attempt (semantics Q17, Q18).
 
     kind of error                              what happens to the message
     an external cause (`runtime/outages.py`)   it *stalls*: it is retried until it expires, and no failure is counted
-    an interrupted answer from a model         it gets `COSTLY_FAILURES_MAX` attempts and no more, since each may cost money
+    an interrupted answer from a model         it gets at most `COSTLY_FAILURES_MAX` attempts, since each may cost money
     any other retryable error                  it gets `FAILURES_MAX` attempts, or two if the error is a bug (`bugs.py`)
     any other error                            it ends
 
-A message does not stall if a person is waiting for it in a conversation. An explicit `attempts` limit counts every error. A
-queued effect is retried for its `keep_s` seconds, and a message to a URL for a day. If an error requests a delay, no retry
-comes sooner.
+A message does not stall if a person is waiting for it in a conversation. If the sender set an `attempts` limit, every failed
+attempt counts towards it, even in an outage. A queued effect is retried for its `keep_s` seconds. A message to a URL is retried
+for a day. If an error requests a delay, no retry comes sooner.
 
-**Backoff.** The pause of a stalled message grows with its attempts, its age, and the number of messages stalled for the same
-cause (`crowd`). So an endpoint that is down gets about two attempts a second, regardless of how many messages wait. Each
-message that succeeds wakes `WOKEN_MAX` others, so the backlog clears quickly.
+**Backoff.** The pause of a stalled message grows with its attempts and its age. It also grows with the number of messages
+stalled for the same cause (`crowd`). So an unavailable endpoint gets about two attempts a second, however many messages wait.
+When a stalled message succeeds, `WOKEN_MAX` others are retried at once, so the backlog clears quickly.
 
-**Probes.** If an attempt stalls in code whose steps are not recorded, the next attempt repeats that code's side effects. Such
-an attempt is counted as a *start*. To limit starts, later attempts first *probe* whether the outage is over
-(`runtime/turns/probe.py`). In case the probe is wrong, it is skipped after the delays in `UNPROBED_AFTER_S`. If the probe
-passes and the work still stalls, each start doubles the pause.
+**Probes.** An outage may interrupt code that does not record its steps. A retry runs such code from the beginning, and repeats
+its side effects. Each such interrupted attempt is counted as a *start*. To limit starts, a retry first *probes* whether the
+outage is over (`runtime/turns/probe.py`). A probe might wrongly keep failing, so the code is rerun anyway after the delays in
+`UNPROBED_AFTER_S`. A probe might also pass while the work still stalls. Each start then doubles the pause.
 """
 
 from __future__ import annotations
@@ -46,20 +46,22 @@ BACKOFF = Backoff(initial_s=1.0, factor=4.0)  # Pauses of 1, 4, 16 and 60 s outl
 COSTLY_FAILURES_MAX = 12
 COSTLY_BACKOFF = Backoff(initial_s=1.0, factor=4.0, max_s=900.0)  # Twelve attempts span an hour and a half.
 STALL_BACKOFF = Backoff(initial_s=1.0, max_s=30.0)
-# A message that an outage delays pauses for at least this fraction of its age. Old work is thus retried less often, since each
-# attempt must read and extend its recorded steps.
+# During an outage, a message waits at least this fraction of its age between attempts. So old work is retried less often. That
+# matters because each attempt must read and extend the work's log of steps.
 AGE_SHARE = 0.05
 STALL_PAUSE_S_MAX = 900.0  # About 800 attempts in seven days.
 CROWD_SPACING_S = 0.5
 CROWD_PAUSE_S_MAX = 3_600.0
 WOKEN_MAX = 4
-# During an outage, a retry normally first checks (probes) whether the outage is over. These are the delays after which the work
-# is rerun without that check, one for each successive rerun. They allow `FAILURES_MAX` runs in all.
+# During an outage, a retry normally checks first whether the outage is over. That check might wrongly keep failing, so after a
+# delay the work is rerun without it. These are the delays before the first such rerun, the second, and so on. With the original
+# run, that makes `FAILURES_MAX` runs.
 UNPROBED_AFTER_S = (0.0, 240.0, 7_200.0, 172_800.0)
-# The backoff for delayed work whose retries repeat its side effects. It allows twenty attempts in seven days.
+# The backoff during an outage if each retry repeats the work's side effects. It allows twenty attempts in seven days.
 START_BACKOFF = Backoff(initial_s=1.0, max_s=7 * 86_400.0)
-# The maximum length of the label that tells a retry which outage to check for. A label with two agent addresses needs a fifth
-# of this length. A truncated label is ignored.
+# A retry can carry a JSON description of an outage, so that the recipient first checks whether the outage is over. The
+# description is cut to this length, and is ignored if it was cut. One with two agent addresses needs only a fifth of this
+# length.
 PROBE_CHARS_MAX = 2_000
 _PROBE_DETAILS = RESTARTS, CALLEE, "unit", "wanted"
 LOOKED_AT_MAX = 100  # The maximum number of stalled messages that are considered for waking.
@@ -129,9 +131,10 @@ def counted(
 
 
 def _is_start(message: Message, error: ErrorRecord) -> bool:
-    """Return whether `error`, an outage, interrupted code that records no steps, so that a retry repeats that code.
+    """Return whether a retry after the outage `error` would rerun the agent's code from the beginning.
 
-    Always False if the message has an explicit `attempts` limit.
+    That happens if the outage interrupted code that records no steps. Always False if the message has an explicit `attempts`
+    limit.
     """
     return RESTARTS in error.details and PROBED not in error.details and not message.attempts
 
@@ -147,8 +150,9 @@ def probe_labels(progress: Progress, now: float) -> list[tuple[str, str]]:
 def keeps_place(message: Message, progress: Progress) -> bool:
     """Return whether a message in the state `scheduled` blocks the later messages in its delivery queue.
 
-    Only a message that an outage delays does so, to preserve the order. Even that message does not block if later messages may
-    be chat turns, or may belong to other people with their own budgets.
+    It blocks them only while it waits out an outage, so that the order is preserved. There are two exceptions. It never blocks
+    a conversation's queue, which may hold chat turns. And an exhausted personal budget does not block a queue that other
+    people's messages may share.
     """
     if not progress.is_stalled or progress.error is None or conversation_owner(message.recipient):
         return False

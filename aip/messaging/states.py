@@ -1,33 +1,33 @@
 """Defines a durable message, its states and its progress record. `messages.py` stores the messages of a project.
 
     state       next state   cause
-    accepted    working      it is first in its queue, and any backoff is over
+    accepted    working      the message is first in its queue, and any backoff is over
                 expired      seven days pass
     working     done         the agent answers
                 accepted     the attempt raises a retryable error (`retries.py`)
-                refused      the guard refuses it
+                refused      the guard refuses the message
                 failed       the attempt raises any other error
                 asking       the agent asks a question
-                held         it waits for an approval, or for an effect's unknown outcome (`approvals.py`)
-                scheduled    its work sleeps (`timers.py`), or an outage delays it
-                expired      an attempt fails after seven days, or after its deadline
+                held         the work needs an approval, or the unknown outcome of an effect (`approvals.py`)
+                scheduled    the work sleeps (`timers.py`), or an outage delays the work
+                expired      an attempt fails after seven days, or after the message's deadline
     asking      accepted     a person answers
                 expired      seven days pass
-    held        accepted     it is approved; durable work also resumes after a denial or a timeout
-                refused      it is denied
+    held        accepted     a person approves; durable work also resumes after a denial or a timeout
+                refused      a person denies the approval
                 expired      the approval times out
-    scheduled   accepted     it is due
-                cancelled    its agent cancels it
-                expired      its deadline passes
-    (any open)  cancelled    a person cancels it
+    scheduled   accepted     the message is due
+                cancelled    the agent cancels its timer
+                expired      the message's deadline passes
+    (any open)  cancelled    a person cancels the message
 
-The states `done`, `failed`, `refused`, `cancelled` and `expired` are final: each message ends once.
+The states `done`, `failed`, `refused`, `cancelled` and `expired` are final: each message ends once. The one exception is an
+outside event (`outside_events.py`). The work that consumed an event may give it back, and the event then goes from `done` to
+`accepted`.
 
-After a restore, a message is `held` from any open state, and returns to that state (`restored.py`).
+When a backup is restored, every open message becomes `held`. On release, each returns to its earlier state (`restored.py`).
 
-If its recipient's service ends, a message whose work has begun is `refused`, from any open state. An outside event is the one
-exception to ending once: it goes from `done` back to `accepted` if the work that consumed it gives it back
-(`outside_events.py`).
+When a service ends, each open message to it becomes `refused` if the message's work has begun.
 """
 
 from __future__ import annotations
@@ -93,7 +93,10 @@ ENDED = frozenset(state for state, following in NEXT.items() if not following)
 
 
 class Cancels(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Identifies a stopped message. Another message, its *clean-up*, carries this to run the stopped work's `finally` blocks."""
+    """Identifies a stopped message whose work still has `finally` blocks to run.
+
+    A second message, called a *clean-up*, runs those blocks. It holds this record in `Message.cancels`.
+    """
 
     id: str
     first_due_at: float
@@ -101,7 +104,10 @@ class Cancels(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An accepted durable message. Only its field `said` ever changes: it grows, for protocols that show the exchange."""
+    """A durable message that the broker has accepted.
+
+    Only the field `said` ever changes. It collects the dialogue between sender and agent, which some protocols show to clients.
+    """
 
     id: str
     sender: str
@@ -155,7 +161,10 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def work_of(self) -> str:
-        """The message id under which agents and transcripts know this work. A clean-up message uses the original's id."""
+        """The message id that identifies this message's work to agents and in transcripts.
+
+        This is normally `id`. A message that only cleans up after a stopped message uses the id of the stopped message.
+        """
         return self.cancels.id if self.cancels else self.id
 
     @property
@@ -196,7 +205,10 @@ class Wait(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Decided(msgspec.Struct, frozen=True, array_like=True):
-    """A request that a person has decided or answered, for the inbox's history. The audit log has only its digest."""
+    """An approval request or question that a person has already dealt with.
+
+    It is kept for the history in the approval inbox, because the audit log stores only a digest of the request.
+    """
 
     asked: WaitRequest
     answer: bytes = b""
@@ -227,7 +239,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_dismissed: bool = False  # A person has dismissed this dead letter.
     # The number of attempts that an outage interrupted in code without recorded steps. A retry runs such code from the start.
     starts: int = 0
-    # Until this time, each attempt first checks whether the cause of the last stall is gone.
+    # Until this time, each retry first checks whether the outage that interrupted the work is over.
     probes_until: float = 0.0
     decided: tuple[Decided, ...] = ()
     left_out: tuple[str, ...] = ()  # The parts of the message's files that the model did not receive.
@@ -235,7 +247,10 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def unheld(progress: Progress) -> Progress:
-    """Return a restored message's progress from before its hold. Any other progress is returned unchanged."""
+    """Return the progress that a message had in a backup, if the message is on hold after that backup's restore.
+
+    For any other message, return `progress` unchanged.
+    """
     return msgspec.msgpack.decode(progress.before, type=Progress) if progress.before else progress
 
 

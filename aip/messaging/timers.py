@@ -1,11 +1,11 @@
 """Scheduled messages: timers and sleeping work. They wait outside their delivery queues until they are due.
 
 A timer is *set* until it is due, and is an ordinary message from then on. A repeating timer stays set, and sends a new message
-each time, unless its previous message is unfinished. Missed times are skipped.
+each time it fires. It skips a firing if its previous message is unfinished. Missed firings are not made up later.
 
-A timer key is scoped to its agent, across versions of the agent's code. Setting and cancelling a timer are both messages with
-idempotency keys. So a retried turn does not set or cancel the timer a second time, even if other turns have changed the timer
-in between.
+An agent names each timer with a key. The keys are private to the agent, and are shared by all versions of its code. A request
+to set or cancel a timer is itself a message with an idempotency key. So a retried turn does not repeat the request, even if
+other turns have changed the timer in between.
 """
 
 from __future__ import annotations
@@ -70,15 +70,16 @@ def accept(messages: Messages, message: Message) -> tuple[str, list[Written]]:
     is_alike = old.timer == timer and old.content == message.content
     if not messages.is_set(old.id):
         if is_alike and timer.at and not timer.every_s:
-            # This one-time timer has already fired. Agents set their timers again at every start, so ignore the repeat.
+            # An identical one-time timer has already fired. Agents set their timers again at every start, so ignore this
+            # request.
             return old.id, []
         _check_room(messages, message)
         return message.id, messages.accept(message)
     if is_alike and progress.before and (timer.repeats or timer.at):
         return old.id, []  # A restore from backup put this timer on hold; do not restart it.
     written = [*messages.cancel(old.id, now), *messages.accept(message)]
-    # Keep the old timer's due time. Otherwise an agent that sets it at every start, and restarts often, would never see it
-    # fire.
+    # Keep the old timer's due time. An agent may set the same timer at every start. If the agent restarts often, a new due time
+    # would never be reached.
     if is_alike and timer.repeats:
         written.append(messages.continued(message.id, progress))
     return message.id, written

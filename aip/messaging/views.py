@@ -94,7 +94,10 @@ def shown(messages: Messages, id: str) -> MessageView:
 
 
 def failures(messages: Messages, chosen: Selection, now: float) -> Iterator[FailureRow]:
-    """Yield one row per cause and agent for the dead letters and the long-stalled messages."""
+    """Yield a summary of the failed messages (dead letters) that `chosen` selects, with one row per cause and agent.
+
+    Messages that an outage has delayed for `STALLED_AFTER_S` or longer get rows of their own.
+    """
     for kind, groups in (("failed", messages.dead_letters), ("stalled", messages.delayed)):
         rows: dict[tuple[str, str], list[dict[str, None]]] = {}
         for group, ids in groups.members.items():
@@ -186,9 +189,10 @@ def row(
 
 
 def _next_act(message: Message, held: Progress, *, is_readable: bool) -> dict[str, Any]:
-    """Describe the call that a message restored from a backup would make if it were released.
+    """Describe the next call of `message`, which was restored from a backup and is on hold.
 
-    This is the call that awaits approval, or else the message's own call. Without `is_readable`, its arguments are hidden.
+    If the message's work was awaiting approval for a call, describe that call. Otherwise describe the call that delivers the
+    message. The call's arguments are hidden unless `is_readable`.
     """
     progress, timer = unheld(held), message.timer
     what = "clean-up" if message.cancels else "queued effect" if message.keep_s else "message"

@@ -1,7 +1,7 @@
-"""Indexes the open waits of a project's messages by age, so that listing a page stays fast however many there are.
+"""Indexes by age what a project's messages are waiting for, so that a page of the approval inbox is always fast to list.
 
-A *row* is one request that a wait makes, such as an approval or a question. Each row is in several of the lists below. A list
-is split into sorted *lanes*, one for each kind of request and agent type.
+A *row* is one open request, such as an approval or a question. Each row is in several of the lists below. Each list is split
+into sorted sublists, called *lanes*. A lane holds the rows with the same kind of request and the same agent type.
 
     list               the rows that it contains
     "private"          those whose message belongs to a person's conversation
@@ -11,7 +11,8 @@ is split into sorted *lanes*, one for each kind of request and agent type.
     ("not", PERSON)    those that PERSON requested, and so may not approve
     ("event", QUEUE)   those that wait for an event from QUEUE
 
-A page of results merges the lanes that its reader may see. Only per-person lists are read completely, to compute the total.
+To build a page, the index merges the lanes that the requesting person may see. Only the "of" and "not" lists are ever read
+completely, in order to count the total number of rows.
 """
 
 from __future__ import annotations
@@ -63,7 +64,8 @@ class _Listed(NamedTuple):
 
 
 class Found(NamedTuple):
-    # Each row's id, and whether the reader may approve or answer it. One row beyond the limit signals a further page.
+    # A pair per request in the inbox: its id, and whether the viewer may approve or answer it. If there is a further page, the
+    # list has one entry more than the page size.
     rows: list[tuple[str, bool]]
     total: int
 
@@ -88,7 +90,7 @@ class WaitIndex:
         self._of_message: dict[str, tuple[tuple[Wait, ...], list[Entry]]] = {}
         self._rows: dict[str, _Listed] = {}
         self._lists: dict[Hashable, dict[tuple[str, str], Lane]] = {}
-        # Maps each approver's name to the approver groups that include it. Groups that include any role are under "role:".
+        # Maps an approver's name to the groups of approvers that include that name. All roles share one key, "role:".
         self._audiences: dict[str, set[Audience]] = {}
         # Policies can limit totals across calls. Maps each total's key to (number of waiting calls, their combined amount).
         self.sums: dict[str, tuple[int, int]] = {}
@@ -166,7 +168,10 @@ class WaitIndex:
     def find(
         self, reader: Reader, query: WaitQuery, sender: str, decides: Callable[[Audience], bool]
     ) -> Found:
-        """Return one page of rows. `sender` is the reader's address; `decides` tests whether the reader is in an audience."""
+        """Return one page of the open requests that match `query` and are visible to `reader`.
+
+        `sender` is the reader's address. `decides(audience)` returns whether the reader belongs to that group of approvers.
+        """
         person, owner = folded(reader.person), owner_name(reader.person)
         named = (self._audiences.get(key, ()) for key in ("role:", _key(person), _key(sender)))
         own = {

@@ -1,19 +1,21 @@
-"""Adjusts a vendor's concurrency and rate limiter (its gate, `routing/vendor_gate.py`) after each model call.
+"""Adjusts how many model calls go to a vendor, and how fast, according to the vendor's responses.
+
+All calls to a vendor pass a concurrency and rate limiter, called its *gate* (`routing/vendor_gate.py`).
 
     the vendor's response                         effect on the gate                  effect on the call
     a quick answer                                allows more concurrent calls        succeeds
     a slow answer from a server that queues       allows fewer concurrent calls       succeeds
-    a timeout, 503 or 529                         allows half as many calls           uses one of its `retries`
+    a timeout, 503 or 529                         allows half as many calls           uses one of the model's `retries`
     429, except as below                          pauses, and learns the rate limit   stays queued, or uses a fallback
-    a rare 429, or a call's fourth or later 429   none                                backs off on its own
+    a rare 429, or any after a call's third 429   none                                backs off on its own
     429 that affects only this call               none                                backs off on its own
-    429 with a delay too long for a chat          none                                fails, and so does the chat turn
+    429 with a delay too long for a chat user     none                                fails, and so does the chat turn
     429 with a delay above `WAIT_S_MAX`           none                                fails, since a quota is used up
     nothing but 429 for `WAIT_S_MAX` seconds      fails all waiting calls             fails
 
-A vendor may refuse a single request for its size, but report that as a rate limit. So a long or repeated 429 pauses the whole
-gate only if another call was also refused, or is waiting for the rate limit. One call causes at most one long pause of the
-gate.
+A vendor may refuse a single request for its size, but report that as a rate limit. Such a refusal should not delay other calls.
+So a 429 with a long delay, or a repeated 429, pauses the gate only if other calls are affected too. That means that another
+call was also refused, or is waiting for the rate limit. One call causes at most one long pause of the gate.
 """
 
 from __future__ import annotations
@@ -44,10 +46,12 @@ CHAT_LOOK_S = 5.0  # How often a queued chat call checks whether a rate limit wo
 # that is always refused would block the others.
 PAUSES_MAX = 3
 REFUSALS_MAX = 30  # The maximum number of 429 responses for one call. Reaching it takes about twenty minutes.
-# Occasional 429 responses do not pause the other calls to a vendor. Each request adds TOLERATED to the number of 429s that are
-# tolerated, up to about TOLERANCE_MAX. A 429 that requests a pause above TOLERATED_S_MAX seconds is never tolerated.
+# A 429 response normally pauses all calls to a vendor, but occasional ones are tolerated. Each request earns TOLERATED credits,
+# up to about TOLERANCE_MAX in total. Tolerating a 429 costs one credit. A 429 is never tolerated if it requests a pause above
+# TOLERATED_S_MAX seconds.
 TOLERATED, TOLERANCE_MAX, TOLERATED_S_MAX = 0.1, 3.0, 2.0
-# Fractions of the timeout below which an answer is early, and above which it is late.
+# An answer is early if it takes less than the fraction EARLY of the model's timeout. It is late if it takes more than the
+# fraction LATE.
 EARLY, LATE = 1 / 16, 1 / 4
 BACKOFF = Backoff(initial_s=0.25, max_s=60.0)
 
@@ -94,7 +98,7 @@ class Admission:
         self._unused = asyncio.get_running_loop().call_later(UNUSED_S_MAX, self._give_back)
 
     def _give_back(self) -> None:
-        """Release the slot to other runs while this call waits for its budget."""
+        """Free this call's concurrency slot for other runs, while this call waits for a budget reservation."""
         self._has_slot = False
         self._call.give_back()
 
@@ -150,7 +154,8 @@ class Admission:
     def streaming(self) -> None:
         if self._strain is None:
             self._strain = (self._now() - self._sent_at) / self._config.idle_timeout_s
-            # A quick first chunk shows that the server has spare capacity. Count it towards raising the concurrency limit.
+            # If the first chunk of a stream arrives quickly, the server has spare capacity. That counts in favour of a higher
+            # concurrency limit.
             self._queue.news.widen += self._strain < EARLY
 
     def answered(self, usage: Usage) -> None:
@@ -212,7 +217,8 @@ class Admission:
             self._has_paused_long |= is_long
             queue.pause(pause_s)
         queue.last_refusal = now, self._mark
-        # There is no sign that waiting helps: the vendor requested no pause, and no other call has used this endpoint.
+        # True if nothing suggests that waiting will help. The vendor requested no pause, and no other call has used this
+        # endpoint.
         is_blind = (error.after_s or 0.0) < ASKED_S_MIN and queue.calls == 1 and queue.quickest == math.inf
         uses_retries = self._falls_back or (is_blind and "retries" in self._config.model_fields_set)
         refusals_max = self._config.retries if uses_retries else REFUSALS_MAX

@@ -25,10 +25,12 @@ from .errors import ModelFailed, Rejected, Unreachable
 
 AHEAD_S = 300.0  # Renew a key this long before it expires, as Azure's and Google's own clients do.
 EXPIRED_S = 30.0  # A key with less time left might expire in transit, or by the endpoint's clock.
-# The minimum interval between renewals of an unexpired key, so that an endpoint that refuses every key cannot cause a flood.
+# The minimum interval between renewals of an unexpired key. Each refused request asks for a renewal, so an endpoint that
+# refuses every key could otherwise flood the login service.
 PAUSE_S = 10.0
 WAIT_S_MAX = 30.0  # The longest that a call waits for a key. A slower login service is considered down.
-# The number of recent keys that are redacted from errors. A request outlives only a few keys.
+# This many recent API keys are remembered, so that they can be redacted from error messages. A key is renewed only a few times
+# during one request.
 HIDDEN_MAX = 16
 REFUSED = (401, 403)  # AWS answers 403 to credentials that have expired.
 
@@ -136,6 +138,7 @@ class ApiKey:
                 hint="can this machine reach the login service, or the keyring?",
             )
         if (error := reading.result()) is not None:
-            # Raise a new error for each waiting call. With `Unreachable` or `Rejected`, the call is not charged to its budget.
+            # Several model calls may wait for the same key, so each gets its own error object. These two error types keep the
+            # call from being charged to a budget.
             kind: type[ModelFailed] = Unreachable if isinstance(error, Unreachable) else Rejected
             raise kind(error.message, hint=error.hint, is_of_key=True)

@@ -5,15 +5,16 @@ A model may invent tool names, repeat itself and write invalid JSON. It gets a w
     tool call                                reply to the model          error that aborts `ask`
     to a tool that was not offered           `refused: …`                none
     beyond CALLS_AT_ONCE_MAX in one answer   `refused: …`                none
-    with invalid arguments                   `error: …`                  BadArguments, in the third step in a row
+    with invalid arguments                   `error: …`                  BadArguments, if this happens in three steps in a row
     repeated without progress                its result, and a warning   Looped, after `repeats_max` repeats
     a failed effect, repeated (*)            its error, and a warning    Looped, after `repeats_max` repeats
     the same effect a third time (*)         `refused: …`                Looped, after `repeats_max` repeats
 
-(*) These rows apply only under `aip/v2`, not under `aip/v1`.
+(*) These rows apply only to plans of the version `aip/v2`, not `aip/v1`.
 
-Progress means a tool call that is new in this `ask` call, or a new result for an earlier tool call. So polling a job that
-advances, or running the tests after each edit, is not a loop. Time is ignored, because a replay must reach the same verdict.
+The model makes *progress* when it makes a new tool call, or when a repeated call returns a new result. So polling an advancing
+job is not a loop, and neither is running the tests after each edit. Elapsed time is never considered, because a replay must
+reach the same verdict.
 """
 
 from __future__ import annotations
@@ -138,7 +139,11 @@ class AskLimits:
         return error_text(error)
 
     def end_step(self, calls: Sequence[CheckedCall], results: Sequence[str]) -> list[str]:
-        """Count the results of one answer's calls, and return them with any warnings. Raises `BadArguments`."""
+        """Finish one step of the model's loop, given its tool calls and their results.
+
+        Return the results, each with any warning for the model appended. Raises `BadArguments` if a tool has had invalid
+        arguments in too many steps in a row.
+        """
         pairs = list(zip(calls, results, strict=True))
         outcomes = {(call.key, hash(result)) for call, result in pairs if call.tool is not None}
         if not outcomes <= self._seen:

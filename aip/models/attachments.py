@@ -1,20 +1,20 @@
-"""Adds to a model request the files that user messages link to, and the scanned pages that the model opened
-(`reading_tools.py`).
+"""Adds file content to a model request.
 
-The request is first sent in form 1 below. Each time it is refused, it is retried in the next form, so that no file can break a
-conversation:
+The content is the files that user messages link to, plus any scanned pages that the model opened (`reading_tools.py`).
 
-1. all texts and pictures; small PDFs are sent whole if the vendor reads them and the context window bounds their cost;
+No file may break a conversation. So a refused request is retried with less content, in this order:
+
+1. with all texts and pictures, and with small PDFs as files if the vendor reads PDFs and the context window limits the cost;
 2. with large embedded pictures scaled down (`large_pictures.py`), and then with the text of each PDF instead of the PDF;
-3. with fewer pictures: first omitting one at a time, to find a picture that causes the refusal, and finally omitting all;
-4. without the file-reading tools if the caller has no other tools, since the model may not support tools;
+3. with fewer pictures: first without one picture at a time, in case that picture is the cause, and finally without any;
+4. without the file-reading tools if they are the only tools, since the model may not support tools;
 5. with a quarter of the text, and then a sixteenth.
 
-Each file's text gets a minimum share of the context window, and the remaining space goes to the newest message's files first.
-The model is told what is missing from each file, and the answer's `left_out` reports the same to the user.
+Each file's text gets a minimum share of the context window. The remaining space goes to the newest message's files first. The
+model is told what is missing from each file. The answer's field `left_out` reports the same to the user.
 
-A model with a workspace can process data with commands, so it need not read the data. It gets only the head and size of a large
-table, and the location of a file that has no text.
+A model with a workspace can analyse data files by running commands, so their content need not be in the request. For a large
+table, it gets only the first rows and the size. For a file without text, it gets only the file's location.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ SHOWN_MAX = 40  # The maximum number of files, and also of pictures, in one requ
 SCANS_MAX = 8  # The maximum number of scanned pages per file that are shown without being requested.
 SUSPECTS_MAX = 6  # The maximum number of pictures that are omitted one at a time to find the refused picture.
 RAW_BYTES_MAX = 15 * 2**20  # Encoded in base64, this many bytes fit a request of 20 MiB.
-# Larger PDFs are sent as text, since vendors bill each page as a picture. The character limit is about fifteen pages.
+# A PDF above either limit is sent as extracted text. Sending the PDF itself costs more, since vendors bill each page as a
+# picture. PDF_CHARS_MAX equals about fifteen pages of text.
 PDF_CHARS_MAX, PDF_PAGES_MAX = 40_000, 100
 TEXT_CHARS = 400_000  # The space for file texts if the context window is unknown.
 CHARS_PER_TOKEN = 2  # Characters of file text allowed per token of the context window, to fill about half.
@@ -54,7 +55,8 @@ NOTE_CHARS_MAX = 1_000
 TABLE_CHARS_MAX, HEAD_CHARS_MAX = 16_000, 2_000
 PLAIN_TABLES = (".csv", ".tsv", ".tab", ".json", ".jsonl", ".ndjson", ".xml", ".sql", ".log", ".dat")
 TABLES = (*PLAIN_TABLES, ".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
-# AIP describes the tool that runs commands with these words (`compute/workspace/agent.py`, `adapters/deepagents.py`).
+# A model has a workspace if one of its tools has these words in its description. AIP puts them in the description of its tool
+# for running commands (`compute/workspace/agent.py`, `adapters/deepagents.py`).
 OF_WORKSPACE = "user's attachments are in /attachments"
 READ_PDF = ("openai", "anthropic")
 NOT_TAKEN = "The model, its window or the budget does not take it as a picture."
@@ -156,10 +158,10 @@ def _may_be_caused_by_files(error: AIPError) -> bool:
 
 
 def _picture_subsets(pictures: list[_Picture], is_full: bool) -> Iterator[list[_Picture]]:
-    """Yield subsets of `pictures`, which are ordered newest first, to retry a refused request with.
+    """Yield the subsets of `pictures` to try after a model has refused a request. `pictures` is ordered newest first.
 
-    A refusal is free but does not name the bad picture, so subsets are tried. `is_full` means that the request was too large or
-    costly.
+    One picture may have caused the refusal, but the error does not say which. Refused requests cost nothing, so several subsets
+    can be tried. `is_full` means that the request was refused as too large or too costly.
     """
     by_size = sorted(pictures, key=lambda picture: -len(picture.data))
     halves = [count for shift in range(1, 8) if (count := len(pictures) >> shift)]
@@ -251,7 +253,10 @@ async def _data_note(ctx: Context, link: File, file: _File) -> str:
 
 
 def _shares(files: list[_File], room: int) -> dict[_File, int]:
-    """Return how many characters of each file to show. Half the space is split evenly; the rest goes to the newest messages."""
+    """Divide `room`, a number of characters, among `files`. Return how many characters of each file to show.
+
+    Half of `room` is split evenly. The rest goes to the files of the newest messages first.
+    """
     least = max(SHARE_CHARS_MIN, room // (2 * len(files) or 1))
     shares = {file: min(len(file.text), least) for file in files}
     room -= sum(shares.values())

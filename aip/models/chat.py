@@ -61,8 +61,8 @@ LINE_BYTES_MAX = 4 * 2**20  # The size limit of one event in a stream.
 TOOL_CALLS_MAX = 128  # The maximum number of tool calls in one answer.
 # The maximum number of blocks or items in one answer. A text with citations has a block per citation.
 PARTS_MAX = 4_096
-# The maximum number of times per stream that a tool call's arguments are checked for completeness. Each check parses all of
-# them.
+# The maximum number of times that a stream's parser checks whether a tool call's arguments are complete. Each check is costly,
+# because it parses the arguments from the start.
 CHECKS_MAX = 4 * TOOL_CALLS_MAX
 NAME_CHARS_MAX = 200  # The maximum length of a tool name. Endpoints accept 64 characters.
 MESSAGES_MAX = 10_000
@@ -124,7 +124,8 @@ class Answer:
     finish: str  # stop, length, tool_calls, content_filter, or the endpoint's own value.
     usage: Mapping[str, Any] | None  # The token usage as the endpoint reported it.
     refusal: str = ""
-    # The vendor-specific fields to send back in the next request, plus the message's `content` if it was a list of parts.
+    # The answer's vendor-specific fields, which the next request must send back to the vendor. If the answer's `content` was a
+    # list of parts, that list is stored here too.
     extra: Mapping[str, Any] = field(default_factory=dict)
     citations: tuple[Citation, ...] = ()
     sources: tuple[str, ...] = ()  # The URLs that the model's searches found, if the endpoint reports them.
@@ -433,7 +434,11 @@ class EventStream(ABC):
                 yield from self._event(self._with_whole_pairs(bytes(line.partition(b":")[2]).strip()))
 
     def _with_whole_pairs(self, data: bytes) -> bytes:
-        """Move the first half of a surrogate pair from the end of a string to the event that has its second half."""
+        """Return the JSON of a stream event, `data`, with any split surrogate pair rejoined.
+
+        A pair may be split between two events. Its first half is then removed from the earlier event, and inserted into the
+        later one.
+        """
         if b"\\u" not in data:
             return data
         if self._first_half and (second := _SECOND_HALF.search(data)):
@@ -540,9 +545,10 @@ class StreamedAnswer(EventStream):
             yield text
 
     def _add_parts(self, parts: list[Any]) -> None:
-        """Append parts after the plain text received since the previous parts.
+        """Append structured content parts to the streamed answer.
 
-        Mistral sends its thinking as parts, and its answer as plain text.
+        A stream may mix parts with plain text: Mistral sends its thinking as parts, and its answer as plain text. To keep the
+        order, any plain text since the last call is first appended as a text part.
         """
         if text := "".join(self._text[self._texts_in_parts :]):
             self._parts.append({"type": "text", "text": text})
@@ -742,7 +748,7 @@ def _part_text(part: Any) -> Any:
 
 
 def check_extra_size(*fields: Any) -> None:
-    """Raise `Garbage` for extra fields that are too large to be sent back with each step."""
+    """Raise `Garbage` if an answer's vendor-specific fields are too large. Every later request must send them back."""
     size = sum(len(msgspec.json.encode(value)) for value in fields)
     if size > EXTRA_BYTES_MAX:
         raise Garbage(
@@ -795,9 +801,9 @@ def joined_parts(parts: Iterable[Any]) -> list[Any]:
 
 
 def _label(part: Any) -> tuple[str, ...] | None:
-    """Return the key that the fragments of one part share, or None for a part that is never split.
+    """Return a key for a streamed fragment of a content part. All fragments of the same part have the same key.
 
-    Parts without a type and parts with encrypted data are never split.
+    Return None if the part has no type or holds encrypted data, since such parts always arrive complete.
     """
     if not isinstance(part, Mapping) or "type" not in part or "data" in part:
         return None

@@ -53,12 +53,14 @@ class ModelConfig(BaseModel):
     api_version: str = Field(default="", pattern=r"^[A-Za-z0-9.-]{0,40}$")  # Azure's `?api-version=`.
     prices: Prices | None = None  # Without prices, the model is refused under a budget that limits money.
     max_output_tokens: int = Field(default=4_096, ge=1, le=TOKENS_MAX)  # A request may set a lower limit.
-    # The endpoint's context window, for prompt and answer together. It reduces reservations, and caps the answer so that the
-    # prompt fits. A value below the endpoint's real window would make reservations too small.
+    # The model's context window, for prompt and answer together. A call never reserves more tokens than this from its budget.
+    # So a value below the real window would make reservations too small. The answer's length is also limited, so that prompt
+    # and answer fit.
     context_tokens: int | None = Field(default=None, ge=16, le=TOKENS_MAX)
     # True if `context_tokens` is from the price catalogue, where it may be inexact. Budget reservations then ignore it.
     is_context_approximate: bool = False
-    # The request field for the output limit. If the endpoint refuses it, the other field is used from then on.
+    # The name of the request field that limits the answer's tokens. If the endpoint refuses this name, later requests use the
+    # other of the two names.
     output_limit_field: Literal["max_tokens", "max_completion_tokens"] = "max_tokens"
     # With "validate", the output schema is sent in the prompt, for endpoints that lack the `response_format` field. With
     # "json_schema", it is sent in that field, and in the prompt only if the endpoint refuses it there.
@@ -91,7 +93,10 @@ class ModelConfig(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _with_provider(cls, given: Any) -> Any:
-        """Fill in the defaults for `model="PROVIDER:NAME"`. Settings with a `base_url`, as in stored runs, stay unchanged."""
+        """Fill in a provider's default settings for `model="PROVIDER:NAME"`.
+
+        Nothing is filled in if `given` already has a `base_url`, as the settings of a stored run do.
+        """
         if not isinstance(given, Mapping) or "base_url" in given:
             return given
         try:

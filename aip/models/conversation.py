@@ -24,13 +24,13 @@ STATE_VERSION = 3
 class Conversation:
     """The last turns of a conversation, oldest first, bounded by their number and by bytes.
 
-    A turn is a question and its answer. Its tool calls and the answer's vendor-specific fields have a separate size limit,
-    since thinking is often longer than the answer. Those fields must be kept: DeepSeek refuses a request with tools (400) if
-    any answer in it lacks its `reasoning_content`.
+    A turn is a question and its answer. Tool calls and vendor-specific fields, such as the model's reasoning, have a separate
+    size limit. That is because the reasoning is often longer than the answer. These fields must be kept. DeepSeek, for one,
+    refuses a request with tools (400) if an earlier answer lacks its `reasoning_content`.
 
-    The checkpoint holds the entire history, and the state store writes only the one byte range that differs from the previous
-    checkpoint (`runtime/state/checkpoint.py`). To keep that range small, turns are encoded separately, newest first, and
-    dropped turns stay in the checkpoint until they outnumber the others. So each turn is written at most twice.
+    The agent's checkpoint holds the entire history. A save writes only one byte range, which covers all changes since the
+    previous checkpoint (`runtime/state/checkpoint.py`). To keep that range small, turns are encoded separately, newest first.
+    Dropped turns also stay in the checkpoint until they outnumber the remaining turns. So each turn is written at most twice.
     """
 
     def __init__(self, turns_max: int, bytes_max: int) -> None:

@@ -1,19 +1,20 @@
 """Adapts a request to one endpoint: to its API, its settings, and the fields that it has refused. No I/O.
 
 There is no way to query which fields an endpoint accepts, and a refused request costs nothing. So a request is first sent as
-configured. A refusal that names one of these fields changes all later requests to this model:
+configured. If the endpoint refuses one of the following fields, all later requests to this model are changed:
 
-    refused                                                     sent instead
+    refused field (who refuses it)                              sent instead
     max_tokens (OpenAI's reasoning models)                      max_completion_tokens
     max_completion_tokens (Mistral, older servers)              max_tokens
     stream_options (Mistral, which reports usage without it)    nothing
     include (Responses API, if the model does not reason)       nothing
-    a vendor-specific field in an earlier answer                those answers without that field
+    a vendor-specific field in an earlier answer                earlier answers without that field
 
-The following refusals (left) change what is sent (right) only for the current request:
+The following refusals change only the current request:
 
-    the prompt plus the output limit exceed the window          an output limit that surely fits
-    reasoning is from another conversation or API key           no reasoning of earlier turns; if refused again, none at all
+    why the request was refused                                 sent instead
+    the prompt plus output limit exceed the context window      an output limit that surely fits
+    its reasoning came from another conversation or API key     only this turn's reasoning; if refused again, no reasoning
     another model's answers lack a reasoning field              the vendor's placeholder for that field
 
 A field that the caller set is never dropped: a refused `temperature` is an error.
@@ -34,8 +35,8 @@ from .config import ModelConfig
 from .errors import ModelFailed, PromptTooLong, Rejected
 
 OTHER_LIMIT_FIELD = {"max_tokens": "max_completion_tokens", "max_completion_tokens": "max_tokens"}
-# Phrases with which endpoints report an unknown field, as opposed to a wrong value: OpenAI and Azure, pydantic (Mistral, vLLM),
-# Go, Groq and Cerebras, Gemini.
+# Phrases in an endpoint's error message which mean that a field is unknown, rather than that its value is wrong. They come from
+# OpenAI and Azure, pydantic (Mistral, vLLM), servers written in Go, Groq and Cerebras, and Gemini.
 UNKNOWN_FIELD = (
     "unsupported parameter",
     "unsupported_parameter",
@@ -131,7 +132,10 @@ class Dialect:
         return _merged(extra, {name: value for name, value in body.items() if name not in self._refused})
 
     def marked(self, answer: Answer) -> Answer:
-        """Tag the answer with this endpoint's origin, so that its extra fields are sent back only to this endpoint."""
+        """Return `answer`, tagged as coming from this endpoint.
+
+        Later requests repeat the answer. The tag ensures that its vendor-specific fields are sent only to this endpoint.
+        """
         return history.marked(answer, self._origin)
 
     def _encoded(self, request: Request, limit: int) -> dict[str, Any]:
@@ -164,7 +168,8 @@ class Dialect:
             return self._with_less_reasoning(body, request, body[field]) if stale else None
         if not unknown:
             filled = history.with_placeholders(body["messages"], words)
-            # Do not add a field that this endpoint has refused before, or it would be added and removed forever.
+            # `filled` has placeholders for the reasoning fields that earlier answers lack. Do not send it if this endpoint has
+            # refused those fields before. Otherwise the retries would add and remove them forever.
             is_new = filled != body["messages"] and self._unreturned.isdisjoint(
                 ("reasoning_content", "extra_content")
             )

@@ -88,7 +88,11 @@ def batches(texts: Sequence[str], dimensions: int | None, provider: str) -> Iter
 def checked_request(
     texts: Sequence[str], dimensions: int | None, task: str = "", title: str = ""
 ) -> EmbedRequest:
-    """Build an `EmbedRequest`. Raises `InvalidPayload` if no endpoint would accept it, or its answer would not fit a message."""
+    """Validate the arguments and build an `EmbedRequest`.
+
+    Raises `InvalidPayload` if no endpoint would accept the request, or if the resulting vectors would be too large for one AIP
+    message.
+    """
     in_parts = "embed them in several calls"
     if not 1 <= len(texts) <= TEXTS_MAX:
         raise InvalidPayload(

@@ -1,15 +1,17 @@
-"""HTTP to one model's endpoint: the only module here that opens a connection.
+"""Sends HTTP requests to one model's endpoint. No other module in this folder opens a connection.
 
-    send     one answer, within `timeout_s`
-    stream   the first deltas at once, later ones batched, then the answer; fails after a silence of `idle_timeout_s`
-    embed    the vectors of some texts, within `timeout_s`
+    method   result
+    send     returns one complete answer, within `timeout_s`
+    stream   yields text deltas (batched after the first few), then the answer; fails if silent for `idle_timeout_s`
+    embed    returns the vectors of some texts, within `timeout_s`
 
-`dialect.py` builds the request and selects the codec that parses the answer. Nothing is retried here, because each attempt is
-paid for separately (`exchange.py`). Cancelling a `send` or a `stream` closes its connection, which makes most endpoints stop
-generating. A request whose key is refused costs nothing, and is sent once more if the key has changed (`api_key.py`).
+`dialect.py` builds the request and selects the codec that parses the answer. Failed requests are not retried here, because each
+attempt is paid for separately (`exchange.py`). The exception is a request whose API key is refused, since that costs nothing.
+It is sent once more if the key has changed (`api_key.py`). Cancelling a `send` or a `stream` closes its connection, which makes
+most endpoints stop generating.
 
-Errors are rebuilt from the parts that are safe to show, and raised outside the `except` block, so that the request and its
-headers are not attached as their context.
+The HTTP client's exceptions refer to the request, whose headers hold secrets. So a new error is built from the parts that are
+safe to show. It is raised outside the `except` block, so that Python does not attach the original as its context.
 """
 
 from __future__ import annotations
@@ -93,7 +95,10 @@ def _tls(*trusted: str | None) -> SSLContext:
 
 
 class _Pace:
-    """Delays reading a stream until `due_at` or the stream's end, so that its bytes accumulate."""
+    """Delays the next read of a response stream, so that its bytes accumulate and are read as one batch.
+
+    `wait` returns at the time `due_at`, or earlier if the stream ends.
+    """
 
     def __init__(self) -> None:
         self.due_at = 0.0
