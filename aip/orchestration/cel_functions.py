@@ -19,7 +19,8 @@ from typing import Any
 
 from .cel import CASES, TOKEN, Node, path_of
 
-# The error messages for the custom CEL functions. Each returns `{key: result}`, so a missing key means that it failed.
+# The error message for each custom CEL function. A function returns `{key: result}`, or `{}` if it fails. So a failure shows as
+# a `KeyError` for one of these keys.
 FAULTS = {
     "aip_number": "an operand has the wrong type, a divisor is zero, or the result is too large",
     "aip_text": "lowerAscii and upperAscii need a text",

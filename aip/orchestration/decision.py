@@ -1,12 +1,13 @@
-"""What an attempt waits for from people or outside systems, and how their decisions reach the next attempt.
+"""Tracks an attempt's waits for people or outside systems, and passes their decisions to the next attempt.
 
-`aip.runtime.guard.transitions` defines how a wait ends and what follows. Each wait is a gate: a task that waits for a decision.
-A gate that the plan declares either succeeds or fails with `GateDenied`. Other gates are added to the run
-(`run_state.Run.approvals`), for an approval, a question, an effect with an unknown outcome, or an outside event.
+Each wait is a gate: a task that waits for a decision. `aip.runtime.guard.transitions` defines how a wait ends and what follows.
 
-An added gate blocks one unit of work, such as an item of a `for_each`. The unit fails with `GateDenied` if the decision stops
-its work, or if the gate ends undecided. A unit may wait for several gates, and continues once the first is decided. The other
-gates stay open, and are withdrawn if the unit's next attempt no longer needs them.
+A plan can declare gates. Such a gate either succeeds or fails with `GateDenied`. A run adds further gates while it executes
+(`run_state.Run.approvals`). These wait for an approval, an answer, an effect's unknown outcome, or an outside event.
+
+An added gate blocks one unit of work, such as an item of a `for_each`. The unit fails with `GateDenied` if the decision forbids
+continuing, or if the gate ends undecided. A unit may wait for several gates, and continues once the first is decided. The other
+gates stay open. They are withdrawn if the unit's next attempt no longer needs them.
 """
 
 from __future__ import annotations
@@ -91,7 +92,8 @@ def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str
         if gate and (not gate.state.terminal or (gate.gate and gate.gate.lease_last >= attempt.lease)):
             needed[gate.name] = request
         elif request.is_doubt and (attempt.task.spec.plan or (gate and gate.state is TaskState.SUCCEEDED)):
-            # Skip a request to resolve an effect's unknown outcome: even once resolved, a retry would fail in the same way.
+            # This request asks for an effect's unknown outcome. Open no gate for it if the task runs a sub-plan, or if the
+            # request was already resolved once. The next attempt would only fail in the same way.
             continue
         elif count >= APPROVALS_MAX and not request.event:
             limit = (
@@ -117,7 +119,8 @@ def _gates_of(run: Run, task: TaskRun, unit: int) -> list[TaskRun]:
 def _asked_in(error: ErrorRecord, run: str) -> Iterator[WaitRequest]:
     """Yield the approval requests, questions and other waits that `error` carries.
 
-    A tool server's requests for a model completion or for folders have an empty schema. They are skipped: a run declines them.
+    An MCP server may request a model completion or a list of folders. Runs do not support these requests, so they are skipped.
+    They are recognised by their empty schema.
     """
     return (request for request in asked_in(error, run) if request.schema != {} and _can_be_shown(request))
 
@@ -132,7 +135,10 @@ def _last_gate(run: Run, gates: list[TaskRun], found: WaitRequest) -> TaskRun | 
 
 
 def _can_be_shown(found: WaitRequest) -> bool:
-    """Return whether the request's arguments can be encoded for display. An agent can put anything into an error."""
+    """Return whether the arguments of the request `found` can be encoded for display.
+
+    The request was read from an agent's error, so its arguments may contain any value.
+    """
     try:
         codec.encode(found.arguments)
     except (ValueError, RecursionError, AIPError):
@@ -141,7 +147,11 @@ def _can_be_shown(found: WaitRequest) -> bool:
 
 
 def approval_record(run: Run, name: str) -> dict[str, Any]:
-    """Return the audit record of a gate's decision. Its digest covers the call's arguments, or a plan gate's question."""
+    """Return the audit record of the decision on the gate `name`.
+
+    The record's `digest` is a hash of the arguments of the call that needed approval. If the plan declares the gate, the hash
+    is of the gate's question instead.
+    """
     gate, request = run.tasks[name].gate, run.asked_by(name)
     assert gate is not None
     if request is None:  # The gate is declared in the plan.
@@ -173,7 +183,7 @@ def approval_record(run: Run, name: str) -> dict[str, Any]:
 
 
 def decided_units(run: Run, task: TaskRun) -> Iterator[tuple[int, GateDenied | None]]:
-    """Yield (unit number, error) for each of the task's units of work that waited for a gate which has now ended.
+    """Yield (unit number, error) for each of the task's units of work whose wait for a gate is over.
 
     The error is None if the work may continue.
     """
@@ -193,7 +203,10 @@ def _denial(run: Run, task: TaskRun, name: str) -> GateDenied | None:
 
 
 def withdrawn_gates(run: Run, task: TaskRun) -> Iterator[TaskRun]:
-    """Yield the task's open gates that are obsolete, because the work that opened them has ended or waits for something else."""
+    """Yield the task's open gates that are no longer needed.
+
+    Each gate was opened by one of the task's calls. The gate is obsolete once that call has ended, or waits for something else.
+    """
     for number in list(run.open_gates.get(task.number, ())):
         gate, approval = run.order[number], run.approvals[number]
         if task.units is None or gate.state.terminal or (gate.gate and gate.gate.decision):
@@ -270,7 +283,11 @@ def _correction(gate: GateState) -> Correction | None:
 
 
 def _terms(gate: GateState) -> dict[str, Any]:
-    """Decode the data stored with an approval: the approver's edits to the arguments, and the policy totals shown to them."""
+    """Decode the data stored with an approval.
+
+    The data holds the approver's edits to the call's arguments. It also holds the totals that the approver saw, such as the
+    day's spending.
+    """
     return msgspec.json.decode(gate.answer, type=dict) if gate.answer else {}
 
 
@@ -301,9 +318,12 @@ def _sequel(asked: WaitRequest, gate: GateState) -> Sequel:
 
 
 def _sequels(run: Run, task: TaskRun, unit: int, *more: tuple[int, int]) -> Iterator[Sequel]:
-    """Yield the resulting approvals and answers of each decided gate that the task's unit of work `unit` has opened.
+    """Yield a `Sequel` for each decided gate of the task's item or voter number `unit`.
 
-    The gates of the (task number, unit) pairs in `more` are included. So are those of the cancelled work that `task` cleans up.
+    A `Sequel` holds the approvals and answers that result from a decision.
+
+    `more` lists further (task number, unit) pairs whose gates are included. If `task` cleans up after a cancelled call, that
+    call's gates are included too.
     """
     cleaned = [] if task.cleans is None else [(run.tasks[task.cleans.task].number, task.cleans.unit)]
     units = (task.number, unit), *cleaned, *more
@@ -321,9 +341,9 @@ def grants_for(run: Run, task: TaskRun, unit: int) -> list[Grant]:
 
 
 def answers_for(run: Run, task: TaskRun, unit: int) -> dict[str, Any]:
-    """Return, by request id, the answers that people gave to the task's unit of work `unit`.
+    """Return people's answers to the questions of the task's item or voter number `unit`, by request id.
 
-    A denial is included if the work continues after it.
+    A denial counts as an answer if the agent may continue despite the denial.
     """
     sequels = (sequel for sequel in _sequels(run, task, unit) if sequel.goes_on)
     return {id: answer for sequel in sequels for id, answer in sequel.answers.items()}

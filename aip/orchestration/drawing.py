@@ -1,13 +1,13 @@
 """Lays out a run's task graph as boxes and lines with coordinates. `graph.py` draws a plan as text instead.
 
-    1. Fold.   In a run of `FOLDED_FROM` or more tasks, similar tasks share one box. Tasks are similar if they form a chain
-               of the same kind, or if they and their neighbours are alike (colour refinement).
+    1. Fold.   In a run of `FOLDED_FROM` or more tasks, similar tasks share one box. Similar tasks make the same kind of
+               call. They also either form a chain, or have similar neighbours (found by colour refinement).
     2. Layer.  Each box goes one column after the last of its dependencies.
     3. Order.  The boxes of a column are sorted by the mean row of their neighbours (Sugiyama, Tagawa and Toda, 1981).
     4. Place.  Each box goes as near to that mean row as it can without overlapping another (isotonic regression).
 
-A position is a column `x`, which is a whole number, and a row `y`, which need not be. A line has a point in each column that it
-crosses; lines from the same box share these points.
+A position consists of a column `x` (an integer) and a row `y` (a float). A line has a point in each column that it crosses.
+Lines from the same box share these points.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from .run_tasks import COMPENSATION_SUFFIX, TaskRun
 FOLDED_FROM = 60  # From this many tasks on, similar tasks share a box, so that the graph fits a screen.
 BOXES_MAX = 400  # A drawing with more boxes is unreadable.
 POINTS_MAX = 20_000  # The maximum total number of points on all lines. Placing this many takes 0.2 s.
-# The maximum number of rounds of colour refinement. Tasks that differ only in more distant neighbours share a box.
+# The maximum number of rounds in which `_colours` splits groups of similar tasks. Each round compares neighbours one edge
+# further away. Differences beyond this distance are ignored.
 SPLITS_MAX = 20
 SWEEPS = 8
 
@@ -66,7 +67,10 @@ def _kind(task: TaskRun) -> Hashable:
 
 
 def _needs(tasks: Sequence[TaskRun]) -> dict[str, list[str]]:
-    """Return each task's predecessors. Tasks added at run time have no `needs`, so they follow the task that caused them."""
+    """Map each task's name to the names of its predecessors in the drawing.
+
+    A task that was added at run time may have no dependencies. It is then drawn after the task that caused it.
+    """
     ends = [task.name for task in tasks if task.spec.role is Role.WORK and not task.dependants]
     predecessors = {}
     for task in tasks:
@@ -96,7 +100,10 @@ def label(names: Sequence[str]) -> str:
 
 
 def fold(needs: Edges, kinds: Mapping[str, Hashable]) -> tuple[dict[str, list[str]], dict[str, list[str]]]:
-    """Group similar tasks. Return (the dependencies of each group, the members of each group), keyed by its first member."""
+    """Group similar tasks. Each group is named after its first task.
+
+    Return two dicts, both keyed by group name. The first lists each group's dependencies, and the second lists its tasks.
+    """
     first, needs = _without_chains(needs, kinds)
     members: dict[str, list[str]] = defaultdict(list)
     for name, of in first.items():

@@ -1,13 +1,16 @@
 """Decides which webhook events a trigger accepts, so that one user request starts only one piece of work. Pure.
 
-A subscription delivers more than new requests. When a post is edited or deleted, or an issue is labelled, the event repeats the
-text of the original request. Such a *follow-up* therefore has its own name, such as `issues.labeled` or
-`message.message_changed`, and a trigger accepts it only if `events` lists that name. With `follow_ups: take`, the default of
-`aip/v1`, a trigger also accepts these unlisted follow-ups:
+A webhook delivers more than new requests. A post may be edited or deleted, or an issue may be labelled. The resulting event, a
+*follow-up*, repeats the text of the original request.
+
+Each kind of follow-up has its own name, such as `issues.labeled` or `message.message_changed`. With `follow_ups: drop`, a
+trigger accepts a follow-up only if its `events` setting lists that name. `follow_ups: take` is the default of `aip/v1`. With
+it, a trigger also accepts these unlisted follow-ups:
 
     sender    follow-ups that are accepted
-    slack     notices, such as that of a new member; never an edit or a deletion
-    github    all, except a post's edit or deletion if the trigger has a `prompt`, since a model would act on the post again
+    slack     notices, such as "user joined"; never an edit or a deletion
+    github    all, with one exception: a trigger with a `prompt` ignores edits and deletions of posts, because its model
+              would act on the same post twice
 """
 
 from __future__ import annotations
@@ -80,7 +83,8 @@ def why_unwanted(trigger: Filter, event: Mapping[str, Any]) -> str:
         subtype, place = post.get("subtype") or None, str(post.get("channel_type"))
         if subtype in SLACK_POSTS:
             names = [f"message.{part}" for part in (SLACK_SUBSCRIPTIONS.get(place, place), subtype) if part]
-        # Match edits and notices only by their exact name, since users expect `message.*` to match only new posts.
+        # This Slack event is not a new post, but an edit or a notice such as "user joined". Users expect `message.*` to match
+        # only new posts, so compare the exact name.
         elif f"message.{subtype}" in patterns:
             return ""
         else:

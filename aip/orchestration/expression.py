@@ -1,24 +1,25 @@
 """Expressions and templates of a plan: `${{ … }}`, written in the Common Expression Language (CEL).
 
-`Expression` is one expression; `Template` is a value of a plan with expressions in it, at any depth. The language is that of
-github.com/google/cel-spec (`doc/langdef.md`), evaluated by the library `common-expression-language`; `cel.py` has its syntax tree
-and its cost.
+`Expression` is one expression. `Template` is a value of a plan with expressions in it, at any depth. The language is specified
+in github.com/google/cel-spec (`doc/langdef.md`), and evaluated by the library `common-expression-language`. `cel.py` builds an
+expression's syntax tree and estimates its cost.
 
 Guarantees
-- Every evaluation is bounded. CEL's macros nest: `x.all(a, x.all(b, …))` over a long list practically never ends, and the library
-  cannot be interrupted while it holds the interpreter's lock. So the cost is estimated from above first, and an expression above
-  the limit is refused within microseconds.
-- Results are plain JSON. Timestamps and durations become texts; bytes, infinities and keys that are not strings are refused.
-- Errors are `ExpressionInvalid` or `ExpressionFailed`, even if the library panics. They name the expression, the place and a
-  fix.
-- References are exact. `tasks` must be followed by a task's name as written, so that every dependency is known before the run.
+- Every evaluation is bounded. Nested macros such as `x.all(a, x.all(b, …))` can run almost forever on a long list. The library
+  holds the GIL and cannot be interrupted. So an upper bound on the cost is computed first, and an expression above the limit is
+  refused within microseconds.
+- Results are plain JSON. Timestamps and durations become strings. Bytes, infinities and non-string keys are refused.
+- Errors are `ExpressionInvalid` or `ExpressionFailed`, even if the library panics. They name the expression, the position of
+  the mistake and a fix.
+- References are exact. `tasks` must be followed by a literal task name, so that every dependency is known before the run.
 
-Not guaranteed: types are not checked before there are values (`parse.check` does that, by the agents' schemas), and there is no
-limit in wall-clock time: the limit on steps takes its place (about 1 s at WORK_MAX on a slow core).
+Not guaranteed: this module checks types only during evaluation. `parse.check` checks them earlier, against the agents' schemas.
+There is also no limit on wall-clock time. Instead, WORK_MAX limits the evaluation steps, to about 1 s on a slow core.
 
-Evaluation takes the cheapest of three ways. A constant is returned as it is. A plain path (`tasks.find.output.url`) is looked up
-in Python, without copying the value through the library. Everything else is compiled once and sees only the paths that it names.
-Where the library departs from the specification, the specification wins: `size` counts characters, not bytes.
+Evaluation uses the cheapest of three methods. A constant is returned as it is. A plain path (`tasks.find.output.url`) is looked
+up in Python, which avoids copying the value into the library. Any other expression is compiled once, and receives only the
+values that it names. Where the library departs from the specification, this module follows the specification: `size` counts
+characters, not bytes.
 """
 
 from __future__ import annotations
@@ -74,7 +75,11 @@ _TEST_FIRST = "test whether it is there first: has(…) ? … : …"
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """A path that an expression reads, such as `tasks.a.output`, up to any computed index. `tested` means inside `has(…)`."""
+    """A path that an expression reads, such as `tasks.a.output`.
+
+    The path stops before any computed index: `inputs.a[index].b` gives `inputs.a`. `tested` is true if the path is inside
+    `has(…)`.
+    """
 
     path: FieldPath
     at: int
@@ -305,12 +310,15 @@ def _check_reference(reference: Reference, text: str, roots: tuple[str, ...] | N
 
 
 def _projected(path: FieldPath) -> FieldPath:
-    """Return the leading part of `path`, such as `tasks.NAME.output`, whose whole value is passed to the CEL library."""
+    """Shorten `path` to the value that the CEL library receives: `tasks.a.output.url` becomes `tasks.a.output`."""
     return path[: {"tasks": 3, "inputs": 2, "run": 2}.get(path[0], 1)]
 
 
 def _project(scope: Mapping[str, Any], path: FieldPath, seen: dict[str, Any]) -> None:
-    """Copy one path of the scope into `seen`. A missing field stays missing, so that `has` can test it."""
+    """Copy the value at `path` from `scope` to the same path in the nested dict `seen`.
+
+    A missing field stays missing, so that CEL's `has()` can detect its absence.
+    """
     source: Any = scope
     for name in path[:-1]:
         if not isinstance(source, Mapping) or name not in source:
@@ -331,7 +339,10 @@ def _renamed(token: re.Match[str]) -> str:
 
 
 def _size(value: Any) -> int | None:
-    """Return the number of characters or members. For other types return None, as the library prints any exception raised."""
+    """Return the length of a string, bytes, list or dict, and None for any other type.
+
+    This must not raise, because the CEL library prints every exception from a custom function.
+    """
     return len(value) if isinstance(value, str | bytes | list | dict) else None
 
 

@@ -1,13 +1,16 @@
 """The graph of a plan's tasks: order, cycles, critical path, ranks, and its drawings.
 
-Nodes are the names of tasks, edges are their `needs`. Everything takes time linear in tasks and edges, and nothing recurses, so
-that 20,000 tasks in one chain are no problem. graphlib orders tasks and finds cycles; networkx removes the edges that a drawing
-does not need (transitive reduction).
+The nodes are task names, and the edges come from each task's `needs`. Nothing recurses, so even a chain of 20,000 tasks works.
+graphlib orders tasks and finds cycles. networkx removes redundant edges from drawings (transitive reduction). Everything except
+that reduction takes time linear in the number of tasks and edges.
 
-    upward rank     the weight of a task and of the heaviest path below it: the start order of list scheduling (HEFT: Topcuoglu,
-                    Hariri and Wu, 2002, with no communication costs)
-    critical path   the heaviest path; no run can be shorter
-    lower bound     max(critical path, all work / slots); no schedule on that many slots can be shorter (Graham, 1969)
+A task's *weight* is its expected duration. *Slots* is the number of calls that can run at once.
+
+    term            meaning
+    upward rank     a task's weight, plus that of the heaviest chain of its dependants; higher ranks start first (HEFT:
+                    Topcuoglu, Hariri and Wu, 2002, with no communication costs)
+    critical path   the heaviest chain of tasks; no run can be shorter
+    lower bound     max(critical path, total weight / slots); no schedule on that many slots can be shorter (Graham, 1969)
 """
 
 from __future__ import annotations

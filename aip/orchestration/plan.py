@@ -144,10 +144,15 @@ class Market:
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """Several agents answer independently, each with an object that has a `vote`. The task's output is the tally.
+    """The settings of a vote, in which several agents answer the same task independently.
 
-    `voters` are agent names, each asked once; if the plan gives a number, one agent's name is repeated, once for each replica.
-    The task fails unless at least `quorum` valid votes arrive and one answer has more than `threshold` of them (0.5: a majority).
+    Each answer is an object with a `vote` field. The task's output is the tally.
+
+    `voters` lists agent names, and each entry is asked once. A plan may give a number of voters instead. One agent's name is
+    then repeated that many times, once per replica.
+
+    The task succeeds only if at least `quorum` valid votes arrive. One answer must also get more than the fraction `threshold`
+    of the votes (0.5 means a majority).
     """
 
     voters: tuple[str, ...]
@@ -165,7 +170,9 @@ class Vote:
 
 @dataclass(frozen=True, slots=True)
 class Gate:
-    """A question to a person. It opens only if the task's `if` is true; `default` is the decision when it expires.
+    """A question to a person. It is asked only if its task's `if` is true.
+
+    If nobody decides within `expires_s`, the decision in `default` applies.
 
     If `schema` is set, the question comes from an agent, and the answer is passed to that agent.
     """
@@ -282,7 +289,8 @@ class PlanLimits:
     # The maximum number of concurrent attempts for each `label=value`.
     concurrency_by_label: Mapping[str, int] = field(default_factory=dict)
     dynamic_tasks: int = 0  # How many tasks agents may add to a run.
-    # The most that the run pays per hour for room for one agent, in micro-dollars, by kind of node. It has at most one entry.
+    # The most that the run pays per hour to host one agent, in micro-dollars. The mapping has at most one key, a kind of node
+    # such as "gpu".
     slot_price: Mapping[str, int] = field(default_factory=dict)
 
 

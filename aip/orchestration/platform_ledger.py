@@ -1,17 +1,20 @@
 """The platform's ledger: it tracks the spending report's totals, and all budgets except those of single runs. Pure.
 
     limit                        counts the spending of                    resets (UTC)
-    usd_micro                    an API key or a guarded program           never
+    usd_micro                    an API key or an outside program          never
     per_day.usd_micro            all runs of a plan, or a project's calls  daily (`per_month.…`: monthly)
     per_person.per_day.tokens    one person, in all runs of a plan         daily
     triggers.NAME.per_day.tokens one trigger, in all runs of a plan        daily
 
-A *hold* reserves budget before a call. Each hold carries the limits that apply to it, so a budget is raised by sending a hold
-with a higher limit. A hold that exceeds any of its limits is refused. A granted hold counts in full until it is settled, and
-always in the day or month in which it was granted. Spending totals are kept per period, and are dropped with the period. A hold
-updates only the totals that it counts against, so its running time does not grow with the number of people or days.
+A `Hold` is a reservation of budget, made before a call. Each reservation carries its own limits, so sending a higher limit
+raises the budget. A reservation that exceeds any of its limits is refused. Otherwise its full amount counts until it is settled
+with the actual cost. It always counts towards the day or month in which it was granted.
 
-A single run's own budget is recorded in that run's journal (`budget.py`). This ledger only receives reports of it (`Terms`).
+Spending totals are stored per day or month, and are dropped with that period. A reservation updates only the totals for its own
+limits. So the update does not slow down as people or days are added.
+
+A single run's own budget is recorded in that run's journal (`budget.py`). The run only reports that budget's status to this
+ledger (`Terms`).
 """
 
 from __future__ import annotations
@@ -73,7 +76,10 @@ class Forget(msgspec.Struct, frozen=True, array_like=True, tag="f"):
 
 
 class Used(msgspec.Struct, frozen=True, array_like=True, tag="c"):
-    """A cost for the spending report, whether or not a budget applies. `name` is a unique id, used to detect duplicates."""
+    """Reports the cost of a call for the spending report, even if no budget limits the call.
+
+    `name` is a unique id, used to detect duplicates.
+    """
 
     name: str
     tenant: str
@@ -85,8 +91,8 @@ class Used(msgspec.Struct, frozen=True, array_like=True, tag="c"):
 class Terms(msgspec.Struct, frozen=True, array_like=True, tag="t"):
     """A run's budget status.
 
-    `account` has the run's limits. `spent` has the amounts spent against the limits that are nearly used up. `refused` names
-    the limits that blocked the run's last call.
+    `account` has the run's budget limits. `spent` maps each nearly exhausted limit to the amount spent. `refused` names the
+    limits that blocked the run's last call.
     """
 
     account: Account
@@ -104,7 +110,7 @@ Change = Hold | Settle | Forget | Used | Terms | Refused
 
 class Period(msgspec.Struct, array_like=True):
     spent: dict[str, int] = {}  # The amount spent, by `Meter.name`.
-    # Maps a run's budget limit (`Meter.mark`) to {person: whether they have exhausted it}, for people who are near that limit.
+    # The people who have nearly or fully used up a run's budget limit: {`Meter.mark`: {person: whether fully used up}}.
     low: dict[str, dict[str, bool]] = {}
     runs: dict[str, int] = {}  # The money that each run has spent on this day.
     # The money that each ended run spent on this day, by run id. Only runs with daily or monthly limits are listed.
@@ -113,7 +119,10 @@ class Period(msgspec.Struct, array_like=True):
 
 
 class Meter(NamedTuple):
-    """One budget limit of an account, as it applies to one person and, if the limit renews, to one day or month."""
+    """Identifies one spending total, which is compared with one budget limit of an account.
+
+    A per-person limit has a separate total for each person. A daily or monthly limit has one for each period.
+    """
 
     account: Account
     limit: str
@@ -154,7 +163,10 @@ def pseudonym(person: str) -> str:
 
 
 def former_pseudonym(person: str) -> str:
-    """Return the hash that older ledgers used, before they normalised the case of email addresses, or "" if it is the same."""
+    """Return the hash that identified `person` in older ledgers, or "" if it equals `pseudonym(person)`.
+
+    Older ledgers hashed email addresses without normalising their case.
+    """
     return _digest(person) if folded(person) != person else ""
 
 
@@ -171,10 +183,12 @@ def is_low(spent: int, limit: int) -> bool:
 
 
 def meters(account: Account, person: str, at_s: float, quota: int = AMOUNT_MAX) -> Iterator[Meter]:
-    """Yield a `Meter` for each of the account's limits that applies to `person`, a hashed identity ("" selects all limits).
+    """Yield a `Meter` for each limit of `account` that applies to `person`.
 
-    If a project pays for the account, also yield a `Meter` for the project's daily limit `quota`. If `person` is a trigger with
-    limits of its own, those replace the per-person limits of the same unit.
+    `person` is a hashed identity, or "" to select all limits. It may identify a trigger. The trigger's own limits then replace
+    the per-person limits of the same budget unit.
+
+    If a project pays for the account, also yield a `Meter` for `quota`, the project's daily limit.
     """
     trigger_limits = [
         limit
@@ -205,7 +219,7 @@ def _is_trigger(account: Account, limit: str, person: str) -> bool:
 class PlatformLedger:
     """The state of the platform's budget ledger, which is rebuilt from a journal.
 
-    To make a change, its owner first checks `refusal`, then journals the change with its time, then calls `change`.
+    To make a change, the caller first checks `refusal`. It then journals the change with its time, and finally calls `change`.
     """
 
     def __init__(self) -> None:
@@ -263,7 +277,11 @@ class PlatformLedger:
         return self.spent(meter), self.reserved(meter)
 
     def of_run(self, run: str, now: float, whole: int) -> int:
-        """Return the money that `run` has spent today, if it has daily or monthly limits. Otherwise return `whole`, its total."""
+        """Return the money that `run` has spent today.
+
+        Daily spending is tracked only for runs with daily or monthly limits. For other runs, return `whole`, the run's total
+        spending.
+        """
         today, terms = self.today(now), self.runs.get(run)
         if terms is not None and any("." in limit for limit in terms.account.limits):
             return today.runs.get(run, 0)
@@ -289,8 +307,8 @@ class PlatformLedger:
     def refusal(self, hold: Hold, now: float, quota: int = AMOUNT_MAX) -> BudgetExceeded | None:
         """Return the error if the reservation `hold` would exceed a budget limit, else None.
 
-        A limit that is exceeded by actual spending is reported in preference to a limit that is exceeded only by open
-        reservations.
+        Several limits may be exceeded. Some may be exceeded only because other reservations are still open. Such a limit is
+        reported only if no limit is exceeded without those reservations.
         """
         error = None
         for meter in meters(hold.account, hold.person, now, quota):
@@ -391,9 +409,9 @@ class PlatformLedger:
                 self._mark(meter, None)
 
     def _mark(self, meter: Meter, is_refused: bool | None) -> None:
-        """Record whether the budget limit `meter` of a run is nearly or fully used up.
+        """Record whether a run has nearly or fully used up the budget limit `meter`.
 
-        `is_refused` says whether the limit has just blocked a call. None keeps the previous value.
+        `is_refused` says whether the limit has just blocked a call. If it is None, the previously recorded value is kept.
         """
         if meter.account.run:
             low, spent = self._period(meter.ends_s).low, self.spent(meter)
@@ -406,7 +424,10 @@ class PlatformLedger:
                 del low[meter.mark]
 
     def budgets(self, now: float, tenant: str | None = None) -> Iterator[BudgetStatus]:
-        """Yield the status of each unfinished run's budgets: all daily and monthly ones, and others if nearly used up."""
+        """Yield the status of the budget limits of unfinished runs.
+
+        Daily and monthly limits are always included. Other limits are included only if they are nearly used up.
+        """
         for terms in self.runs.values():
             for meter in meters(terms.account, "", now) if tenant in (None, terms.account.tenant) else ():
                 if meter.ends_s or meter.limit in terms.spent:

@@ -47,10 +47,12 @@ def release(when: When, *, ok: int, failed: int, skipped: int, waiting: int) -> 
 
 
 class ReadyQueue:
-    """A queue of the numbers of tasks that are ready to start, ordered by priority, then critical path, then plan order.
+    """A queue of tasks that are ready to start, identified by their task numbers.
 
-    A task has one entry, however many items it has, and stays queued until all have started. If a label's concurrency limit is
-    reached, tasks with that label are set aside, so that a thousand blocked tasks do not delay a task that may start.
+    Tasks are ordered by priority, then by critical path, then by their order in the plan.
+
+    A `for_each` task has a single entry, which stays queued until all its items have started. A plan can limit the concurrency
+    of tasks with a given label. Tasks blocked by such a limit are set aside, so that they do not delay other tasks.
     """
 
     __slots__ = ("_heap", "_keys", "_queued", "aside")
@@ -107,7 +109,10 @@ class ReadyQueue:
         return number
 
     def set_aside(self, label: str) -> None:
-        """Park the first task until `restore` finds that its label's limit has room. The task still counts as queued."""
+        """Set the first task aside, because the concurrency limit for `label` is reached.
+
+        The task still counts as queued. `restore` puts it back once the limit allows.
+        """
         heappush(self.aside.setdefault(label, []), heappop(self._heap))
 
     def restore(self, room: Callable[[str], int]) -> None:

@@ -4,30 +4,27 @@
             append step.events to the journal
             perform step.commands                      (dispatch, cancel, ask a person, set the timer, finish)
 
-Each step emits events (`run_events`), applies them to the state (`run_state`), and then derives every consequence of the new
-state: dependants start or are skipped, gates (tasks that wait for a person) open, votes are counted, the run ends. Consequences
-follow from the state alone. So a crash between any two events is harmless: `recover` applies the events that were written and
-derives the rest again. `run_step.py` holds the current step, which `run_starts.py`, `run_gates.py` and `run_end.py` also work
-on.
+Each step emits events (`run_events`) and applies them to the state (`run_state`). It then derives every consequence of the new
+state. For example, dependants start or are skipped, gates (tasks that wait for a person) open, and votes are counted.
+Consequences follow from the state alone, so a crash between two events is harmless. `recover` applies the journaled events and
+derives the rest again. `run_step.py` holds the current step, which this module shares with `run_starts.py`, `run_gates.py` and
+`run_end.py`.
 
 A *unit* is one piece of a task's work: a plain task, one item of a `for_each`, or one voter's answer. A *lease* is the number
 that identifies an attempt in flight. A task begins a new *generation* each time a person retries it.
 
 Guarantees
-- Every unit that has to run gets at least one attempt. A unit that has a result never starts again within the same
-  generation.
+- Every unit that has to run gets at least one attempt. Once a unit has a result, it never starts again in the same generation.
 - Fencing: an attempt's result counts only while its lease is valid. Late, repeated and abandoned results change nothing.
 - A task ends only once per generation. A task whose dependency has failed does not start, unless its `when` allows that.
-- At most `limits.concurrency` attempts are in flight, and nothing starts that the budget has no room for.
-- A crash of the platform uses up no retry: the lease is void, but the attempt keeps its number, its idempotency key and its
-  agent.
+- At most `limits.concurrency` attempts are in flight. No attempt starts without enough budget.
+- A crash of the platform uses up no retry. The attempt gets a new lease, but keeps its number, idempotency key and agent.
 - Equal journals give equal states; no user code, clock or random draw takes part in a replay.
 
-Not guaranteed
-- That an attempt runs only once: agents detect a repeat by its idempotency key, and effects have their own records.
-- That an attempt's timeout counts from the agent's turn: it counts from the dispatch, including the time in a mailbox.
-- That a run which recovered from a failure succeeds: one failed task makes the run FAILED, even if a task after it ran by `when:
-  always`.
+Limits
+- An attempt may run more than once. Agents detect a repeat by its idempotency key, and effects have their own records.
+- An attempt's timeout counts from its dispatch, so it includes the wait in the agent's mailbox.
+- One failed task makes the run FAILED, even if a later task with `when: always` deals with the failure.
 
     input                 consequence
     AgentFound            the attempt's outcome is journaled with the address of its agent
@@ -35,17 +32,17 @@ Not guaranteed
     Failed                the unit waits for its retry (retry.py), for budget, for a person's approval or for the end of its
                           sleep, or has failed permanently
     Progress              is shown to people, and resets the attempt's heartbeat timeout
-    Waiting               stops the timeout of an attempt while the run that it has started waits
+    Waiting               pauses an attempt's timeout while its child run is waiting
     Tick                  handles whatever is due (see the next table)
     Decide                the gate's task succeeds, or fails with gate.denied; only its approvers may decide
     Resolved              an effect's unknown outcome is now known, so the units that waited for it continue
     Pause / Resume        stops / resumes starting new attempts; attempts in flight continue
     Cancel                attempts in flight are cancelled, and ignored after `CANCEL_GRACE_S`; the run ends as CANCELLED
     Kill                  the same without the grace period; the run ends as KILLED
-    Release               a run restored from a backup continues; until then its clock stops, and only Cancel and Kill apply
+    Release               resumes a run after a restore from backup; until then its clock stops, and only Cancel and Kill apply
     AddTasks              an attempt in flight adds tasks; the dependants of the adding task also wait for the new tasks
     Reserve               a paid call is in flight; if the run ends before its Charge, the full reservation is charged
-    Charge                calls of a task, or from outside, have spent from the plan's budget
+    Charge                the cost of a task's calls, or of outside calls, is charged to the plan's budget
     RetryFrom             the task, all compensated tasks, and all their dependants begin a new generation; with
                           `only_failed` finished items of the task keep their results
 
@@ -59,23 +56,23 @@ Not guaranteed
     a gate's expiry       the gate's default decision applies
     a result's ttl        its artifacts are released, once every task that depends on it has ended
 
-A plan without tasks is a service: its run is SERVING from its first step on, until a person, its deadline or a kill order ends
-it. While it serves, `update` can switch it to another plan.
+A plan without tasks is a service. Its run is in the state SERVING from the first step on. A person, the plan's deadline or a
+kill order can end it. While it serves, `update` can switch it to another plan.
 
-The end of a run. The main work is over once all tasks under `tasks:` have ended. If that work has failed or was cancelled,
-every succeeded task that has a `compensate` is undone, one at a time, the latest first, each with its retries. A compensation
-that fails is recorded, and the others continue. Then the tasks of `finally` run, whatever happened before. A killed run has
-neither compensations nor `finally`.
+The end of a run. The main work is over once all tasks under `tasks:` have ended. If that work has failed or was cancelled, the
+succeeded tasks are undone by their `compensate` calls. These compensations run one at a time, the latest task first, each with
+its retries. A failed compensation is recorded, and the others continue. Then the tasks of `finally` run, whatever happened
+before. A killed run has neither compensations nor `finally`.
 
-A cancelled or killed run ends as CANCELLED or KILLED. Otherwise it ends as FAILED with the error of the first task that failed,
-or as CANCELLED if a task was cancelled, or else as SUCCEEDED, the only state with outputs. Compensations do not change the
-final state, but a failed task of `finally` turns a success into a failure.
+A cancelled or killed run ends as CANCELLED or KILLED. Otherwise, if a task failed, the run ends as FAILED with the first such
+error. Otherwise, if a task was cancelled, the run ends as CANCELLED. In all other cases it ends as SUCCEEDED, the only state
+with outputs. Compensations do not change the final state, but a failed task of `finally` turns a success into a failure.
 
-Clean-ups come before the compensations. If a cancellation, the plan's deadline or its budget has ended the work, each unit
-whose durable work had begun gets the task `TASK.clean-up`. That task sends the unit's message again with the label
-`aip.cancel`, so that the agent's `finally` blocks run, and it succeeds when the agent raises `Cancelled`. It may wait for
-people, for a sleep to end, or until a kill order on its agent is lifted. A cancelled service gets the task `messages.clean-up`
-for its pending messages.
+Clean-ups. A cancellation, the plan's deadline or an exhausted budget can interrupt calls of durable capabilities. Each
+interrupted unit then gets a task `TASK.clean-up`, which runs before the compensations. That task sends the unit's message again
+with the label `aip.cancel`, so that the agent's `finally` blocks run. The task succeeds when the agent raises `Cancelled`. It
+may have to wait for people, for a sleep to end, or for a kill order to be lifted. A cancelled service gets the task
+`messages.clean-up` for its pending messages.
 """
 
 from __future__ import annotations
@@ -239,7 +236,8 @@ class RunMachine:
     def _handle_restored(self, input: msg.Input) -> None:
         if not isinstance(input, msg.Release | msg.Cancel | msg.Kill):
             raise self.restore.error()
-        # Record a Cancel or Kill before `RunReleased`. Otherwise a crash between the two writes would let the run continue.
+        # `RunReleased` lets a restored run continue, so record a Cancel or Kill first. In the other order, a crash between the
+        # two writes would leave the run running.
         if not isinstance(input, msg.Release):
             _HANDLERS[type(input)](self, input)
         now_s = self.restore.released_at_s(self._step.now_s)
@@ -320,7 +318,10 @@ class RunMachine:
     # Steps
 
     def _end_step(self) -> msg.Step:
-        """Derive all consequences of the state until nothing changes. A long step defers the rest to a Tick."""
+        """Act on the state's changes, such as by starting ready tasks, until nothing more changes. Return the step.
+
+        If this takes too long, stop early and set a timer. The next `Tick` does the rest.
+        """
         if self.is_restored:
             return self._step.result
         while True:
@@ -492,7 +493,8 @@ class RunMachine:
             if out_of_budget and self.plan.limits.on_exceeded is OnExceeded.PAUSE:
                 again, counted = self._step.now_s, False
             elif task.spec.plan is None and (again := wakes_at_s(error, self._step.now_s)) is not None:
-                # An agent's sleep does not use up a retry. A sub-plan is excluded, since its own run handles its sleeps.
+                # The agent is sleeping, which does not use up a retry. This does not apply to a task that runs a sub-plan,
+                # because the child run handles sleeps itself.
                 counted = False
             elif task.cleans is not None and error.code == Killed.code:
                 waited_s = self._step.now_s - (task.started_at_s or self._step.now_s)
@@ -591,7 +593,8 @@ class RunMachine:
             if attempt.task.number in numbers:
                 self._step.command(msg.CancelAttempt(attempt.id, attempt.lease, "retried by a person"))
         held = set(self.run.refs)
-        # Remove progress entries first: they are keyed by task name, and `RunRetried` renames tasks that agents added.
+        # Remove these tasks' entries from `self.progress` before emitting `RunRetried`. The entries are keyed by task name, and
+        # that event renames tasks that agents have added.
         for other in again:
             self.progress.pop(other.name, None)
         continued = () if act.fresh else self.run.diverged_from(act.task)
@@ -709,7 +712,7 @@ class RunMachine:
         return ending is not None and ending.reach_running and self._step.now_s < ending.grace_until_s
 
     def _reset_timer(self) -> None:
-        """Set the timer again after a Tick has consumed it, to the earliest pending time."""
+        """Schedule the next timer for the earliest pending deadline or alarm, after the previous timer has fired."""
         self._step.alarms.rang()
         run = self.run
         if run.ending is None:
@@ -869,7 +872,7 @@ _HANDLERS: dict[type, Any] = {
     msg.Waiting: RunMachine._on_waiting,
     msg.Decide: RunMachine._on_decide,
     msg.Resolved: lambda machine, news: run_gates.resolve(machine._step, news),
-    # Only a restored run waits for a `Release`, and `_handle_restored` handles that case.
+    # `Release` lets a run continue after a restore from backup (see `_handle_restored`). Any other run ignores it.
     msg.Release: lambda *_: None,
     msg.Pause: RunMachine._on_pause,
     msg.Resume: RunMachine._on_resume,

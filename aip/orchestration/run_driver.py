@@ -1,14 +1,16 @@
-"""Drive the machine of a run (`run.py`): inputs in, events to the journal, commands out.
+"""Drives a run's state machine (`run.py`): feeds it inputs, journals its events and performs its commands.
 
-    submit ──► RunMachine.handle_all ──► events ──► journal (one write) ──► commands ──► attempts, timers, the owner ──► submit …
+    submit ──► RunMachine.handle_all ──► events ──► journal (one write) ──► commands ──► attempts, timers, callbacks ──► submit …
 
-An event is in the journal before any of its consequences leaves the process, and durable a moment later. After a crash, `recover`
-replays the journal and continues: finished work stays finished, and attempts that were in flight are sent again.
+An event is written to the journal before any of its consequences leaves the process. It becomes durable a moment later. After a
+crash, `recover` replays the journal and continues. Finished work stays finished, and attempts that were in flight are sent
+again.
 
-On a full disk the machine continues, and its steps wait in memory, with their commands, until the journal can store them in
-order. While the driver `is_ahead`, its owner must not show or acknowledge any of the machine's state.
+If the disk is full, the state machine continues. Its events and commands wait in memory until the journal can store the events
+in order. During that time `is_ahead` is true, and the caller must not show or acknowledge any of the run's state.
 
-A journal keeps every event, since people read its run's history. Only a service's is shortened (`run_events.ServiceHistory`).
+A journal keeps every event, since people read a run's history. Only the journal of a long-running service is compacted
+(`run_events.ServiceHistory`).
 
 The driver is used by the process of a run (`aip/actors/runs/run.py`) and by the simulator.
 """
@@ -99,7 +101,7 @@ class RunDriver:
 
     @property
     def is_ahead(self) -> bool:
-        """Whether the machine has events that are not in the journal because the disk is full."""
+        """Whether some of the run's events still wait to be journaled, because the disk is full."""
         return bool(self._unwritten)
 
     async def written(self) -> None:

@@ -87,7 +87,10 @@ def end_phase(step: RunStep) -> None:
 
 
 def _clean_ups(step: RunStep) -> tuple[tuple[str, int], ...]:
-    """Return (task name, item or voter index) for each call of a durable capability that the run's end has interrupted."""
+    """Return the calls of durable capabilities that were interrupted when the run began to end.
+
+    Each call is given as (task name, index of its item or voter).
+    """
     run, is_durable = step.run, step.is_durable
     if is_durable is None or run.ending is None:
         return ()

@@ -1,26 +1,27 @@
 """The events of a run: what its journal holds, as one tagged union.
 
-An event states a fact that is already true. Applying the events in order (`run_state.Run.apply`) gives the state of the run,
-without any clock, user code or random draw. Any value that came from one of those (the time of a retry, the expiry of a gate,
-the number of items) is stored in the event.
+An event records something that has already happened. Applying the events in order (`run_state.Run.apply`) gives the state of
+the run. This needs no clock, user code or random numbers, because the events store all values from those sources. Examples are
+the time of a retry, the expiry of a gate, and the number of items.
 
-    first event RunAccepted        has the plan's text, so that the journal can be read without any other file
-    of the run  RunMoved RunEnding CompensationBegan ClosingBegan RunFinished RunRetried RunReleased BudgetRaised
+    subject     events
+    the start   RunAccepted (has the plan's text, so that the journal can be read without any other file)
+    the run     RunMoved RunEnding CompensationBegan ClosingBegan RunFinished RunRetried RunReleased BudgetRaised
                 BudgetReserved CallsCharged ServiceUpdated
-    of a task   TaskReady MapExpanded TaskSkipped GateOpened GateDecided VoteTallied TaskEnded OutputExpired TasksAdded
-    of a unit   UnitFailed         no attempt could be made, for example because its arguments could not be evaluated
-                ApprovalAsked      an attempt needs a person's approval, or an answer to its agent's question
-    of attempts AttemptStarted AttemptSucceeded AttemptFailed AttemptFenced
+    a task      TaskReady MapExpanded TaskSkipped GateOpened GateDecided VoteTallied TaskEnded OutputExpired TasksAdded
+    a unit      UnitFailed (no attempt could be made, for example because the arguments could not be evaluated)
+                ApprovalAsked (an attempt needs a person's approval, or an answer to its agent's question)
+    an attempt  AttemptStarted AttemptSucceeded AttemptFailed AttemptFenced
 
-A *unit* is one piece of a task's work, such as an item of a `for_each` (`run_tasks`). `MapExpanded` holds a number of items,
-and `TaskReady` a number of units. An attempt is identified by its *lease*, a number that only grows within a run. A result that
-arrives with an outdated lease is ignored.
+A *unit* is one piece of a task's work, such as an item of a `for_each` (`run_tasks`). `MapExpanded` records how many items a
+task has, and `TaskReady` how many units. An attempt is identified by its *lease*, a number that only grows within a run. A
+result that arrives with an outdated lease is ignored.
 
 Large payloads are not journaled. A result above `Limits.inline_bytes_max` is stored as an `ArtifactRef`, and a gate's question
 is cut to that size. Arguments are stored only as a hash, since they can be computed again from recorded outputs.
 
-Journals on disk hold these structs as arrays: tags and the order of fields are fixed, and new fields go to the end, with a
-default.
+Journals on disk store these structs as arrays. So tags and the order of fields must never change. Add new fields at the end,
+with a default.
 """
 
 from __future__ import annotations
@@ -80,7 +81,10 @@ class RunEnding(Event, frozen=True, array_like=True, tag="run_ending"):
 
 
 class CompensationBegan(Event, frozen=True, array_like=True, tag="compensation_began"):
-    """The plan's main tasks have ended, and `tasks` will be undone in that order. The run will end with `state` and `error`."""
+    """The plan's main tasks have ended, and the run begins to undo some of them.
+
+    `tasks` names them in the order in which they will be undone. The run will end with `state` and `error`.
+    """
 
     tasks: list[str]
     state: RunState
@@ -107,21 +111,24 @@ class RunFinished(Event, frozen=True, array_like=True, tag="run_finished"):
 class RunRetried(Event, frozen=True, array_like=True, tag="run_retried"):
     """A person retries the run from `task`: that task and all its dependants are reset and run again.
 
-    With `only_failed`, the task is ready at once, and its finished `for_each` items keep their results. The usual `MapExpanded`
-    event is then left out on purpose: an older AIP, which ignores `only_failed`, misses that event and rejects the journal
-    instead of running all items again.
+    With `only_failed`, the task is ready at once, and its finished `for_each` items keep their results. No `MapExpanded` event
+    follows in that case, on purpose. An older AIP ignores `only_failed`, and so would run all items again. But it requires
+    `MapExpanded`, so it rejects the journal instead.
     """
 
     task: str
     by: str
     only_failed: bool = False
-    # The retried tasks that keep their idempotency keys, approvals and answers. A task is listed if the person asked to keep
-    # them, or if it failed because its agent, when replayed, did not repeat the steps that it had recorded.
+    # The retried tasks that keep their idempotency keys, approvals and answers. A task is listed if the person requested this.
+    # It is also listed if it failed because its agent's replay diverged from the recorded steps.
     continued: tuple[str, ...] = ()
 
 
 class RunReleased(Event, frozen=True, array_like=True, tag="run_released"):
-    """A person let the run continue after a restore from a backup. All of the run's deadlines move by `held_s` seconds."""
+    """A person let the run continue after a restore from a backup.
+
+    `held_s` is the time between the backup and this event. All of the run's deadlines are postponed by that time.
+    """
 
     held_s: float
     by: str
@@ -235,10 +242,11 @@ class UnitFailed(Event, frozen=True, array_like=True, tag="unit_failed"):
 
 
 class ApprovalAsked(Event, frozen=True, array_like=True, tag="approval_asked"):
-    """The unit of work number `unit` of `task` waits for a decision on the request `asked`.
+    """One call of `task` waits for a decision on the request `asked`. `unit` is the index of the call's item or voter.
 
-    `gate` names the task that waits for the decision. It is new, unless an earlier attempt has made the same request. Once any
-    of the unit's gates is decided, the unit continues at the same replica, with the same arguments.
+    `gate` names the task that represents the wait. That task is new, unless an earlier attempt has made the same request. A
+    call may wait for several gates. Once any is decided, the call is sent again to the same agent replica, with the same
+    arguments.
     """
 
     task: str
@@ -382,8 +390,8 @@ def recorded(journal: Journal, after: int = 0) -> Iterator[tuple[int, AnyEvent]]
 class ServiceHistory:
     """The compacted events of a service, as stored in its journal's snapshots. A day's spending is merged into one event.
 
-    A service answers calls for months, and each paid call adds events. So settled budget reservations are dropped, as are all
-    plan updates but the last. The remaining events result from people's actions, and are all kept.
+    A service answers calls for months, and each paid call adds events. To limit their number, settled budget reservations are
+    dropped, and only the last plan update is kept. All other events are kept, since they result from people's actions.
     """
 
     def __init__(self) -> None:

@@ -107,7 +107,8 @@ def ask_people(
     repeat = attempt.replica, attempt.arguments_sha256, agent, wakes
     for gate, asked in needed.items():
         if gate in step.run.tasks:
-            # This request is a repeat. Omit its question and arguments, which the first `ApprovalAsked` event has stored.
+            # An earlier attempt made the same request, and its `ApprovalAsked` event holds the question and arguments. Do not
+            # journal them again.
             asked = msgspec.structs.replace(asked, question="", pieces=(), takes=None)
         step.emit(ev.ApprovalAsked(now_s, task.name, attempt.unit, gate, asked, *repeat))
     step.alarms.set(wakes, task, attempt.unit)

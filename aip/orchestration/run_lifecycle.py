@@ -1,6 +1,6 @@
 """The states of a run and of its tasks, and the transitions between them.
 
-This is a separate module because clients and the command line need the states, but nothing else of a run.
+This module is separate so that clients and the command line can import the states without the rest of the run's code.
 
     state of a run  meaning                                            may become
     ACCEPTED        the journal has its first event                    RUNNING, FAILED, CANCELLED, KILLED
@@ -19,8 +19,8 @@ This is a separate module because clients and the command line need the states, 
     WAITING          it waits for a person                             READY, RUNNING, SUCCEEDED, FAILED, CANCELLED
     SUCCEEDED, FAILED, SKIPPED, CANCELLED                              terminal
 
-"An end" means a terminal state. A paused run ends if its last remaining attempts end, since nothing is left to resume. The only
-way out of a terminal state is for a person to retry from a task. The retried tasks then begin a new *generation*.
+"An end" means a terminal state. A paused run ends if its attempts in flight finish its last tasks, since nothing is left to
+resume. Only a person's retry can leave a terminal state. The retried tasks are reset, and begin a new *generation*.
 """
 
 from __future__ import annotations

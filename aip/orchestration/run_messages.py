@@ -78,9 +78,11 @@ class Resolved(msgspec.Struct, frozen=True):
 
 
 class Decide(msgspec.Struct, frozen=True):
-    """A person's decision on a gate: "approve" or "deny". If it has approvers, `by` or one of `roles` must be among them.
+    """A person's decision on the gate `task`: "approve" or "deny".
 
-    To answer an agent's question, approve it and set `answer`.
+    If the gate lists approvers, the list must include the person `by` or one of their `roles`.
+
+    To answer an agent's question, use "approve" and set `answer`.
     """
 
     task: str
@@ -139,7 +141,11 @@ class RetryFrom(msgspec.Struct, frozen=True):
 
 
 class AddTasks(msgspec.Struct, frozen=True):
-    """An attempt in flight adds tasks to the run: JSON in the language of `tasks:`. Tasks that were added before are ignored."""
+    """A running attempt adds tasks to the run.
+
+    `source` holds them as JSON, in the format of a plan's `tasks:`. A task is ignored if an earlier request has already added
+    it.
+    """
 
     attempt: str
     source: bytes
@@ -154,7 +160,10 @@ class Reserve(msgspec.Struct, frozen=True):
 
 
 class Charge(msgspec.Struct, frozen=True):
-    """Calls of a task, or outside calls to the plan's agents, have spent these amounts. This settles `reservation`, if set."""
+    """Charges the amounts in `spent` to the run's budget, and settles `reservation` if it is set.
+
+    `task` names the task whose calls spent them. It is empty for outside calls to the plan's agents.
+    """
 
     spent: dict[str, int]
     task: str = ""
@@ -225,7 +234,8 @@ class StartRun(msgspec.Struct, frozen=True):
     arguments: Any
     idempotency_key: str
     deadline_s: float | None
-    # The budget account that the child run spends from, so that it cannot exceed the parent run's remaining budget.
+    # The parent task's budget account. The child run borrows its budget from this account, so it cannot spend more than the
+    # parent has left.
     budget_account: str
     budget: dict[str, int]
     labels: Mapping[str, str] = {}

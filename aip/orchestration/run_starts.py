@@ -114,7 +114,10 @@ def _replica_for(run: Run, task: TaskRun, unit: int, agent: str | None) -> int:
 
 
 def _missing_budget(run: Run, task: TaskRun) -> str | None:
-    """Return a budget unit that is too low to start an attempt, or None. Compensations and `finally` always start."""
+    """Return a budget unit, such as `tokens`, of which too little is left to start an attempt. Return None if there is enough.
+
+    The plan's budget never blocks compensations or `finally` tasks.
+    """
     if task.reservation:
         return next((unit for unit, left in task.budget_left().items() if left <= 0), None)
     if not run.plan.limits.budget or task.spec.role in (Role.UNDO, Role.CLOSE):

@@ -1,21 +1,22 @@
 """The state of a run, computed by applying the events of its journal in order.
 
-`Run.apply(event)` is the only thing that changes this state. It makes no decisions: it takes the event as true, moves tasks along
-the table in `run_lifecycle.py` (a move that the table forbids means a corrupt journal), and keeps the counts by which the machine
-decides. Equal journals give equal states (`Run.snapshot`).
+Only `Run.apply(event)` changes this state. It makes no decisions, but takes each event as true. It changes task states as the
+table in `run_lifecycle.py` allows; a forbidden change means that the journal is corrupt. It also updates the counters on which
+`RunMachine` bases its decisions. Equal journals give equal states (`Run.snapshot`).
 
-    event               moves a task
+    event               change of the task's state
     TaskReady           PENDING -> READY
-    MapExpanded         PENDING -> READY; -> RUNNING if the `for_each` list is empty
+    MapExpanded         PENDING -> READY, or RUNNING if the `for_each` list is empty
     TaskSkipped         PENDING -> SKIPPED
     GateOpened          READY -> WAITING
     AttemptStarted      READY -> RUNNING
-    AttemptFailed …     RUNNING -> READY if the task has no other attempt running, and work left to start
+    AttemptFailed …     RUNNING -> READY if no other attempt of the task is running and some work remains
     TaskEnded           -> SUCCEEDED, FAILED or CANCELLED
-    RunRetried          any -> PENDING; if finished items keep their results: -> READY
+    RunRetried          any state -> PENDING, or READY if finished items keep their results
 
-A run begins with the tasks of its plan. TasksAdded (`added_tasks.py`), ApprovalAsked, CompensationBegan and ClosingBegan append
-tasks to the list `Run.order`. A retry by a person removes the compensation and `finally` tasks again.
+A run begins with the tasks of its plan, in the list `Run.order`. Four events append further tasks: TasksAdded
+(`added_tasks.py`), ApprovalAsked, CompensationBegan and ClosingBegan. When a person retries the run, its compensation and
+`finally` tasks are removed from the list.
 """
 
 from __future__ import annotations
@@ -67,10 +68,11 @@ class Repeat(NamedTuple):
 
     arguments_sha256: bytes
     replica: int
-    # The names of the gates that the work waits for; empty if it is repeated after a crash.
+    # The names of the gates whose decisions the next attempt waits for. It is empty for a repeat after a crash.
     gates: tuple[str, ...] = ()
     is_asleep: bool = False
-    # The address of the agent that the registry chose. The work must resume at that agent, which has recorded its steps.
+    # The agent's address, if the registry chose the agent. The next attempt must go to the same agent, which has the record of
+    # the steps completed so far.
     found: str = ""
 
 
@@ -111,9 +113,10 @@ class Run:
         self.generation = 1  # Each retry by a person begins a new generation.
         self.lease_last = 0
         self.in_flight: dict[int, Attempt] = {}  # The attempts in flight, by lease.
-        # The ledger uses recorded facts only: the tasks' reservations, and the spending that attempts reported at their end.
+        # The run's budget ledger. It is built only from journaled values: the tasks' reservations and the reported spending.
         self.ledger = Ledger()
-        # The id of an empty ledger reservation. Tasks without a budget of their own charge their spending to it.
+        # The id of a budget reservation that reserves nothing. The ledger records all spending under reservations, so tasks
+        # without their own budget use this one.
         self.unreserved = ""
         self.unreserved_spent: dict[str, int] = {}
         self.spent: dict[str, int] = {}
@@ -171,7 +174,8 @@ class Run:
             return self.ending.state, self.ending.error
         if self.verdict is not None and self.verdict[0] is not RunState.SUCCEEDED:
             return self.verdict[0], self._with_failed_compensations(self.verdict[1])
-        # A denied approval fails the attempt that needed it, which `allow_failures` may tolerate. So ignore the approval tasks.
+        # Ignore the tasks that represent approvals. A denial already fails the attempt that needed the approval, and
+        # `allow_failures` may tolerate that failure.
         order = [task for task in self.order if task.spec.role is not Role.APPROVAL]
         failed = [task for task in order if task.state is TaskState.FAILED]
         if failed:
@@ -185,7 +189,8 @@ class Run:
     def _with_failed_compensations(self, error: ErrorRecord | None) -> ErrorRecord | None:
         """Return the error, with the tasks that could not be undone added to its details as `not_undone`."""
         left = [
-            # Name the task that was to be undone. Tasks that clean up cancelled work have no such suffix.
+            # A compensation is named after the task that it undoes, plus this suffix. Clean-up tasks lack the suffix, so they
+            # are listed under their own names.
             task.name.removesuffix(COMPENSATION_SUFFIX)
             for task in self.order
             if task.spec.role is Role.UNDO and task.state is not TaskState.SUCCEEDED
@@ -217,7 +222,10 @@ class Run:
         return counted
 
     def asked_by(self, gate: str) -> WaitRequest | None:
-        """Return the request behind a gate that an attempt has opened, or None for any other name."""
+        """Return the request, such as for an approval, that made an attempt open the gate named `gate`.
+
+        Return None if no attempt has opened a gate with this name.
+        """
         task = self.tasks.get(gate)
         approval = None if task is None else self.approvals.get(task.number)
         return None if approval is None else approval.asked
@@ -239,7 +247,10 @@ class Run:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the run is only waiting for approvals or sleeps. Such time does not count against a parent's timeout."""
+        """Whether the run is idle while it waits for approvals or for agents' sleeps to end.
+
+        If another run's task started this run, idle time does not count against that task's timeout.
+        """
         if self.in_flight:
             return all(attempt.waits_since_s is not None for attempt in self.in_flight.values())
         return any(
@@ -385,7 +396,10 @@ class Run:
     # Retries that a person requests
 
     def again_from(self, name: str) -> list[TaskRun]:
-        """Return the tasks that a retry from the task `name` runs again: that task, all undone tasks, and their dependants."""
+        """Return the tasks that must run again if a person retries the task `name`.
+
+        These are that task, every task that a compensation has undone, and all their dependants.
+        """
         return _downstream_with_added([self.tasks[name], *self._undone()])
 
     def can_keep_items(self, name: str) -> bool:
@@ -394,8 +408,7 @@ class Run:
         return bool(task.finished_units()) and task not in _downstream_with_added(self._undone())
 
     def diverged_from(self, name: str) -> tuple[str, ...]:
-        """Return the tasks that a retry from `name` runs again, and that failed because a replay diverged from their recorded
-        steps.
+        """Return the tasks in `again_from(name)` that failed because their agent's replay diverged from its recorded steps.
 
         These tasks keep their recorded steps, unless the retry sets `fresh`.
         """
@@ -537,7 +550,7 @@ class Run:
                 task.dependants.append(dependant)
 
     def _withdraw(self, task: TaskRun) -> None:
-        """Remove a task that another task added to the run from the dependency graph, because that other task is being retried.
+        """Remove `task` from the dependency graph, because the task that added it to the run is being retried.
 
         `task` stays in the list `self.order` as skipped. It is renamed, so that its name can be reused.
         """
@@ -584,7 +597,8 @@ class Run:
                 and event.asked.schema is None
                 and not event.wakes_at_s
             ):
-                # The call itself awaits approval, so the agent has not begun any work that a cancellation must clean up.
+                # The call needed approval before it could start. So the agent has done nothing yet, and a cancellation needs no
+                # clean-up.
                 del self.unfinished[asking.number, event.unit]
             else:
                 self.unfinished[asking.number, event.unit] = last._replace(found=event.agent or last.found)

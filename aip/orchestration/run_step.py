@@ -1,4 +1,7 @@
-"""The current step of a run's machine (`run.py`): its events and commands, and the operations that the `run_*` modules share."""
+"""Collects the events and commands that a run's state machine (`run.py`) produces for one batch of inputs.
+
+It also has the operations that the `run_*` modules share.
+"""
 
 from __future__ import annotations
 
@@ -141,7 +144,8 @@ class RunStep:
         """Release the artifacts of the task's result if they have expired."""
         at_s, run = self.expiry.at_s(task), self.run
         if run.unfinished and (run.ending or run.phase is not Role.WORK) and not run.has_ended:
-            # Keep the result, since a clean-up's arguments may need it. Its expiry is checked again when the run ends.
+            # Keep the result for now. Interrupted calls may be sent again to clean up, and their arguments may use this result.
+            # The expiry is checked again when the run ends.
             return
         if at_s is not None and at_s <= self.now_s:
             assert task.units is not None

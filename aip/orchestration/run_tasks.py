@@ -1,22 +1,24 @@
 """The tasks of a run: their units of work, votes, gates, counts of dependencies, and attempts in flight.
 
-Plain data with the arithmetic that keeps it consistent. `run_state.Run` changes it, event by event.
+These classes are plain data, with methods that keep their counters consistent. `run_state.Run` updates them as it applies each
+event.
 
-A *unit* is one piece of a task's work: the only one (0) of a plain task, one item of a `for_each`, one voter's answer about one
-item.
+A *unit* is one piece of a task's work. A plain task has a single unit, numbered 0. A `for_each` has one unit per item, and a
+vote has one per item and voter.
 
     phase of a unit     may become
     IDLE                ACTIVE, FAILED (no attempt could be made)
     ACTIVE              DONE, FAILED, DELAYED
     DELAYED             ACTIVE, FAILED
-    DONE, FAILED        final within a generation; an `only_failed` retry carries finished units into the next one
+    DONE, FAILED        final until a person retries the task; an `only_failed` retry keeps the finished units
 
 Besides the plan's tasks, a run has generated tasks. They collect bids (`assign: {mode: market}`), undo a succeeded task, clean
-up an interrupted unit, or ask a person for an approval. They are executed like any other task, with attempts and retries. Each
-is named after the plan's task that it serves, plus a suffix with a dot, which no name in a plan can contain.
+up an interrupted unit, or ask for an approval. They are executed like any other task, with attempts and retries. A generated
+task is named after the task that it serves, plus a suffix such as `.approval`. Names in a plan cannot contain a dot, so the
+names never collide.
 
-Memory. A unit takes one byte for its phase, four for its count of attempts, and one slot for its result; nothing else is kept for
-an item that is neither in flight nor waiting for a retry. A `for_each` over 100,000 items takes about 1.3 MB, plus its results.
+Memory. A unit takes one byte for its phase, four bytes for its count of attempts, and one list entry for its result. Only
+running items and items awaiting a retry take more. A `for_each` over 100,000 items takes about 1.3 MB, plus its results.
 """
 
 from __future__ import annotations
@@ -60,8 +62,8 @@ APPROVAL_SUFFIX = ".approval"
 QUESTION_SUFFIX = ".question"
 DOUBT_SUFFIX = ".doubt"
 EVENT_SUFFIX = ".event"
-# A task starts no more items while it has this many open gates, or while their arguments exceed the size limit below. The
-# reason is that every view of the run includes all open gates.
+# These limit the number of a task's open gates, and the total size of the call arguments that they show. At either limit, the
+# task starts no more items. Every status report of a run includes all open gates, and must stay small.
 OPEN_GATES_MAX = 1_000
 CALLS_CHARS_MAX = 2 * 2**20
 
@@ -159,10 +161,10 @@ class Votes:
         1. When all voters on an item have answered or failed for good, the item is `complete`, and its votes can be counted.
         2. When its tally is recorded, the item is decided, or counts as failed.
 
-    A voter that fails has no vote. An item without a decision fails the task in the way a failed item of a `for_each` does.
+    A failed voter casts no vote. If the votes on an item produce no decision, it counts as a failed `for_each` item.
 
-    Memory. An item takes four bytes until it is counted, and its tally after that. Equal tallies are stored once, and in a long
-    list most are equal.
+    Memory. An item takes four bytes until its votes are counted. After that it also has a tally. Most tallies in a long list
+    are equal, and equal tallies are stored only once.
     """
 
     __slots__ = (
@@ -212,7 +214,7 @@ class Votes:
         return [item for item, tally in enumerate(self.tallies) if tally and tally.decision is not None]
 
     def next_generation(self) -> Votes:
-        """Return the votes of the next generation: decided items keep their tallies, and all others are voted on again."""
+        """Return the votes for a retry of the task. Decided items keep their tallies, and all others are voted on again."""
         fresh = Votes(len(self.tallies), self.voters)
         for item, tally in enumerate(self.tallies):
             if tally is not None and tally.decision is not None:
@@ -319,7 +321,8 @@ class TaskRun:
         self.deadline_at_s: float | None = None
         self.worked_s = 0.0  # The duration of all attempts together.
         self.spent: dict[str, int] = {}
-        # Spending that is already counted in `spent`, and that attempts in flight will report again.
+        # The part of `spent` that running attempts have already been charged. Their final reports will list it again, so it is
+        # subtracted from those reports.
         self.charged_ahead: dict[str, int] = {}
         self.expired = False  # True once the result was deleted after its `ttl`.
         # The id of the task's budget reservation; "" if the task has no budget of its own.
@@ -327,9 +330,9 @@ class TaskRun:
         self.count_needs()
 
     def begin_generation_of_failed(self) -> None:
-        """Begin a generation in which finished items keep their results.
+        """Reset the task for a retry of its failed items. Finished items keep their results.
 
-        The task is ready at once, since its `if` was already true, and its items are those of the last generation.
+        The task is ready at once. Its `if` was already true, and its list of items stays the same.
         """
         units, votes, kept = self.units, self.votes, self.finished_units()
         assert units is not None
@@ -339,10 +342,13 @@ class TaskRun:
         self.state = TaskState.READY
 
     def finished_units(self) -> list[int]:
-        """Return the indices of the units of work that an `only_failed` retry keeps: those of all finished items.
+        """Return the indices of the units of work whose results an `only_failed` retry keeps.
 
-        The list is empty if every item has finished, or if results were deleted. It is also empty if the task's agents have
-        added tasks: the run does not record which item added which task, and the items that run again may add different tasks.
+        These belong to the succeeded items.
+
+        An empty list means that the whole task runs again. That happens if every item has succeeded, or if the results were
+        deleted. It also happens if the task's agents have added tasks. The run does not record which item added which task, and
+        a repeated item may add different tasks.
         """
         units, votes = self.units, self.votes
         if units is None or self.expired or any(task.spec.role is not Role.APPROVAL for task in self.added):
@@ -422,7 +428,8 @@ class TaskRun:
         if tally is None or not isinstance(tally.decision, str):
             return None
         if bids.spec.vote.unit != CREDITS:
-            # The auction is in dollars, which the winning agent charges to the budget itself. So the price here is 0.
+            # This auction is in dollars, not credits. The winning agent charges the dollars to the budget itself, so the price
+            # in credits is 0.
             return Award(tally.decision, 0)
         if tally.price is not None:
             return Award(tally.decision, tally.price)
@@ -601,7 +608,10 @@ def compensation_task(task: TaskSpec, after: tuple[str, ...]) -> TaskSpec:
 
 
 def clean_up_task(task: TaskRun, unit: int) -> TaskSpec:
-    """Build the task that cancels the durable work of item or voter `unit` of `task`, by resending its message as a cancel."""
+    """Build a task that cleans up after an interrupted call of a durable capability.
+
+    The call belongs to item or voter number `unit` of `task`. The new task resends the call's message, marked as cancelled.
+    """
     spec, is_one = task.spec, task.spec.for_each is None and task.spec.vote is None
     return TaskSpec(
         name=task.name + CLEAN_UP_SUFFIX + ("" if is_one else f"-{unit}"),
@@ -620,7 +630,10 @@ def clean_up_task(task: TaskRun, unit: int) -> TaskSpec:
 
 
 def messages_task() -> TaskSpec:
-    """Build the task that has the broker cancel a service's pending messages, and waits until their agents have cleaned up."""
+    """Build the task that cancels a service's pending messages through the broker.
+
+    The task ends once the agents that were handling those messages have cleaned up.
+    """
     return TaskSpec(
         name=MESSAGES_CLEAN_UP,
         arguments=Template({}),

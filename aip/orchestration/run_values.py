@@ -1,9 +1,9 @@
-"""The values of a run: what expressions see, what attempts are given, and what results must be.
+"""Evaluates a run's expressions, builds the arguments of its attempts, and validates their results.
 
-Expressions see `inputs`, `run` and `tasks`; in a `for_each` they also see `item` and `index`. A task's scope has only the tasks
-that its expressions name. The task depends on those tasks, so no expression can read a value that may still change. A scope is
-built once per task, and again when a person retries the task. It consists of recorded values only, so after a crash it is built
-again with the same content.
+Expressions can read `inputs`, `run` and `tasks`, and in a `for_each` also `item` and `index`. These variables form a task's
+*scope*. In a scope, `tasks` holds only the tasks that the expressions name. Those tasks are dependencies and have already
+ended, so their values cannot change. A scope is built once per task, and again when a person retries the task. It consists of
+recorded values only, so it has the same content after a crash.
 
     `tasks.NAME.status`          kind of task       `tasks.NAME.output`
     succeeded                    an ordinary task   its result
@@ -12,12 +12,12 @@ again with the same content.
     succeeded                    a gate             the person's decision
     failed, skipped, cancelled   any                null
 
-An agent may add tasks to its run. `tasks.NAME.added` maps the name of each ended task that NAME added to its `output` and
-`status`. A task that waits for NAME sees all of the added tasks.
+The agent of the task NAME may add tasks to the run. `tasks.NAME.added` maps their names to their `output` and `status`, once
+they have ended. Dependants of NAME also wait for the added tasks, and so see all of them.
 
-`check_result` checks each attempt's answer against its task's `output.schema` and `output.files`. In a `for_each` that is each
-item's result, and in a vote each voter's answer. An invalid answer is never passed on. It fails the attempt with a transient
-error, and the task's `retry` setting applies.
+`check_result` checks each attempt's answer against its task's `output.schema` and `output.files`. So each `for_each` item and
+each voter's answer is checked separately. An invalid answer is never passed on. It fails the attempt with a transient error,
+and the task's `retry` setting applies.
 """
 
 from __future__ import annotations
@@ -47,7 +47,8 @@ from .run_tasks import TaskRun
 IDEMPOTENCY_KEY_CHARS_MAX = 512
 # A file name must be a single path segment, so that no file escapes its folder.
 FILE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_. +-]{0,199}\Z")
-# A run measures its work in expression evaluation steps. Starting an attempt counts as 100, plus 1 per 16 bytes of arguments.
+# A run measures its CPU use in steps of expression evaluation. Starting an attempt counts as START_STEPS steps, plus one step
+# per STEP_BYTES bytes of arguments.
 START_STEPS, STEP_BYTES = 100, 16
 
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
@@ -204,9 +205,9 @@ class Scopes:
         return arguments, key, digest
 
     def idempotency_key(self, task: TaskRun, unit: int, scope: dict[str, Any]) -> str:
-        """Return the key that all attempts of a unit share.
+        """Return the idempotency key for the task's item or voter number `unit`. All of its attempts share this key.
 
-        A person's retry gets a new default key, so that the work is redone.
+        The default key changes when a person retries the task, so that the agent does the work again.
         """
         template = task.spec.idempotency_key
         if template is None:
@@ -268,7 +269,10 @@ class Scopes:
         return decisions
 
     def plan_outputs(self) -> dict[str, Any]:
-        """Evaluate the plan's outputs. An output is null if it fails because a task that it refers to has no result."""
+        """Evaluate the plan's outputs.
+
+        An output may refer to a task that did not succeed. If evaluating such an output fails, its value is null.
+        """
         outputs: dict[str, Any] = {}
         for name, template in self._run.plan.outputs.items():
             tasks = [self._run.tasks[mentioned] for mentioned in template.tasks]

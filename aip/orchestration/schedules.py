@@ -1,18 +1,20 @@
 """Schedules: at which times a plan runs, and what happens to times that were missed.
 
-A schedule has a cron expression of five fields (minute, hour, day of month, month, day of week; at most once a minute) and a
-time zone. Each time that the expression matches is a *planned time*. It gets at most one run, even across restarts and retries.
-Nothing here reads a clock or starts anything. `decide` handles all planned times after `Progress.upto`. Its caller journals the
-result, starts the runs that `startable` returns, and records each start with `begun`.
+A schedule has a time zone and a cron expression of five fields (minute, hour, day of month, month, day of week). So it fires at
+most once a minute. Each time that matches the expression is a *planned time*. A planned time gets at most one run, even across
+restarts and retries.
+
+This module reads no clock and starts no runs. `decide` determines the outcome of the planned times after `Progress.upto`. Its
+caller journals the result, starts the runs that `startable` returns, and records each start with `begun`.
 
 Every planned time has exactly one outcome:
 
     when the time is noticed       outcome
-    on time                        its run will start (it is *owed*), unless `overlap` skips it
+    on time                        its run is added to `Progress.owed` and will start, unless `overlap` skips it
     more than LATE_S late          it is missed, unless `catch_up` selects it (none, the newest, or the newest ten)
     while the schedule is paused   it is ignored; after `resumed`, the schedule continues with the next time
 
-    `overlap`   if a run is due while an earlier run has not ended                owed runs start
+    `overlap`   if a run is due while an earlier run has not ended                pending runs start
     skip        the new run is skipped                                            one after the other
     queue       it waits, or is skipped if WAITING_MAX runs already wait          one after the other
     allow       it starts, or is skipped if RUNNING_MAX runs are already active   at once
@@ -239,7 +241,7 @@ def decide(schedule: Schedule, progress: Progress, now: float) -> Progress:
     punctual: list[int] = []
     ready_at = 0.0
     for at in passed(schedule, progress.upto, now):
-        # Runs start in order, so a time that waits behind an earlier time's jitter does not count as late.
+        # Runs start in order, so one run's jitter can also delay the next run. Do not count that delay as lateness.
         ready_at = max(ready_at, due_at(schedule, at))
         if ready_at > now:
             break
@@ -275,7 +277,10 @@ def restored(schedule: Schedule, progress: Progress, held_before_s: float) -> Pr
 
 
 def hold_ended(progress: Progress, at: float, *, is_released: bool) -> Progress:
-    """End the hold that a restore from backup put on the planned time `at`. It runs if `is_released`, or else is skipped."""
+    """Decide whether the run planned for the time `at` starts, after a restore from backup put it on hold.
+
+    The run will start if `is_released` is true. Otherwise it is skipped.
+    """
     progress = msgspec.structs.replace(progress, held=_without(progress.held, at))
     if is_released:
         return msgspec.structs.replace(progress, owed=tuple(sorted((*progress.owed, at))))

@@ -1,22 +1,25 @@
 """Parses a plan's `agents:`, `models:` and `tools:`. Each entry becomes an `AgentSpec`, since a task can only call agents.
 
+    entry          what it declares
     agents.NAME    the author's own class or function; or, with `use: mcp://…`, one tool server
     models.NAME    a language model, given by its endpoint or as `PROVIDER:NAME`; it becomes the agent `models.NAME`
     tools.NAME     an outside MCP server; it becomes the agent `tools.NAME`, in a process of its own
 
-Models and tool servers run only AIP's own code, so the plan author's code never shares a process with their API keys. Prices
-are USD per million tokens in the file, and micro-dollars per million tokens in the config.
+The agents for models and tool servers run only AIP's own code. So the plan author's code never shares a process with their API
+keys. The plan file gives model prices in USD per million tokens. `AgentSpec.config` has them in micro-dollars per million
+tokens.
 
-Tool servers are not trusted. A server decides by itself which tools it offers, and may offer others tomorrow, so the plan has to
-say which ones may be called (`allow`) and which of them change the outside world (`effects`). The plan also says which calls a
-person has to approve (`approval`), and what a server gets of this machine (`env`, `cwd`).
+Tool servers are not trusted. A server chooses which tools it offers, and may offer others tomorrow. So the plan must list the
+tools that may be called (`allow`), and those that change the outside world (`effects`). The plan also lists the calls that need
+a person's approval (`approval`). It sets the server's environment variables (`env`) and working directory (`cwd`) too.
 
-`use: mcp://…` is a short form of an entry of `tools:`, with the rest of the entry under `config`:
+An agent with `use: mcp://…` is a short form of a `tools:` entry. The entry's other keys go under the agent's `config`:
 
+    value of `use`                            equivalent entry
     mcp://stdio/python -m mcp_server_time     tools: {NAME: {command: [python, -m, mcp_server_time]}}
     mcp://tools.example.com/mcp               tools: {NAME: {url: "https://tools.example.com/mcp"}}
 
-An address that a shell, a proxy or a person could read in more than one way is refused: write it out under `tools:` instead.
+An address is refused if a shell, a proxy or a person could misread it. Such a server must be declared under `tools:` instead.
 
 `use: a2a://agents.example.com/PATH` is an outside agent that speaks A2A. It is called by https (http on localhost).
 """
@@ -407,7 +410,7 @@ def _own_agent(
 def _url(found: Section, key: str, form: str, hint: str) -> str | None:
     node = found[key]
     if isinstance(node.value, str) and "@" in node.value:
-        # A URL with `@` may contain a password. `secret` reports the problem without quoting the URL.
+        # A URL with `@` may contain a password. `Reader.secret` rejects the URL without quoting it in the error message.
         found.reader.secret(node, found.path(key))
         return None
     return found.text(key, form, hint)
@@ -572,7 +575,10 @@ def _server_config(found: Section) -> dict[str, Any]:
 
 
 def _approvals(found: Section, allow: list[str]) -> dict[str, dict[str, Any]]:
-    """Return each tool's approval settings for `aip.Approval.from_json`. Report misspelled tools, which would skip approval."""
+    """Map each tool name under `approval` to its settings, in the format of `aip.Approval.from_json`.
+
+    Report names that are not in `allow`. Such a name may be misspelled, and the real tool would then run without approval.
+    """
     reader, node, what = found.reader, found["approval"], found.path("approval")
     hint = "write tools as their server names them, or '*' for all"
     entries = reader.entries(node, what, v.TOOL_OR_ANY_FORM, hint)
@@ -695,9 +701,11 @@ def _refuse_effects_not_allowed(found: Section, allow: list[str]) -> None:
 
 
 def servers_without_owner(plan: Plan) -> list[AgentSpec]:
-    """Return the plan's tool servers that set neither `session` nor `login: personal`, so that users might share a connection.
+    """Return the plan's tool servers whose connection might be shared between users.
 
-    Only a service has several users, so the result is empty for a plan with tasks.
+    These servers set neither `session` nor `login: personal`.
+
+    Only a service (a plan without tasks) has several users. For any other plan, the result is empty.
     """
     return [
         agent

@@ -1,28 +1,31 @@
 """Checks a parsed plan: against what its agents can do, against the platform's connectors, and for results that may be null.
 
+    function               purpose
     check                  finds errors in capabilities, arguments, configs, and fields that are read from results
     unclear_conditions     finds approvals whose `when` is not an expression over the capability's arguments
-    unknown_connectors     finds connectors that an agent is granted, but that the platform does not have
+    unknown_connectors     finds names in an agent's `effects` that are not connectors of the platform
     unused_keys            warns of keys that have no effect as written, and of tool servers without `session`
     cautions               warns of results that may be null when a task reads them
 
-A manifest is what an agent's code declares, as plain data: {"capabilities": {name: {"input": schema, "output": schema}}}. It
-may also have "config": schema, and "open_ended": true if the agent accepts capabilities that it has not declared. Whatever is
-unknown before the run is not checked: an expression fits every type, and agents without a manifest and tasks without an agent
-are skipped.
+A manifest describes an agent's code as plain data: {"capabilities": {name: {"input": schema, "output": schema}}}. It may also
+have "config": schema. It has "open_ended": true if the agent accepts undeclared capabilities. Anything that is unknown before
+the run is not checked. So an expression fits every type. Agents without a manifest are skipped, as are tasks without an agent.
 
-Null results. A task (the *reader*) can start although a task whose result it reads did not succeed. That result is then null:
+Null results. Suppose that one task (the *reader*) reads the result of a dependency. The reader's `when` may let it start
+although the dependency did not succeed. The result is then null:
 
     `when` of the reader    the result of a dependency may be null if
     all_ok                  never: the reader starts only if all have succeeded
-    none_failed             the dependency was skipped because a task failed that the reader does not depend on itself
+    none_failed             a failed task caused the dependency to be skipped, and is not in the reader's own `needs`
     any_ok                  the reader has another dependency, which succeeded
     always                  the dependency did not succeed
 
-No warning is given for a dependency that was skipped by its own `if`, since `none_failed` exists for that case. Nor is there a
-warning if the reader checks first. It can read `tasks.NAME.status` anywhere, or use `has(tasks.NAME.output)` or a comparison
-with null in the same expression or in its `if`. An `if` that checks how task A ended also covers every task that must succeed
-for A to succeed.
+With `none_failed`, a dependency may also be skipped by its own `if`. That causes no warning, since `none_failed` exists for
+this case. A reader also avoids the warning by testing the dependency first. It can read `tasks.NAME.status` in any expression.
+Or it can use `has(tasks.NAME.output)`, or compare the output with null. These two tests must be in the reading expression or in
+the reader's `if`.
+
+A test in the `if` also covers earlier tasks. If task B can succeed only after A has succeeded, a test of B covers A.
 """
 
 from __future__ import annotations
@@ -95,10 +98,11 @@ def unclear_conditions(manifest: Manifest) -> Iterator[tuple[str, str]]:
 
 
 def unknown_connectors(plan: Plan, connectors: Collection[str]) -> Iterator[Problem]:
-    """Yield a problem for each connector that an agent is granted but that is not in `connectors`, most likely a misspelling.
+    """Yield a problem for each name in an agent's `effects` that is not in `connectors`. It is most likely misspelled.
 
-    The platform's list may change between the check and the run, and a plan is often checked on another machine. So this is a
-    warning when a file is checked, and a problem when a platform is about to accept the plan.
+    `connectors` lists the platform's connectors. That list may change before the run, and plans are often checked on another
+    machine. So the command that checks a plan file shows these problems as warnings. They are errors only when the plan is
+    submitted.
     """
     known = sorted(connectors)
     for agent in plan.agents.values():
@@ -458,7 +462,10 @@ def _why_null(task: TaskSpec, need: TaskSpec, tasks: Mapping[str, TaskSpec]) -> 
 
 
 def _unseen_failure(need: TaskSpec, seen: set[str], tasks: Mapping[str, TaskSpec]) -> str:
-    """Return the name of a task that is not in `seen`, and whose failure would cause the task `need` to be skipped; else ""."""
+    """Return the name of a task whose failure would cause the task `need` to be skipped, or "" if there is none.
+
+    The tasks named in `seen` are never returned.
+    """
     stack, visited = [need], {need.name}
     while stack:
         current = stack.pop()
@@ -474,7 +481,10 @@ def _unseen_failure(need: TaskSpec, seen: set[str], tasks: Mapping[str, TaskSpec
 
 
 def _is_covered(name: str, task: TaskSpec, tasks: Mapping[str, TaskSpec]) -> bool:
-    """Return whether the `if` of `task` tests a task that can succeed only if the task `name` has succeeded."""
+    """Return whether the `if` of `task` tests the outcome of the task `name`, directly or indirectly.
+
+    For example, if task B can succeed only after `name` has succeeded, then testing B is an indirect test.
+    """
     stack = [] if task.condition is None else sorted(_tested_tasks(task.condition.expressions))
     visited: set[str] = set()
     while stack and len(visited) < COVERED_MAX:
@@ -486,14 +496,18 @@ def _is_covered(name: str, task: TaskSpec, tasks: Mapping[str, TaskSpec]) -> boo
             if before.when is When.ALL_OK:
                 stack += before.needs
             elif before.when is When.NONE_FAILED and name in before.needs:
-                # `before` runs only if `name` did not fail. If `name` may be skipped, warning about that is left to `before`.
+                # The task `before` runs only if the task `name` did not fail, so count this as a test. `name` may still have
+                # been skipped. Any warning about that belongs to the check of `before`.
                 return True
         visited.add(current)
     return False
 
 
 def _unguarded_reads(task: TaskSpec) -> dict[str, str]:
-    """Return the tasks whose results `task` reads without testing how they ended, each with the path that is read."""
+    """Find the results that `task` reads without first testing whether they exist.
+
+    Return {name of the producing task: path that is read}, such as {"a": "tasks.a.output"}.
+    """
     question = None if task.gate is None else task.gate.question
     templates = (task.condition, task.for_each, task.arguments, task.idempotency_key, question)
     expressions = [expr for template in templates if template is not None for expr in template.expressions]

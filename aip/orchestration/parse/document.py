@@ -1,15 +1,16 @@
 """Reads YAML text into a tree of values with their positions in the file. It accepts a safe subset of YAML 1.2, core schema.
 
-Source: yaml.org/spec/1.2.2, section 10.3 (core schema). libyaml only provides the events, because PyYAML's loaders do what a plan
-must not do: construct objects, read `on` as true and `012` as ten, keep the last of two equal keys, expand aliases without end,
-and recurse as deeply as the text is nested. Here:
+Source: yaml.org/spec/1.2.2, section 10.3 (core schema). This module builds the tree itself, from libyaml's parser events,
+because PyYAML's loaders are unsafe for plans. They construct objects, read `on` as true and `012` as ten, and keep the last of
+two equal keys. They also expand aliases and recurse without limit. This module applies these rules instead:
 
-    bytes            at most Limits.plan_bytes_max; UTF-8, or UTF-16 and UTF-32 with a byte order mark; one document
-    nesting          at most Limits.plan_depth_max, counted event by event, without recursion
-    nodes            at most NODES_MAX, where an alias counts with everything that it repeats
-    keys             plain scalars, kept as the text that is written; at most KEYS_MAX in one map; equal keys are a problem
-    plain scalars    null ~ true false, decimal, 0o and 0x integers of 64 bits, finite floats; anything else is a text
-    refused          tags, merge keys, aliases inside their own anchor, infinities
+    subject          rule
+    file             one document of at most Limits.plan_bytes_max; UTF-8, or UTF-16 or UTF-32 with a byte order mark
+    nesting          at most Limits.plan_depth_max levels, checked without recursion
+    nodes            at most NODES_MAX; an alias counts as all the nodes that it repeats
+    keys             scalars, always read as strings; at most KEYS_MAX in one map; duplicates are errors
+    unquoted values  null, ~, true, false, 64-bit integers (decimal, 0o, 0x) and finite floats; anything else is a string
+    not allowed      tags, merge keys, aliases inside their own anchor, infinities
 """
 
 from __future__ import annotations

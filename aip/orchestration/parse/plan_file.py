@@ -1,19 +1,17 @@
 """Parses plan.yaml into a `Plan`: reads each section, resolves names and finds the dependencies between tasks.
 
 Guarantees
-- `parse` returns a plan that can run, as far as the file alone can tell, or raises `PlanInvalid` with all problems that were
-  found (at most PROBLEMS_MAX), each with code, file, line, column, message and suggestion. It raises nothing else, whatever the
-  bytes.
-- It imports no code of the plan, evaluates no expression, and reads nothing but the bytes that it is given.
-- Whatever it accepts is enforced: a key or value that this version does not support is a problem with code `plan.not_yet`.
-- A process parses the same text of the same file once. Its callers share the `Plan`, so they must copy what they change.
+- `parse` either returns a plan or raises `PlanInvalid`, whatever the input. The plan can run, as far as the file alone shows.
+- The error lists all problems found, up to PROBLEMS_MAX. Each has a code, file, line, column, message and suggestion.
+- `parse` imports no code of the plan, evaluates no expression, and reads nothing but the given bytes.
+- No setting is silently ignored. An unsupported key or value is reported with the code `plan.not_yet`.
+- Parsed plans are cached by file name and text. Callers share the cached `Plan`, so they must copy any part before changing it.
 
-What the agents can do is not known here. `check` compares the plan with their manifests.
+This module does not know the agents' capabilities. `check` compares the plan with the agents' manifests.
 
-Agents can also add tasks to their run (`ctx.add_tasks`). These are JSON in the format of `tasks:`, and `parse_added` reads them
-in the same way. They may refer to the plan's agents, models, tools, inputs and tasks, and to tasks that the same task has
-added. They may never refer to tasks that another task has added, so that a retried task can withdraw its added tasks without
-breaking any others.
+A task's agent can add tasks to its run (`ctx.add_tasks`). They are JSON in the format of `tasks:`, and `parse_added` parses
+them. They may refer to the plan's agents, models, tools, inputs and tasks. Tasks added by one task may also refer to each
+other, but never to those added by another task. So a retry can remove a task's additions without breaking any other task.
 """
 
 from __future__ import annotations
@@ -233,7 +231,10 @@ def _metadata(plan: Section) -> tuple[str, dict[str, str], str]:
 
 
 def _untrusted(reader: Reader, node: Node) -> str:
-    """Return `allow`, `deny`, or `approval` with its approvers, if the plan names any."""
+    """Parse the plan's `untrusted` setting into "allow", "deny" or "approval".
+
+    Any approvers are appended, as in "approval role:approver user:ada".
+    """
     if isinstance(node.value, dict):
         section, hint = (
             reader.section(node, "untrusted", "untrusted"),
@@ -258,7 +259,7 @@ def _untrusted(reader: Reader, node: Node) -> str:
 
 
 def _transcripts(reader: Reader, node: Node) -> str:
-    """Parse `transcripts` into the value of its label: "off", or the retention time in seconds."""
+    """Parse the plan's `transcripts` setting into a string: "off", or the retention time in seconds."""
     if node.value is False or node.value == "off":
         return "off"
     kept_s = duration_s(node.value) if isinstance(node.value, str) else None

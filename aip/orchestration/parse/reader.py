@@ -319,9 +319,9 @@ class Reader:
                 )
 
     def _inside(self, node: Node, offset: int) -> tuple[int, int]:
-        """Return the file position of a character in a scalar.
+        """Return the (line, column) in the file of the character at `offset` in the string `node`.
 
-        If escapes or line breaks make it uncertain, use the scalar's start.
+        Escapes or line breaks can make that position uncertain. In that case, return the position of the string's start.
         """
         column = node.column - 1 + (node.style in ("'", '"'))
         line = self._lines[node.line - 1] if node.line <= len(self._lines) else ""

@@ -9,8 +9,8 @@ from . import vocabulary as v
 from .document import Node
 from .reader import Section
 
-# The nesting depth down to which the line numbers of inline rules are kept for error messages. It covers a rule's `total:`
-# keys.
+# Error messages need the line numbers of inline rules. These are recorded down to this nesting depth, which reaches the keys
+# under a rule's `total:`.
 LEVELS = 4
 HINT = "write rules: rules.yaml, or a list of rules"
 

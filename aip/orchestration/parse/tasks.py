@@ -1,6 +1,7 @@
 """Parses `tasks:`, `finally:` and `defaults:` of a plan, including each task's retries, gate, vote or auction.
 
-A task that was read is a `TaskDraft`: `plan_file` resolves the references of its expressions once all tasks are known.
+Each task is parsed into a `TaskDraft`. Its expressions may refer to other tasks, so `plan_file` resolves these references after
+all tasks are parsed.
 """
 
 from __future__ import annotations
@@ -102,8 +103,8 @@ def task(
         reader.is_kind(fields["with"], dict, fields.path("with"), "a map of arguments")
     when = fields.choice("when", _WHENS)
     agent = _known_agent(fields, agents)
-    # If the task names an agent, that may be an MCP server, so accept any valid MCP tool name here. `check` later verifies the
-    # capabilities of other agents.
+    # A named agent may be an MCP server, so accept any valid MCP tool name as its capability. For other agents, `check` later
+    # verifies that the capability exists.
     capability = fields.text(
         "capability", v.TOOL_FORM if "agent" in fields else v.CAPABILITY_FORM, _CAPABILITY_HINT
     )

@@ -52,7 +52,10 @@ def with_triggers(plan: Plan, written: Section) -> Plan:
 
 
 def unwritten_defaults(trigger: Mapping[str, Any], *, is_explicit: bool) -> dict[str, str]:
-    """Return the default of each setting that `trigger` omits and that depends on `apiVersion`. `is_explicit` means `aip/v2`."""
+    """Return {setting: default} for the settings that `trigger` omits.
+
+    This covers only the settings whose defaults differ between `aip/v1` and `aip/v2`. `is_explicit` selects those of `aip/v2`.
+    """
     keys = [] if "delivers" in trigger else ["role"]
     keys += [key for key, senders in _SENDERS.items() if trigger.get("webhook") in senders]
     return {key: _DEFAULTS[key][is_explicit] for key in keys if key not in trigger}
@@ -61,8 +64,9 @@ def unwritten_defaults(trigger: Mapping[str, Any], *, is_explicit: bool) -> dict
 def dead_filters(plan: Plan, *, refused: bool) -> Iterator[Problem]:
     """Yield a problem for each item of a trigger's `events` that matches no known event.
 
-    Yield only errors if `refused` is true, and otherwise only warnings. In `aip/v1`, a name that may be a new event unknown to
-    AIP is a warning. This check is separate from parsing, because the plans of services that already run must still parse.
+    If `refused` is true, yield the errors; otherwise yield the warnings. An unknown name may be an event that is newer than
+    AIP's lists. Such a name is a warning in `aip/v1`, and an error in `aip/v2`. This check is separate from parsing, because
+    the plans of running services must still parse.
     """
     for trigger in plan.triggers:
         at = plan.trigger_positions[trigger["name"]]
@@ -144,7 +148,8 @@ def _triggers(
             section["with"], dict, section.path("with"), "a map"
         )
         fields: dict[str, Any] = {
-            # A stored trigger must name an agent. One with `delivers` calls none, so the plan's first agent is a placeholder.
+            # The stored form of a trigger requires an agent. A trigger with `delivers` calls no agent, so store the plan's
+            # first agent as a placeholder.
             "agent": next(iter(agents), "") if "delivers" in section else section.choice("agent", agents),
             "webhook": section.choice("webhook", v.WEBHOOKS),
             "secret": "secret" in section and reader.secret(section["secret"], section.path("secret")),

@@ -352,8 +352,8 @@ CAPABILITY_FORM = r"^[a-z][a-z0-9_]{0,62}(\.[a-z][a-z0-9_]{0,62}){0,3}$"
 APPROVER_FORM = r"^((user|role):[^\s:]{1,128}|council:[a-z][a-z0-9-]{0,23})$"
 PERSON_OR_ROLE_FORM = r"^(user|role):[^\s:=]{1,128}$"  # The same form as in `aip.Approval`.
 APPROVERS_MAX = 64  # The same limit as in `aip.Approval`.
-# The maximum number of entries in a budget that has daily or monthly limits. A ledger tracks at most 16 units (tokens, money
-# and so on), and some room must remain for units that are spent but not limited.
+# The maximum number of entries in a budget with daily or monthly limits. The budget ledger counts at most 16 units, such as
+# tokens or money. It also counts units without a limit, so room must remain for those.
 LIMITS_MAX = 10
 # The maximum length in characters of a plan's `untrusted.approvers` list, which is copied into every message of the run.
 UNTRUSTED_CHARS_MAX = 180

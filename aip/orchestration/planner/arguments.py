@@ -1,21 +1,21 @@
-"""Finds the values for the parameters of a capability, from what is known before its step.
+"""Finds the values for a capability's parameters, when the planner adds a step that calls the capability.
 
-    source of the value (the first that fits is used)                          matched by
-    the step's `with`, as written in the planning method                       name
-    an input of the plan                                                       name
-    the result of an earlier step                                              the step's name
-    a field of an earlier result                                               the field's name
-    the current item of a `for_each`                                           name or type
-    the previous result                                                        type
-    each item of the previous result, if that is a list and the goal has a     type; the task becomes a `for_each`
-      plural such as "each page", "them" or "pages"
-    the previous result wrapped in a list, if a list is needed                 type
-    a text or number in the goal                                               type
-    the parameter's default                                                    -
-    a new input, which must be given when the plan is submitted                -
+    source of the value (the first that fits is used)                  matched to the parameter by
+    the step's `with`, as written in methods.yaml                      name
+    an input of the plan                                               name
+    the result of an earlier step                                      the step's name
+    a field of an earlier result                                       the field's name
+    the current item of a `for_each`                                   name or type
+    an earlier result                                                  type
+    each item of an earlier list, if the goal uses a plural ("them")   type; the task becomes a `for_each`
+    an earlier result wrapped in a list, if a list is needed           type
+    a text or number in the goal                                       type
+    the parameter's default                                            (no match needed)
+    a new input, which must be given when the plan is submitted        (no match needed)
 
-If none of these fills a required parameter, the capability cannot be used at this step. Among earlier results, only the
-previous one can match by type alone, and only once: a plan that passes any text to any text parameter would make no sense.
+If no source fills a required parameter, the capability cannot be used at this step. Earlier results are tried latest first. A
+result cannot match by type if another parameter of this step already uses it. Otherwise the same text would be passed to every
+text parameter.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Compares two plans: what was added, removed and changed, and which tasks a half-finished run would have to run again.
 
-The result of a finished task stays valid if nothing that it depends on has changed: the task's capability, arguments and agent,
-and those of every task before it. Keys that change only how work is attempted (KEEP_RESULTS) do not invalidate an existing
-result.
+A finished task's result stays valid if the task's capability, arguments and agent are unchanged. The same must hold for all its
+direct and indirect dependencies. Keys such as `timeout` and `retry` (KEEP_RESULTS) may change without invalidating the result.
 
 Plans are compared as parsed values: comments, order and layout do not count, and writing out a default is no change.
 """

@@ -1,27 +1,27 @@
 """Analyses the words of a goal: which of them name the action, and how well they match the words of capabilities.
 
 Search. `WordIndex` ranks capabilities by BM25 (Robertson and Zaragoza, "The Probabilistic Relevance Framework: BM25 and
-Beyond", 2009). It indexes their names, descriptions and parameters, and names have extra weight. Each match also lists the
-words that matched, so that the planner can reject a poor match: a BM25 score alone cannot show that even the best match is
-wrong.
+Beyond", 2009). It indexes their names, descriptions and parameters, and names have extra weight. Even the best match may be
+wrong, and a BM25 score does not reveal that. So each match also lists the matching words, by which the planner rejects poor
+matches.
 
 Stemming is simple: English endings are cut, so that `summarise`, `summary` and `summaries` are one word. It sometimes confuses
 different words (`plan`, `plane`). In return it needs no dictionary and no model, so the same goal always gives the same plan.
 
-Parts. Without a dictionary, verbs cannot be told from nouns. So a goal is split into parts by these markers alone:
+Parts. Without a dictionary, verbs cannot be told from nouns. So fixed rules split a goal into parts, each with one action:
 
-    break       A new part begins after `then`, `and`, `or`, `but`, a comma, a semicolon, or the end of a sentence or line.
-    sequence    `then`, a semicolon, or the end of a sentence or line also means *afterwards*. What follows is another
-                step and never data. One capability never covers several steps.
-    tail        The words from a preposition up to the next break are data. But `before signing` is a new part, if some
-                capability has the word `sign`.
-    name        A capitalised word within the goal is data, unless it begins a part and some capability has that word.
-    lead        A leading `first`, `then`, `finally` or `please` does not name the action.
+- A new part begins after `then`, `and`, `or`, `but`, a comma, a semicolon, or the end of a sentence or line.
+- `then`, a semicolon, and the end of a sentence or line also mean *afterwards*. The words after them are a separate step, and
+  never data. One capability never covers several steps.
+- The words from a preposition to the end of the part are data. But `before signing` is a new part if some capability contains
+  the word `sign`.
+- A capitalised word within the goal is data, unless it begins a part and some capability contains that word.
+- A leading `first`, `then`, `finally` or `please` is ignored.
 
-The first remaining word of a part names its action. A single capability covers all parts only if it has the action word of
-*every* part, so `greet one person and sign` does not match a capability that only greets. A list of data such as `bees, wasps
-and ants` has three parts too, and must be in quotes. This refuses more goals than a person would, but each refusal names the
-words that did not match.
+Once these rules have removed data and leading words, the first word of a part names its action. A single capability covers
+several parts only if it matches the action of *every* part. So `greet one person and sign` does not match a capability that
+only greets. A list such as `bees, wasps and ants` would be split into three parts too, so it must be quoted. These rules refuse
+some goals that a person would understand, but each refusal names the unmatched words.
 
 Quoted text is never split. An apostrophe within a word is not a quote.
 """
@@ -86,7 +86,7 @@ def stems(text: str) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class WordMatch:
-    """How well an entry matches a phrase. `matched` are words of the phrase."""
+    """A result of `WordIndex.search`: the name of an indexed entry, its score, and the words of the query that matched."""
 
     name: str
     score: float

@@ -1,14 +1,15 @@
 """Measures from earlier runs how long work takes and what it costs.
 
-The source is the events of runs, as `aip run events` shows them, and the plan in each run's journal. Times and costs are stored
-by the agent's class and the capability, so that a renamed task keeps its history. What depends on the plan (how many items, how
-often an `if` is true, how long a person takes) is stored by the name of the task.
+The measurements come from each run's plan and its events, as `aip run events` shows them. Times and costs are keyed by agent
+class and capability, so that a renamed task keeps its history. Other measurements are keyed by task name: item counts, how
+often an `if` is true, and people's response times.
 
-An attempt's duration excludes the time spent waiting. The journal has only the time of dispatch, but an agent does one thing at
-a time, so an attempt is timed from the end of the previous attempt on the same replica. Only successful attempts count.
+An attempt's duration should exclude its wait for the agent, but the journal records only when the attempt was sent. An agent
+replica works on one attempt at a time. So a queued attempt is timed from the end of the previous attempt on its replica. Only
+successful attempts count.
 
-Means are weighted exponentially, the newest values most (SHARE), and so are variances (West, "Updating mean and variance
-estimates", CACM 22(9), 1979).
+Means and variances are weighted exponentially, and the newest value has the weight SHARE. See West, "Updating mean and variance
+estimates", CACM 22(9), 1979.
 """
 
 from __future__ import annotations

@@ -3,9 +3,9 @@
     plan = make("find pages about 'bees', then summarise them", capabilities, methods, {})
     plan.text        plan.yaml, with the reasons as comments
 
-The generated text is parsed and checked against the agents' schemas by the same code that reads a person's plan. If it does not
-pass, the next candidate is tried. If none is left, `NoMethod` lists the methods (recipes for goals) that nearly matched, the
-missing capabilities, and the words of the goal that match no capability.
+Each candidate plan is parsed and checked against the agents' schemas, like a hand-written plan. If it fails, the next candidate
+is tried. If none is left, `NoMethod` is raised. That error lists the methods (recipes for goals) that nearly matched, the
+missing capabilities, and the goal's unmatched words.
 
 The planner is a hierarchical task network planner that searches forward, in total order, like SHOP (Nau, Cao, Lotem and
 Muñoz-Avila, "SHOP: Simple Hierarchical Ordered Planner", IJCAI 1999):
@@ -18,14 +18,16 @@ Muñoz-Avila, "SHOP: Simple Hierarchical Ordered Planner", IJCAI 1999):
     method              `methods.Method`: it matches a goal, and has steps
     state               the partial plan: its inputs, and its tasks so far with the schemas of their results
 
-A goal is reached by a method, or by a single capability that its words describe. The user's own methods are tried before AIP's,
-and the most specific match first. Steps are planned in the order in which they will run, so that all earlier results are known.
-The search is depth-first, and backtracks when a step fails.
+The planner reaches a goal with a method, or with a single capability that matches the goal's words. It tries the user's own
+methods before AIP's, and more specific methods first. Steps are planned in execution order, so that all earlier results are
+known. The search is depth-first, and backtracks when a step fails.
 
-A phrase is split into parts at `and` or commas. A capability matches if its name or description has each part's first word (the
-action), and at least the fraction COVERAGE_MIN of all words before a preposition. The words after a preposition are data. Steps
-joined by `then` are never one capability, and a later step must use the result of an earlier one. This deliberately refuses
-more goals than a person would, since a wrong plan costs money and a refusal names the words to change.
+To find a capability, the goal is split into parts at `and` or commas. Each part's first word names an action, and the words
+after a preposition are data. The capability's name or description must contain every action. It must also contain at least the
+fraction COVERAGE_MIN of all words that are not data.
+
+"A, then B" always becomes separate steps, and B must use the result of an earlier step. These rules deliberately refuse some
+goals that a person would understand. A wrong plan costs money, whereas a refusal tells the user which words to change.
 
 Equal goals, methods, capabilities and inputs give equal plans. DEPTH_MAX and SEARCH_MAX limit the search, and the error says so
 if a limit was reached.
@@ -452,9 +454,9 @@ def _left_alone(
 ) -> str:
     """Return an error message if `step` follows another step but reads no earlier result, and otherwise "".
 
-    A goal such as "A, then B" implies that B uses A's result, so two unrelated tasks would not achieve it. If B has no required
-    parameters, there is no error: a dependency on A is added to the task's `keys`. A step that names its capability is not
-    checked, because the step's author has chosen the order.
+    The goal "A, then B" implies that B uses A's result, so two unrelated tasks would not achieve it. There are two exceptions.
+    If B has no required parameters, this adds `needs: [A]` to `keys`, the settings of B's task. If the step names its
+    capability explicitly, it is not checked, because its author has chosen the order.
     """
     if step.kind is not StepKind.FIND or draft.last is None or read or feed.read or "needs" in keys:
         return ""
@@ -487,7 +489,10 @@ def _item_schema(for_each: Any, results: Mapping[str, Result], draft: Draft) -> 
 
 
 def _phrase(text: str, reading: Reading) -> str:
-    """Fill the slots in a step's text from the goal. Quotes are kept, so that quoted data is still read as data."""
+    """Replace each `{name}` placeholder in `text` with the words of the goal that it matched in `reading`.
+
+    Quotation marks are kept, so that quoted words still count as data.
+    """
     for name, slot in reading.slots.items():
         text = text.replace("{" + name + "}", slot)
     return text

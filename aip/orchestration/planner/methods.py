@@ -12,14 +12,15 @@
           write: {capability: report.write}
         output: write
 
-    goal        patterns for the goal's text. A `{slot}` matches all words up to the pattern's next literal text. Quoted
-                text is never split. Words are compared by their stems
+    key         meaning
+    goal        patterns for the goal's text. A placeholder (a *slot*) such as `{topic}` matches all words up to the pattern's
+                next fixed word. Quoted text is never split. Words are compared by their stems
     words       instead of `goal`: words that the goal must contain, in any order
     needs       capabilities that must exist
-    if          a condition for using the method. It reads the plan's inputs and the matched slots as `inputs`
+    if          a condition for using the method. Its variable `inputs` holds the plan's inputs and the text of each slot
     steps       the steps in order. Each names a capability, describes one in words (`find`), or is a subgoal or a gate
 
-A method names what it needs, but no agents. The planner (`make`) finds the agent of each step and the values of its parameters.
+A method never names agents. The planner (`make`) finds each step's agent and the values of the step's parameters.
 """
 
 from __future__ import annotations
@@ -156,7 +157,10 @@ def _filled(text: str, slots: Mapping[str, str]) -> str:
 
 
 def _matched(pattern: str, goal: str) -> dict[str, str] | None:
-    """Return the text of each slot, or None if the pattern does not match. It never backtracks, so it takes linear time."""
+    """Match `goal` against a pattern such as `research {topic}`. Return each placeholder's text by name, or None on a mismatch.
+
+    The matching never backtracks, so it takes linear time.
+    """
     wanted = _TOKEN.findall(pattern)
     there = list(_TOKEN.finditer(goal[:GOAL_CHARS_MAX].strip().rstrip(".!")))
     slots: dict[str, str] = {}
@@ -181,9 +185,10 @@ def _matched(pattern: str, goal: str) -> dict[str, str] | None:
 def _find(
     literal: list[str], there: list[re.Match[str]], start: int, wanted: list[str], index: int
 ) -> int | None:
-    """Return where the words `literal` first occur in the goal's tokens `there`, from `start` on, or None.
+    """Return the first index, from `start` on, at which the words `literal` occur in the goal, or None.
 
-    `literal` follows the slot at `index` of the pattern `wanted`. If it ends the pattern, it must also end the goal.
+    `there` holds the goal's tokens, and `wanted` holds the pattern's. `wanted[index]` is a placeholder, and `literal` is the
+    fixed text after it. If `literal` ends the pattern, it matches only at the end of the goal.
     """
     places = range(start, len(there) - len(literal) + 1)
     if index + 1 + len(literal) == len(wanted):
@@ -438,7 +443,7 @@ methods:
 def templates() -> tuple[Method, ...]:
     """Return the methods that are shipped with AIP. They name no capabilities, and take the actions from the words of the goal.
 
-    The method that has work reviewed and revised spells out its two rounds, because a plan cannot loop. The second round runs
-    only if the first was not approved.
+    A plan cannot loop, so the method `review-loop` spells out two rounds of review and revision. The second round runs only if
+    the first review did not approve.
     """
     return tuple(parse_methods(TEMPLATES.encode(), "templates", shipped=True))

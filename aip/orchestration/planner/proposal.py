@@ -4,12 +4,14 @@
         ▲                                                                                        │
         └── the same text with its problems: file:line:column, message, suggestion ◄── problems ─┘    at most REPAIRS_MAX times
 
-The model does not write YAML. Its answer is JSON under a schema in which capabilities are an enum, so it cannot name one that
-does not exist. It may answer that the goal cannot be reached. Docstrings of agents are part of the prompt as data: one that
-contains instructions can lead at most to a strange plan, which has to pass the same checks, runs under the same guard, and can be
-read before it runs.
+The model answers in JSON, not YAML. The answer's schema lists the capabilities as an enum, so the model cannot invent any. The
+model may also answer that the goal cannot be reached.
 
-The caller passes in `complete`, so this module depends on no endpoint, and tests can stand in for the model.
+The prompt includes the agents' docstrings, which could contain injected instructions. At worst, these lead to a strange plan.
+That plan must still pass the checks, runs under the guard, and can be read before it runs.
+
+The caller supplies the function `complete`, which calls the model. So this module depends on no endpoint, and tests can replace
+the model.
 """
 
 from __future__ import annotations

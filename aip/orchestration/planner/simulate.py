@@ -1,14 +1,15 @@
 """Predicts how long a plan will take and what it will cost, before it runs.
 
-The plan is executed by the same state machine as real runs (`RunMachine`), on a clock that jumps from event to event. Only the
-agents are simulated: a dispatched attempt waits until its replica is free, works for a time drawn from earlier measurements
-(`history`), and reports success and its cost. So concurrency limits, priorities, replicas, timeouts, votes, budgets and the
-order of starts behave exactly as in a real run.
+The simulation uses the same state machine as real runs (`RunMachine`), with a clock that jumps from event to event. Only the
+agents are simulated. An attempt waits for a free replica, and works for a time drawn from earlier measurements (`history`). It
+then reports success and its cost. So concurrency limits, priorities, replicas, timeouts, votes, budgets and the order of starts
+behave exactly as in a real run.
 
-Expressions over data are not evaluated, since there is no data. A `for_each` has as many items as in earlier runs, and an `if`
-is true as often as in earlier runs, unless it depends only on the inputs. People approve gates after the time that they took in
-earlier runs. Anything that was never measured is assumed, and the result lists each assumption.
+Tasks produce no data, so expressions over their results are not evaluated. A `for_each` has as many items as in earlier runs.
+An `if` is true as often as in earlier runs, unless it depends only on the inputs. Approvals take as long as in earlier runs.
+Values that were never measured are guessed, and the result lists each guess.
 
+    reported figure  meaning
     critical path    the slowest chain of tasks; a task with several items takes at least as long as its slowest item,
                      and at least the total time of its items divided by the number that can run at once
     lower bound      the least time that any schedule could take (`lower_bound`)
@@ -233,7 +234,10 @@ def drawn(estimate: Estimate, rng: random.Random) -> float:
 
 
 def skeleton(model: Model, rng: random.Random) -> Plan:
-    """Return the plan without its data: the same tasks, agents and limits, with modelled item counts and conditions."""
+    """Return a copy of `model.plan` that can run without real data.
+
+    The copy has the same tasks, agents and limits. `model` supplies the length of each `for_each` and the value of each `if`.
+    """
     return replace(
         model.plan,
         tasks=_bare(model, model.plan.tasks, rng),
@@ -347,7 +351,10 @@ class _Simulation:
                 self._cost[unit] = self._cost.get(unit, 0) + amount
 
     def _stop(self, lease: int) -> None:
-        """Free the replica of a cancelled attempt, unless other attempts are queued behind it."""
+        """Stop simulating the cancelled attempt `lease`, and free its agent replica early.
+
+        If later attempts are already scheduled on that replica, their times stay as they are.
+        """
         _, agent, starts_s, ends_s = self._began[lease]
         self._account(lease, max(min(self._now_s, ends_s), starts_s))
         for place, free_at in self._free_at.items():
@@ -439,7 +446,8 @@ def pieces(needs: Edges) -> list[list[str]]:
         for need in wanted:
             first_after[place[need]] = min(first_after[place[need]], at)
             last_before[at] = max(last_before[at], place[need])
-    # Every task from position i on has a dependency at position `reached_from[i]` or later.
+    # `reached_from[i]` is the minimum of `last_before[i:]`. So each task from position i on has a dependency at or after that
+    # position.
     reached_from: list[float] = [inf] * (len(names) + 1)
     for index in reversed(range(len(names))):
         reached_from[index] = min(reached_from[index + 1], last_before[index])
@@ -465,7 +473,8 @@ def pigeonhole(units_s: Iterable[float], slots: int) -> float:
     longest = sorted(units_s, reverse=True)
     sums = list(accumulate(longest, initial=0.0))
     least = sums[-1] / slots
-    # For k = 0, 1, …: some slot must run k + 1 of the k·slots + 1 longest jobs. `last` is the index k·slots.
+    # Each iteration takes the k·slots + 1 longest jobs, for k = 0, 1, and so on. Some slot must run k + 1 of these jobs. `last`
+    # is k·slots, the index of the shortest of them.
     for last in range(0, len(longest), slots):
         least = max(least, sums[last + 1] - sums[last - last // slots])
     return least
@@ -488,11 +497,12 @@ def _of_piece(
 
 
 def weights(plan: Plan, measured: Measured, inputs: Mapping[str, Any]) -> dict[str, float] | None:
-    """Return each task's expected seconds, by which a run orders its starts, or None if no task of the plan was measured.
+    """Return each task's weight, which is its expected duration in seconds. Return None if no task was measured.
 
-    A task without measurements gets the mean of the others. An estimate from its timeout, as in `forecast`, could put it before
-    all measured tasks. Weights affect only the order of starts. The journal records that order, so a replay gives the same
-    state with different weights, or with none.
+    A run uses the weights to decide which tasks start first. An unmeasured task gets the mean of the measured ones. `forecast`
+    guesses from the task's timeout instead, but that guess could outweigh every measured task.
+
+    The journal records the order of starts. So replaying a journal gives the same state with any weights, or with none.
     """
     works = [work_of(plan, task) for task in plan.tasks.values() if task.gate is None]
     means = [measured.seconds[work].mean for work in works if work in measured.seconds]

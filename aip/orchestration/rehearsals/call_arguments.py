@@ -5,9 +5,10 @@
     *free text*: query, reason, body          only spaces and case differ             changed if its facts differ, else reworded
 
 The *facts* of a text are its ids, numbers, addresses and capitalised names. A fact is *known* if it appears in a prompt or a
-tool result of the turn. A text's facts differ if a known fact was replaced by another. Stricter rules apply if only the free
-text says what a call is about, as in a search: both texts must have the same known ids, and if they share no known fact, they
-must have a word in common.
+tool result of the turn. Two texts have different facts if a known fact was replaced by another.
+
+In some calls, such as searches, only the free text identifies the subject. Two stricter rules then apply. Both texts must have
+the same known ids. They must also share a known fact, or at least a word.
 """
 
 from __future__ import annotations

@@ -23,7 +23,8 @@ from ...runtime.waits import approval_in
 from ..stored_runs.transcript_view import result_of
 from .call_arguments import facts_in, words_in
 
-# Matches the names of the durable steps of AIP's built-in agents. A rehearsal runs these again, but not the user's own steps.
+# Matches the names of the durable steps in AIP's built-in agents. A rehearsal executes these steps again. The user's own steps
+# get their recorded results instead.
 OWN_STEP = re.compile(
     r"(.*/)?(tools|window|aip\.(window|models)|conversation|(child-|needs_approval\.)[0-9a-f]+|aip\.(node|callback)\.[^/]*)-[0-9]+\Z"
 )
@@ -59,7 +60,7 @@ class Course(msgspec.Struct):
     def hear(self, said: Any) -> None:
         """Add the token usage and cost of the model response `said` to this turn's totals.
 
-        Also keep the response's text as the turn's answer, since a streamed answer is not recorded elsewhere.
+        Also store the response's text as the turn's answer. A streamed answer is not recorded anywhere else.
         """
         if isinstance(said, dict) and "usage" in said:
             self.usage = {unit: used + said["usage"].get(unit, 0) for unit, used in self.usage.items()}
@@ -135,7 +136,11 @@ class RecordedTurn:
         return course
 
     def read_by_model(self, step: Step) -> bytes | None:
-        """Return the result of the tool call `step`, which was not recorded, by finding it in the next request to the model."""
+        """Recover the result of the tool call `step`, or return None.
+
+        The transcript did not record the result itself. But the next request to the model contains it, so it is read from
+        there.
+        """
         call, ids, result = self.calls[step], set[str](), None
         after = next((later for later in self.models if later.begun.number > step.begun.number), None)
         for message in self.transcript.request(after).get("messages", ()) if after else ():

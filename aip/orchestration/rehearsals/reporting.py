@@ -1,13 +1,14 @@
 """Builds the report of a rehearsal (a replay of recorded turns with changed code), and checks it against thresholds.
 
-docs/guides/rehearsals.md is the guide. A live model's answers vary, so a sample of the turns also runs with unchanged code. A
-difference is *within the noise*, and counts against no threshold, if all of these hold:
+docs/guides/rehearsals.md is the guide. A live model's answers vary, so some turns are also replayed with unchanged code, as a
+control sample. A difference counts as *noise*, and is ignored by the thresholds, if all of these hold:
 
-    - The unchanged sample shows the difference too. Otherwise even a single turn counts.
-    - Chance explains how often it occurs, by Fisher's exact test at the level `FALSE_ALARM`.
-    - At most half of the turns show it, since the sample is too small to judge more. Repeats of read-only calls are exempt.
+    - The control sample shows the difference too. If it does not, even one affected turn counts against the thresholds.
+    - Chance explains how often the difference occurs, by Fisher's exact test at the significance level `FALSE_ALARM`.
+    - The difference affects at most half of the turns. The control sample is too small to excuse a more frequent one. This
+      condition does not apply to changes in how often a read-only call is repeated.
 
-A blocked call and a failure of the agent's code are never noise, because the rest of such a turn could not be compared.
+A blocked call and a failure of the agent's code are never noise. After either one, the rest of the turn cannot be compared.
 """
 
 from __future__ import annotations
@@ -137,7 +138,8 @@ def _changes(rehearsed: Found, control: Found) -> dict[str, RehearsalChange]:
 def _is_noise(signature: Signature, count: int, turns: int, noise: int, controls: int) -> bool:
     kind, subject, aspect = signature
     if kind == "failures" and not subject.startswith(("llm.", "model.")):
-        # Only a model's failures count as random variation. Others never do, even if the rehearsal's sandbox caused them.
+        # A failure can count as random variation only if it comes from the model. Any other failure counts as a real
+        # difference, even if the rehearsal's sandbox caused it.
         return False
     is_frequent = aspect != HOW_OFTEN and count > NOISY_SHARE_MAX * turns
     if kind in ("blocked", "wording", "answers") or not noise or is_frequent:
@@ -146,7 +148,10 @@ def _is_noise(signature: Signature, count: int, turns: int, noise: int, controls
 
 
 def _lines(found: list[Difference]) -> Iterator[tuple[str, str]]:
-    """Yield (kind, line) for the report. The line about a tool's arguments follows the line about its calls."""
+    """Summarise the differences in `found` as (kind of difference, line of text) pairs.
+
+    A tool can get two lines. The first counts its changed calls, and the second describes the changed arguments.
+    """
     paired = Counter(diff.subject for diff in found if diff.kind == PAIRED)
     tallies: dict[tuple[str, str], Counter[tuple[str, bool]]] = defaultdict(Counter)
     for diff in found:
@@ -220,8 +225,9 @@ def violations(
 
     Args:
         found: The result of `report`.
-        at_most: The most turns (`3`, `"5%"`) that may be `skipped` or show each kind of change; by default 0, except for
-            `wording` and `answers`. Noise does not count. For `cost` and `tokens`, the most that they may grow (`"20%"`).
+        at_most: Upper thresholds, by name. For `skipped` and each kind of change, give the number or percentage of turns
+            allowed (`3`, `"5%"`). The default is 0, but `wording` and `answers` are unlimited. Random variation does not
+            count. For `cost` and `tokens`, give the allowed growth (`"20%"`).
         at_least: The lowest acceptable mean of each score, by name.
 
     Raises:

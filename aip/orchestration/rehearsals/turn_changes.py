@@ -28,8 +28,8 @@ class Difference(NamedTuple):
     kind: str
     subject: str
     phrase: str
-    # What changed about `subject`, such as the names of a tool's changed arguments. Differences with equal kind, subject and
-    # aspect are counted together in the test for random variation.
+    # What changed about `subject`, such as the names of a tool's changed arguments. The report groups differences by kind,
+    # subject and aspect. It then tests whether chance explains each group.
     aspect: str = ""
     is_of_argument: bool = False  # True if this describes one argument of a changed call: "usd doubled".
 
@@ -77,7 +77,8 @@ def _of_actions(
         assert alone is not None
         if not alone["writes"] and any(_distance(alone, other, known) == 0 for other in others):
             yield Difference("actions", name, f"made {'less' if old else 'more'} often", HOW_OFTEN)
-        # Report calls that disappeared, and new calls that write. A new read either ran live or is reported as `unrecorded`.
+        # Report calls that are no longer made, and new calls that write. A new read-only call needs no report here: either it
+        # was executed, or it is reported elsewhere as `unrecorded`.
         elif old or alone["writes"]:
             yield Difference("actions", name, "no longer made" if old else "new", "gone" if old else "new")
 
@@ -85,7 +86,8 @@ def _of_actions(
 def _of_arguments(old: RehearsedCall, new: RehearsedCall, known: Collection[str]) -> Iterator[Difference]:
     name, writes = new["capability"], old["writes"] or new["writes"]
     diffs = changes(old["arguments"], new["arguments"], known, writes=writes)
-    # Changed arguments count only as rewording if the call is read-only and still got an answer, as a knowledge search does.
+    # A read-only call, such as a search, may get a result in the rehearsal despite changed arguments. All its changes then
+    # count as mere rewording.
     is_answered = not writes and new["is_on_record"]
     changed = [] if is_answered else [diff for diff in diffs if not diff.is_wording]
     if changed:
