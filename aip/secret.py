@@ -33,7 +33,7 @@ from .storage.settings.secret_names import check_name as check_name
 from .storage.settings.secret_names import file_of as file_of
 from .storage.settings.secret_names import is_reference as is_reference
 
-# On other nodes, a cell sets this to fetch a secret by name from the control node. It raises `NotFound`.
+# A function that fetches a secret by name from the control node, or raises `NotFound`. Only cells on other nodes set it.
 elsewhere: Callable[[str], str] | None = None
 # The prefix of the secrets that hold plans' `.env` files (`aip/compute/environment.py`).
 OF_ENV_FILE = "AIP_ENV_FILE_"
@@ -72,7 +72,10 @@ def stored(name: str, home: Home | None = None) -> str:
 
 
 def in_env_files(name: str, home: Home | None = None) -> dict[str, str]:
-    """Return a secret's values in the `.env` files of running `aip dev` commands, each mapped to that command's folder."""
+    """Look up the secret `name` in the `.env` file of each running `aip dev` command.
+
+    Return a mapping from each value to the folder of its `.env` file.
+    """
     from .base.formats.env_file import read_env
     from .storage.settings.dev_records import offered
 

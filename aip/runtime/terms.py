@@ -169,7 +169,7 @@ class Terms:
     approval: Approval | None = None
     # The arguments' JSON Schema, if another process validates them. Policy rules read the arguments' defaults from it.
     schema: Any = field(default=None, compare=False, repr=False)
-    # The capability's description as shown to approvers, if it has no method here to take the docstring from.
+    # The description that approvers see. It replaces the docstring for a capability without a method, such as an MCP tool.
     doc: str = field(default="", compare=False, repr=False)
     # Whether the agent's own code makes the call happen at most once, as a tool server does, although `effect` is not set.
     acts_once: bool = field(default=False, compare=False, repr=False)

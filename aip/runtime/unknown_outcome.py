@@ -1,21 +1,26 @@
-"""Infers from an exception whether the request behind it may have taken effect (semantics, E4).
+"""Infers from an exception whether the failed request may have taken effect (semantics, E4).
+
+The two main functions return True in these cases:
 
     leaves_unknown    the service may have acted: a time-out, a lost connection, an unreadable answer, or one of the codes below
-    was_never_sent    no connection was made: refused, DNS, TLS certificate, a time-out of connecting or of a pool
+    was_never_sent    no connection was made: it was refused or timed out, DNS or a TLS certificate failed, or a pool timed out
 
-The outcome is unknown if any cause, context, reason or group member of the exception leaves it unknown. Classes are matched by
-name, so no library is imported. The text of a message can make an outcome unknown, but never certain.
+The check also reads each wrapped exception: causes, contexts, `reason` attributes and members of groups. The outcome is unknown
+if any of them leaves it unknown. Classes are matched by name, so no library is imported. An error's text can mark an outcome as
+unknown, but never as certain.
+
+For each protocol or service, these codes leave the outcome unknown:
 
     HTTP         408, 499, and 5xx except 501, 505 and 511
     gRPC         CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, DATA_LOSS
     AWS          as HTTP, except throttling; also any other error after botocore has repeated the request
     Stripe       as HTTP; also `idempotency_key_in_use`
     Slack        as HTTP; also `internal_error` and `fatal_error`, which come with the status 200
-    SMTP         a bad reply to QUIT, which follows the mail
-    databases    SQLSTATE 08, 40003, 57P01, 57P02, 58, HYT and XX; MySQL's numbers for the same; a driver's error without a code
+    SMTP         a bad reply to QUIT, since the mail has been sent by then
+    databases    SQLSTATE 08, 40003, 57P01, 57P02, 58, HYT and XX; equivalent MySQL error numbers; a driver's error without a code
 
-RFC 9110 lets a client repeat a request after 408, and describes 503 as overload. Both are doubted all the same: Azure Cosmos DB
-reports 408 for a write that may have been made, and Envoy answers 503 when its upstream breaks off in the middle of a request.
+RFC 9110 lets a client repeat a request after 408, and describes 503 as overload. Both codes still count as unknown here. Azure
+Cosmos DB reports 408 for a write that may have been made. Envoy answers 503 when its upstream breaks off during a request.
 
 A client that retries by itself usually raises only its last error, so the outcome of its earlier requests is not visible here.
 """
@@ -131,8 +136,9 @@ def _links(error: BaseException, handled: BaseException | None) -> Iterator[tupl
         if not _is_followed(link):
             continue
         if (context := link.__context__) is not None:
-            # The context belongs to the same try if the library translated it into this error, or if it is a cancellation,
-            # which is how timeouts are implemented. Any other context comes from an earlier try, which may have connected.
+            # Decide whether `__context__` comes from the same try to connect. It does if the library translated it into this
+            # error. It also does if it is a cancellation, since timeouts work by cancelling. Any other context comes from an
+            # earlier try, which may have connected.
             is_own = _translates_context(link) or type(context).__name__ == "CancelledError"
             waiting.append((context, is_of_connecting and is_own and not _is(link, _REFUSED)))
         waiting += [(inner, is_of_connecting) for inner in _wrapped(link)]
@@ -149,7 +155,10 @@ def _wrapped(error: BaseException) -> list[BaseException]:
 
 
 def _translates_context(error: BaseException) -> bool:
-    """Return whether the error was raised in the frame that caught its context, as redis and botocore do without `from`."""
+    """Return whether one function both caught `error.__context__` and raised `error`.
+
+    redis and botocore translate exceptions in this way, without `raise … from`.
+    """
     caught = None if error.__context__ is None else error.__context__.__traceback__
     raised = error.__traceback__
     while raised is not None and raised.tb_next is not None:
@@ -225,8 +234,8 @@ def _is_unknown(error: BaseException) -> bool:
         return _is_unknown_answer(error, status)
     if _library(error) in _WITHOUT_CONNECTION:
         return False
-    # These are PEP 249's classes. The other subclasses of `DatabaseError` report a fault in the statement, so the outcome is
-    # known.
+    # PEP 249 defines these database errors, which may mean a lost connection. The other subclasses of `DatabaseError` report a
+    # faulty statement, so their outcome is known.
     if "Error" in classes and (
         {"OperationalError", "InterfaceError"} & {*classes} or classes[0] == "DatabaseError"
     ):

@@ -1,8 +1,8 @@
-"""Represents everything that a piece of work waits for as the single error that ends its turn.
+"""Represents the waits of a piece of work as one error, which ends the current turn.
 
-Branches of one turn may wait for different things: approvals, answers, the outcome of an effect, budget, or a time. `combined`
-merges these waits into one error. It has the class and details of the wait that comes first in `WAITS`, and lists all waits in
-`details["waits"]`.
+Concurrent branches of a turn may wait for different things: approvals, answers, the outcome of an effect, budget, or a time.
+`combined` merges these waits into one error. `WAITS` ranks the kinds of wait, and the merged error takes the class and details
+of the top-ranked wait. Its `details["waits"]` lists all the waits.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class WaitRequest(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def arguments(self) -> Any:
-        """The exact arguments of the call, or None if they appear only in the question's text."""
+        """The exact arguments of the call to approve. None if the request merely describes them in its `question`."""
         return json.loads("".join(self.pieces)) if self.pieces else None
 
 

@@ -40,8 +40,8 @@ class Progress(msgspec.Struct, frozen=True):
 
     # The random part of the backups' file names, which lets platforms share a folder.
     series: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{8}\Z")]
-    # The start time of the last backup that was written and also passed to the operator's `backups.command`. If there is none
-    # yet, the time at which the schedule began.
+    # The start time of the last complete backup. A backup is complete once it is written and passed to the operator's
+    # `backups.command`. Until the first one, this is the time when the schedule began.
     since_s: _UnixTime
     written_s: _UnixTime = 0.0  # The start time of the last backup that was written.
     file: str = ""  # The path of the last backup that was written.
@@ -60,7 +60,8 @@ class BackupStatus:
 def backup_status(home: Home, settings: BackupSettings, now_s: float) -> BackupStatus:
     """Return the backup status.
 
-    A scheduled backup is late unless it is written, and passed to the backup command, within its time limit.
+    A scheduled backup must be written and passed to the operator's `backups.command`. It is late if that is not done
+    `settings.timeout_s` after its scheduled time.
     """
     last = _read(home, _LAST, _Last)
     age_s = None if last is None else max(0.0, now_s - last.taken_at_s)

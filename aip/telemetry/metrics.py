@@ -1,22 +1,28 @@
 """Defines the platform's metrics, sums them over processes, and formats them for Prometheus.
 
-`METRICS` is the single table of names: `aip metrics`, the export through Ray, docs/reference/metrics.md, the dashboards and the
-alert rules are generated from it or checked against it. A metric has at most one label, whose values come from a small set: a
-state, a code, a role, a unit. Agents, runs and pools are never labels, since their number is unbounded.
+`METRICS` is the single table of metric names. `aip metrics`, the export through Ray, docs/reference/metrics.md, the dashboards
+and the alert rules all follow it. Each is generated from the table or checked against it.
 
-    COUNTER     only grows while its node agent lives; counts of ended processes stay in it
+A metric has at most one label, whose values come from a small set: a state, a code, a role, a unit. Agents, runs and pools are
+never labels, since their number is unbounded.
+
+Each node has one *node agent*, a process that sums the node's metrics. There are three types of metric:
+
+    COUNTER     never shrinks until the node agent restarts; it keeps the counts of ended processes
     GAUGE       the value now: the sum over the node's processes, or their maximum if `greatest` is set
-    HISTOGRAM   durations in seconds by powers of two, as three counters: NAME_bucket by `le`, NAME_sum, NAME_count
+    HISTOGRAM   durations in seconds, in buckets that double in size; its counters are NAME_bucket, NAME_sum and NAME_count
 
-Each process reports once a second, and its node agent sums the reports:
+Each process sends its node agent a report once a second. These classes take part:
 
-    ProcessMetrics   counts a process's events that have no other counter, and remembers what was reported
-    MetricsReport    the growth of each counter since the last report that arrived, and each gauge's value now
+    ProcessMetrics   counts events that no other code counts, and remembers what its process has reported
+    MetricsReport    holds each counter's increase since the last delivered report, and each gauge's current value
     NodeMetrics      sums the reports in the node agent
 
-So a sum never shrinks when a process exits, which a scraper would treat as a counter reset. Counts from the last second before
-a process is killed are lost. A report that did not arrive is included in the next one. If a report arrived but was not
-acknowledged, the node agent has died along with its sums, so nothing is counted twice.
+Reports carry increases, so a sum never shrinks when a process exits. A scraper would treat a shrinking sum as a counter reset.
+A killed process loses the counts of its last second.
+
+If a report is not acknowledged, the next report repeats its counts. This never counts anything twice. A delivered report goes
+unacknowledged only if the node agent dies, and its sums are then lost too.
 """
 
 from __future__ import annotations

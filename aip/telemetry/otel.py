@@ -6,18 +6,20 @@ Spans follow the semantic conventions for generative AI (v1.41, status: developm
     run        invoke_workflow PLAN               INTERNAL   invoke_workflow
     task       task TASK                          INTERNAL   none: the conventions have no name for it
     attempt    invoke_agent AGENT                 INTERNAL   invoke_agent
-    message    to an agent, as an attempt
+    message    to an agent: same as an attempt
                to models.NAME: chat MODEL         CLIENT     chat
                to tools.NAME: execute_tool TOOL   INTERNAL   execute_tool, type extension
     effect     execute_tool EFFECT                INTERNAL   execute_tool, type function
     gate       gate TASK                          INTERNAL   none
-    refusal, note                                 an event of the span above
+    refusal, note                                 no span: an event on the parent node's span
 
-Attributes that the conventions do not define begin with `aip.`. Spending is `gen_ai.usage.…_tokens` for specific token units,
-and otherwise `aip.spent.UNIT`. Prompts and answers come from transcripts, and only on request (`step_spans.py`).
+Attributes that the conventions do not define begin with `aip.`. Spending uses `gen_ai.usage.…_tokens` where the conventions
+define that kind of token, and otherwise `aip.spent.UNIT`. Prompts and answers come from transcripts, and are exported only on
+request (`step_spans.py`).
 
-Ids are hashes of the run and the node, so exporting a run twice yields the same trace. OpenTelemetry requires finished spans,
-so only ended nodes are exported; a later export adds the rest of a running run, under the ids that the first one referred to.
+A span's id is a hash of the run and the trace node, so exporting a run twice yields the same trace. OpenTelemetry requires
+finished spans, so only ended nodes are exported. For a run in progress, a later export adds the missing spans. Their ids match
+the parent ids in the earlier export.
 
 https://github.com/open-telemetry/semantic-conventions/blob/v1.41.0/docs/gen-ai/gen-ai-agent-spans.md
 """

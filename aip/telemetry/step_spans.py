@@ -1,12 +1,14 @@
 """Converts the steps of transcripts (docs/guides/transcripts.md) to OpenTelemetry spans.
 
-If the run's trace already has a step, as a message from the audit log, the step adds its attributes to that span. All other
-steps become new spans below their attempt. Work that is not a task, such as a chat turn, gets its own trace with everything
-that it caused (`runtime/transcripts/trace_context.py`): one span for the work, and below it one for each attempt.
+A step may already have a span in the run's trace, because the audit log recorded its message. The step then adds its attributes
+to that span. Every other step becomes a new span below its attempt.
 
-As the conventions require, prompts, answers, arguments and results are included only on request. They are JSON whose strings
-are cut at `TEXT_CHARS_MAX`. A model's input has only what its request adds to an earlier one, so the size grows linearly with a
-loop's length.
+Work other than a task, such as a chat turn, gets its own trace (`runtime/transcripts/trace_context.py`). That trace has one
+span for the work, with a child span for each attempt. It also holds everything that the work caused.
+
+Prompts, answers, arguments and results are included only on request, as OpenTelemetry's conventions require. They are encoded
+as JSON, with strings cut at `TEXT_CHARS_MAX`. The span of a model request omits the input that an earlier request already had.
+So the export grows linearly with the number of requests.
 """
 
 from __future__ import annotations
@@ -57,7 +59,8 @@ class _StepSpans:
         self._trace = trace
         # Maps the span id of each turn to the trace id and attributes that this span and its descendants get.
         self._turns: dict[int, tuple[int, dict[str, str]]] = {}
-        # The steps of work that is not a task, each as `CAPABILITY:KEY`, to match them with the audit log's effects.
+        # A `CAPABILITY:KEY` string for each step outside of tasks, such as a chat turn's. An effect in the audit log with such
+        # a key duplicates that step.
         self._effect_keys: set[str] = set()
         self._parents: dict[int, int | None] = {}
         self._call_ids: dict[int, str] = {}  # Tool call ids by step number, for the current transcript.
@@ -93,7 +96,10 @@ class _StepSpans:
                 self._step(transcript, step, parents[step["attempt"]])
 
     def _name_waits(self, step: Json, attempts: Mapping[int, Node]) -> None:
-        """Add the id of the step's tool call to the spans of the step's earlier tries, which ended in a request for approval."""
+        """Add the id of the step's tool call to the spans of the step's earlier tries.
+
+        Each of those tries ended by asking for approval.
+        """
         call_id = self._call_ids.get(step["number"])
         for approval in step["approvals"] if call_id else ():
             asked = {**step, "started_at_s": 0.0, "ended_at_s": approval["asked_at_s"]}
@@ -108,8 +114,8 @@ class _StepSpans:
     def placed(self) -> Iterator[Span]:
         """Yield all spans, each assigned to the trace of the turn that caused it."""
         spans = {span.span_id: span for span in (*spans_of(self._trace), *self.spans)}
-        # An effect of a chat turn has two spans: one from its step, and one from the audit log. Drop the second, which is not
-        # linked to the turn.
+        # An effect of a chat turn has two spans: one from its step, and one from the audit log. Drop the audit log's span,
+        # since it has no link to the chat turn.
         for node in self._trace.root.children:
             if node.kind == "effect" and node.facts["key"] in self._effect_keys:
                 spans.pop(self._id(node.id), None)
@@ -121,7 +127,7 @@ class _StepSpans:
                 above = parents.get(above) or 0
             trace, of_turn = self._turns.get(above, (span.trace_id, {}))
             if above or is_service:
-                # This attribute defaults to the run's id, which is right only for the spans of tasks.
+                # By default the conversation id is the run's id. That is right for the spans of tasks, but not for this span.
                 del attributes["gen_ai.conversation.id"]
             yield replace(span, trace_id=trace, attributes=attributes | of_turn)
 
@@ -140,7 +146,8 @@ class _StepSpans:
                 whole = {**attempt, "started_at_s": started_s}
                 self._span(own_id, parent_id, name, kind, attributes | more, whole)
                 retry, started_s = retry + 1, None
-            # The attempt's span replaces its message's span, whether or not the audit log has that message yet.
+            # The audit log may also yield a span for the message that started this attempt. Give the attempt's span the same
+            # id, so that it replaces that span now or in a later export.
             id = f"message/{attempt['message']}"
             nodes[number] = self._messages.get(id) or Node("message", id, "", attempt["started_at_s"])
             self._parents[self._id(id)] = own_id

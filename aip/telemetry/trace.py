@@ -4,29 +4,31 @@
                 │                                 └─ effect, refusal, note
                 └─ gate
 
-It has two sources, both plain JSON:
+The trace has two sources, both plain JSON:
 
     source                content
     the run's journal     runs, tasks, attempts, gates, spending; complete, since the journal holds the run's whole state
-    the audit log         an entry for each effect and refusal; admitted messages only as a count and a hash per batch
+    the audit log         an entry for each effect and refusal; for admitted messages, just a count and a hash per batch
 
-Messages that succeeded therefore appear in the tree only if the audit log has `messages` entries (below), which
-`Trace.messages_recorded` reports. Nothing is guessed: an audit entry names its agent and time, and is placed below the single
-attempt that the agent was then working on. If several attempts match, it is placed below their task, or else below the run with
+So successful messages are missing from the tree, unless the audit log also has `messages` entries (see below).
+`Trace.messages_recorded` says whether it has any.
+
+No parent is guessed. An audit entry names an agent and a time. The entry goes below the attempt that this agent was running at
+that time. If several attempts of one task match, the entry goes below that task. Otherwise it goes below the run, with
 `attributed: false`.
 
     audit entry         becomes                          placed below
     effect.begun        an open effect                   the attempt that its idempotency key names; else by agent and time
     effect.done         the outcome of that effect       -
     effect.failed       the outcome of that effect       -
-    effect.kept         the outcome "kept" (queued)      - (a note if the effect never began)
+    effect.kept         that effect's outcome: queued      - (a note if the effect never began)
     effect.refused      a refusal                        the attempt found by agent and time
     message.refused     a refusal                        the attempt found by sender and time; else by recipient
     messages            a message for each row           the message that caused it; else its attempt
     note.team.spent     the cost of a message            - (set on the message that a team's member has answered)
     anything else       a note                           the attempt found by agent and time
 
-A `messages` entry holds rows of calls that have ended, `MessageRow` each, for one run: `{"run": RUN, "rows": [[…], …]}`.
+A `messages` entry lists finished calls of one run: `{"run": RUN, "rows": [[…], …]}`. Each row is a `MessageRow`.
 """
 
 from __future__ import annotations
@@ -184,7 +186,8 @@ class Tracer:
         root = self._trace.root
         root.ended_at_s, root.outcome, root.error = None, OPEN, None
         self._note(root, "run_retried", event)
-        # If only a task's failed items are retried, no `task_ready` event follows, so create the task's new node here.
+        # A retry may cover just the failed items of a task. No `task_ready` event follows then, so create the task's new node
+        # here.
         if event.get("only_failed"):
             units = self._generations[event["task"]][-1].facts.get("units")
             self._begin_task(event).facts["units"] = units
@@ -204,7 +207,10 @@ class Tracer:
         return self._place(self._trace.root, node)
 
     def _task(self, event: Json) -> Node:
-        """Return the node of the event's task, creating it if the task ends without having been ready."""
+        """Return the trace node of the task that `event` is about.
+
+        A task may end or be skipped without a `task_ready` event. It has no open node then, so this creates one.
+        """
         generations = self._generations.get(event["task"])
         if generations and (
             generations[-1].ended_at_s is None or event["event"] not in ("task_skipped", "task_ended")
@@ -245,7 +251,10 @@ class Tracer:
         self._of_unit.setdefault((task.name, event["unit"]), []).append(node)
 
     def _voter(self, task: str, unit: int) -> str | None:
-        """Return the agent name of a unit's voter (`AGENT` or `AGENT/NUMBER`). Units are assigned to voters round-robin."""
+        """Return the name of the agent that casts vote number `unit` in `task`, or None if the task has no voters.
+
+        Votes go to the voters round-robin. A voter is listed as `AGENT` or `AGENT/NUMBER`, and the result is `AGENT`.
+        """
         seen = self._tasks_seen.get(task) or {}
         voters = (seen.get("vote") or seen.get("votes") or {}).get("voters") or ()
         return str(voters[unit % len(voters)]).partition("/")[0] if voters else None
@@ -302,7 +311,10 @@ class Tracer:
             self._note_entry(entry)
 
     def _by_key(self, key: str, at_s: float) -> Node | None:
-        """Return the attempt that was running at `at_s` for an effect's key, which has the form `EFFECT:RUN/TASK/UNIT[/gN]`."""
+        """Return the attempt that performed an effect at the time `at_s`, or None.
+
+        The effect's idempotency key `key` names the task. It has the form `EFFECT:RUN/TASK/UNIT[/gN]`.
+        """
         run, _, rest = key.partition(":")[2].partition("/")
         task, _, unit = rest.partition("/")
         number = unit.partition("/")[0]
@@ -330,7 +342,10 @@ class Tracer:
         self._place_found(self._by_agent(subject, at_s), node)
 
     def _by_agent(self, address: str, at_s: float) -> Node | None:
-        """Return the single attempt, or else the single task, that this agent was working on at that time."""
+        """Return the attempt that the agent `address` was running at the time `at_s`.
+
+        If several attempts of one task match, return that task. Otherwise return None.
+        """
         agent, replica = plan_agent(address, self._run)
         if replica is None:
             return None
@@ -395,7 +410,10 @@ class Tracer:
             node.facts["spent"] = {unit: max(0, total[unit] - before.get(unit, 0)) for unit in total}
 
     def _attempt_of(self, row: MessageRow) -> Node | None:
-        """Return the attempt that `row.attempt` names. If a crash restarted that attempt, choose the node by the row's time."""
+        """Return the trace node of the attempt that `row.attempt` names.
+
+        An attempt has several nodes if a crash restarted it. Choose the node that covers the row's start time.
+        """
         parts = row.attempt.split("/")
         if len(parts) != 4 or parts[0] != self._run or not parts[2].isdigit():
             return None

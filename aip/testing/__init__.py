@@ -5,8 +5,8 @@
     async with aip.testing.platform(Greeter) as p:
         assert await p.call("greeter/ada", "greet", name="Ada") == "hello, Ada"
 
-Cells, guard, mailboxes, activation, checkpoints and effects are those of a real platform (`aip.runtime`). Only two things differ:
-cells call each other as functions, and checkpoints and recorded steps are kept in memory.
+Cells, guard, mailboxes, activation, checkpoints and effects are those of a real platform (`aip.runtime`). Only two things
+differ. Cells call each other as functions, and checkpoints and recorded steps are kept in memory. These calls show the options:
 
     platform(ScriptedModel("writer", "Hi"), plan=…)   has the agents, the version, the budget and the settings of a plan
     platform(Greeter, cells=2)                        spreads the agents over two cells
@@ -24,15 +24,17 @@ cells call each other as functions, and checkpoints and recorded steps are kept 
     p.cancel("clerk/a")                               cancels a call that waits, so that its `finally` blocks run
     p.kill("greeter/ada"), p.lift("greeter/ada")      issues a kill order, and revokes it
 
-Effects go through the real effect gateway, so an effect is performed once per idempotency key, and a kill order stops it. The
-connector's function stands for the outside world:
+Effects go through the real effect gateway. So an effect is performed once per idempotency key, and a kill order stops it. Each
+function in `effects` stands for an outside service, and decides the effect's outcome:
 
     it returns                  the outcome is a copy of the result
     it raises `EffectFailed`    nothing happened, and the same key can be tried again
     it raises anything else     the outcome is unknown: `EffectInDoubt`
 
-For a synchronous function, the whole call is the irreversible step. For an asynchronous function, starting it is that step, and
-its completion is the outcome. Tests have neither a plan's grants nor connectors' allow-lists.
+A kill order can stop an effect only before its irreversible step. For a synchronous function, that step is the whole call. For
+an asynchronous function, it is the start, and the outcome follows on completion.
+
+In a test, every agent may use every connector, and connectors have no allow-lists.
 """
 
 from __future__ import annotations

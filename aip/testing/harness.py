@@ -62,10 +62,12 @@ class TestPlatform(LocalPlatform):
     ) -> Any:
         """Check that the work is safe to replay, then make the call like `call` (docs/guides/testing.md). Sleeps are skipped.
 
-        Copies of this platform run the call many times, each with an interruption at another step. **Effects really run each
-        time.** If an interruption changes effects, messages, the answer, a checkpoint or the world, it raises `AssertionError`.
-        The last run is on this platform, and gives the answer. Under `aip/v2` it also warns (`LostChange`) of each change
-        that a framework's tool makes outside the recorded fields of its context and outside the `world`.
+        Copies of this platform run the call many times, and each run is interrupted at a different step. **Effects really run
+        each time.** This method raises `AssertionError` if an interruption changes effects, messages, the answer, a checkpoint
+        or `world`. The last run is on this platform, and gives the answer.
+
+        Under `aip/v2`, a replay restores the recorded fields of a framework's context, but no other data that a tool changes.
+        So any other change by a framework's tool causes a `LostChange` warning, unless the change is to `world`.
 
         Args:
             world: The list, dict, set or `Path` of a file that effects change, or a tuple of these. It is restored before each
@@ -116,23 +118,23 @@ async def platform(
     """Run a platform with these agents in this process. Each agent's `on_stop` runs when the block ends.
 
     Args:
-        things: Agent classes, functions, `configured` agents and scripted models. Each replaces the plan's agent of that name.
-        plan: The path of a plan, whose agents, version, budget and settings the platform takes. Its models answer only from
+        things: Agent classes, functions, `configured` agents and scripted models. Each overrides a plan's agent of its name.
+        plan: The path of a plan, which supplies the agents, version, budget and settings. The plan's models answer only from
             scripts, and its tool servers and remote agents are left out.
-        api_version: Without a plan, `aip/v2` gives the rules and defaults of such a plan; by default those of `aip/v1` hold.
+        api_version: The version whose rules and defaults apply if there is no plan: `aip/v1` (the default) or `aip/v2`.
         cells: The number of cells over which the agents are spread, all in this process.
         limits: The runtime's limits; by default those of a platform without settings.
         checks: Further checks for the guard.
         budget: Limits by unit for all calls together, such as `{"tokens": 1_000}`.
         effects: A function for each connector, which gets the request. If it raises `EffectFailed`, nothing has happened; any
-            other exception leaves the effect in doubt. Grants and allow-lists do not apply.
-        answers: Answers to `ctx.question`, by its `name`. None declines.
+            other exception leaves the effect in doubt. Every agent may use every connector, without an allow-list.
+        answers: Answers to `ctx.question`, keyed by the question's `name`. The answer None declines the question.
         approver: Called for each approval request. True approves; False or a comment denies; a dict corrects the arguments.
         policy: The path of rules or of a bundle to enforce.
         data_dir: The `ctx.data_dir` of all agents; by default a temporary folder.
         skip_time: Whether `call` moves the clock to the end of each `ctx.sleep`, instead of raising `Sleeping`.
         ungoverned: As in a plan: whether agents may send requests to vendors without the guard's checks. By default the plan
-            or the version decides.
+            or `api_version` decides.
         repeat_framework_tools: As in a plan: the tools of frameworks that are safe to repeat.
         memory_home: The data directory in which `Memory` reads and writes. By default it is a temporary folder of this
             platform, or `AIP_HOME` if that is set to a folder in which no real platform has run.

@@ -234,12 +234,16 @@ class LocalPlatform:
     def send_event(self, name: str, data: Any = None) -> None:
         """Deliver an event for `ctx.wait_for_event`.
 
-        If the call has already raised `Sleeping`, repeat it with the same idempotency key.
+        A call that waits for the event may already have raised `Sleeping`. To continue that call, the test must repeat it with
+        the same idempotency key.
         """
         self._events.send(name, codec.encode({"data": data}))
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None) -> None:
-        """Record the outcome of the effect whose `EffectInDoubt` has this `details["doubt"]`. Then repeat the call."""
+        """Record whether an effect in doubt has `happened`, and with which `result`.
+
+        `id` is `details["doubt"]` of the `EffectInDoubt` error. Afterwards the test must repeat the call that raised the error.
+        """
         table = self.checkpoints.table
         table.apply(table.decide_resolve(id, happened, result))
 
@@ -303,10 +307,11 @@ class LocalPlatform:
         return await work.finish()
 
     async def cancel(self, target: str) -> Any:
-        """Cancel this agent's latest waiting call, such as one that raised `Sleeping`, as `aip messages cancel` does.
+        """Cancel the latest waiting call to the agent `target`, as `aip messages cancel` does.
 
-        Returns after the work's `finally` blocks have run: None, or the answer if the code still returns one. If those blocks
-        fail or wait, this raises as `call` does; another `cancel` continues after a wait.
+        A call waits if it has raised `Sleeping`, for example. This method runs the work's `finally` blocks, and then returns
+        None. If the agent's code returns an answer anyway, this method returns that answer. If the blocks fail or have to wait,
+        it raises the same errors as `call`. After such a wait, call `cancel` again to continue.
 
         Raises:
             NotFound: No call of this agent waits.
@@ -404,7 +409,10 @@ class Work:
                 raise waits
 
     async def cancel(self) -> Any:
-        """Send the clean-up message. Return None if the work ends in `Cancelled`; otherwise behave like `finish`."""
+        """Resend the call as a cancellation, so that its `finally` blocks run.
+
+        Return None if the work ends in `Cancelled`. Otherwise return or raise as `finish` does.
+        """
         self.is_cancelled = True
         try:
             return await self.finish()

@@ -30,7 +30,10 @@ class LostChanges:
         self._found: dict[str, None] = {}
 
     def watch(self, what: str, roots: Sequence[Any], contexts: Sequence[Any]) -> Callable[[], None]:
-        """Start watching a call, and return the function that stops watching it."""
+        """Take a snapshot of the data in `roots` before a call. Return a function to run after the call.
+
+        That function records each change outside `contexts` and the test's `world` as lost. `what` names the call in warnings.
+        """
         reached = [
             value for root in roots for value in (closure_of(root.holder) if type(root) is CodeOf else [root])
         ]

@@ -13,7 +13,10 @@ from ..storage.settings import Home
 def keep_memories(
     kinds: Sequence[AgentType], given: str | os.PathLike[str] | None, new_folder: Callable[[], str]
 ) -> None:
-    """Make the memory agents among these types use `given`, or else a scratch `AIP_HOME`, or else a new folder."""
+    """Set the data directory of the `Memory` agents among `kinds`.
+
+    The first choice is the path `given`. The second is `AIP_HOME`, if no platform has run there. The last is `new_folder()`.
+    """
     # If the module is not loaded, no class is a memory, so skip importing it.
     module = sys.modules.get("aip.memory.agent")
     memories = [kind for kind in kinds if module and kind.cls and issubclass(kind.cls, module.Memory)]

@@ -1,12 +1,15 @@
 """Checks that interruptions do not change what a call does (`TestPlatform.check_replay`).
 
-    first run      has no interruption; waits suspend and replay the work as usual
-    second run     has none either, so a difference here is not caused by a replay, and is reported with another hint
-    further runs   two for each interruption point (`replay_run.py`): a crash, and a replay on the same instance
+The check runs the call several times, and compares each run with the first:
 
-Each run has a copy of the test's checkpoints, data folder and scripts. A `ctx.step` executes in every run, but returns its
-result from the first, so recorded times and random values are the same everywhere. Effects return their real results. Results
-that differ between the undisturbed runs, such as new receipt ids, count as equal wherever they appear.
+    first run      has no interruption; waits suspend and replay the work as usual
+    second run     has no interruption either; a difference here is not a replay's fault, and the error's hint says so
+    further runs   two for each interruption point (`replay_run.py`): a crash, and a replay on the same agent instance
+
+Each run has a copy of the test's checkpoints, data folder and model scripts. A `ctx.step` executes in every run, but always
+returns its result from the first run. So recorded times and random values are the same in all runs. Effects return their real
+results. Some of those, such as new receipt ids, already differ between the first two runs. The comparison treats such values as
+equal wherever they appear.
 
 The order of actions is not compared, since branches may finish in any order.
 """
@@ -74,9 +77,9 @@ async def check(call: Work, world: Any, reset: Callable[[], object] | None) -> N
 
 
 def _holds_tool(seen: Seen) -> bool:
-    """Return whether the interruption cut off a framework's tool that is an effect.
+    """Return whether the run `seen` was interrupted inside a framework's tool, and left that tool call in doubt.
 
-    That is safe, since a person then resolves the effect.
+    That is safe, since the work waits until a person says whether the call happened.
     """
     return isinstance(seen.error, EffectInDoubt) and HELD_TOOLS in seen.error.details
 
@@ -142,7 +145,10 @@ class _Runs:
 
 
 class _Expected:
-    """The expected behaviour: the first run, ignoring effect results and closures that also differed in the second run."""
+    """The behaviour that each interrupted run must match, taken from the first run.
+
+    An effect's result or captured variables may already differ between the two uninterrupted runs. Such values are ignored.
+    """
 
     def __init__(self, first: Seen, second: Seen) -> None:
         self._first = first

@@ -1,4 +1,6 @@
-"""One run of a replay check (`replay_check.py`): a copy of the test's platform that records all actions and interrupts once.
+"""One run of a replay check (`replay_check.py`), on a copy of the test's platform.
+
+The run records all actions of the agents, and is interrupted at most once.
 
     interruption point                      state at that point
     before a call, a message or an effect   The code has run up to that step, which is not recorded yet.
@@ -6,8 +8,8 @@
     before a wait or the end                All code has run, but the attempt's outcome is not recorded yet.
     after the answer                        The agent has finished, but its caller has not received the answer.
 
-No interruption point lies within an effect or a model request, even one of another branch. An interrupted effect would be in
-doubt, which is safe anyway, and a scripted model would lose an answer.
+A run is never interrupted while any of its branches performs an effect or a model request. An interrupted effect would be in
+doubt, which is safe and needs no test. An interrupted model request would use up one of the script's answers.
 """
 
 from __future__ import annotations
@@ -70,7 +72,7 @@ class Seen:
     """The observed behaviour of one run of a replay check."""
 
     acts: list[Act] = field(default_factory=list)
-    # The answer, the checkpoints and the parts of the world, by their names in error messages.
+    # The values to compare: the answer, each checkpoint, and each object of the test's `world`. The keys name them in errors.
     values: dict[str, Any] = field(default_factory=dict)
     error: AIPError | None = None
     points: int = 0

@@ -35,19 +35,19 @@ async def play(
     answers: Mapping[str, Any] | None = None,
     block_io: bool = False,
 ) -> Any:
-    """Replay a transcript against an agent, without models and tools. Returns its answer.
+    """Replay a transcript against an agent, without models and tools. Return the agent's answer.
 
-    Raises `AssertionError` if the agent calls other tools, sends its model other instructions or results, or ends differently
-    from the transcript.
+    Raises `AssertionError` if the agent departs from the transcript. That means calling other tools, sending its model other
+    instructions or tool results, or ending differently.
 
-    Graph nodes and the code around the steps really run. A warning is issued if they use the network, start a program or write
-    outside the temporary folder.
+    The code between the recorded steps really runs, and so do a framework's graph nodes. A warning is issued if this code uses
+    the network, starts a program or writes outside the temporary folder.
 
     Args:
         agent: The agent's class, or a `configured` agent.
         transcript: The path of a saved transcript, or its content as a map.
         live: The names of the agent's own capabilities that really run.
-        exact: With False, the model may be sent other texts than the transcript has.
+        exact: If False, the texts sent to the model may differ from the transcript.
         answers: Answers to `ctx.question`, by its `name`.
         block_io: Refuse the I/O described above and fail the test, instead of warning.
     """
@@ -55,7 +55,8 @@ async def play(
     kind = agent if isinstance(agent, AgentType) else configured(agent)
     if any(attempt.get("api_version") == V2 for attempt in saved.get("attempts", ())):
         kind = copy.copy(kind)
-        # Play under `aip/v2` too, since the recorded format of a framework's context depends on the version.
+        # The transcript was recorded under `aip/v2`, so play it under that version too. Each version records a framework's
+        # context in its own format.
         kind.is_explicit = True
     cls, address = kind.load(), f"{kind.name}/any"
     if unknown := sorted(set(live) - cls.capabilities.keys()):

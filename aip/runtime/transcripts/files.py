@@ -1,12 +1,14 @@
-"""Stores transcripts as files in `state/transcripts` of the data directory, encrypted if that directory is.
+"""Stores transcripts as files, which are encrypted if the data directory is.
+
+The folder `state/transcripts` of the data directory has these paths, where `w-ab…` is the id of a piece of work:
 
     ab/w-ab…             the format version and the `Log` of one piece of work; replaced in full after each attempt
-    ab/w-ab….DIGEST      an entry of more than `INLINE_BYTES_MAX`, to which the log and the journal only refer
+    ab/w-ab….DIGEST      one entry larger than `INLINE_BYTES_MAX`; the log and the journal hold just a reference to it
     due/                 the index (`index.py`)
-    runs/RUN             an empty marker file: some transcripts expire sooner once this run ends
+    runs/RUN             an empty marker file: the end of the run RUN will make some transcripts expire sooner
 
-Large entries must be deleted with their transcript. So they are not in the artifact store, where runs share objects with equal
-content.
+Large entries must be deleted with their transcript. So they cannot go into the artifact store, where one object may belong to
+several runs.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
 """The index of transcript files, in `state/transcripts/due`.
 
-It lets a listing, sweep or erasure read only the relevant transcripts.
+With the index, a listing, an expiry sweep or an erasure reads only the relevant transcripts. It has these paths:
 
-    due/TIME/            the transcripts that are to be removed at this time; a sweep removes them, and then the folder
-    due/TIME/KEY.index   lists them in the order written: all of them, or those of one project, run, agent or person
+    due/TIME/            indexes the transcripts that expire at TIME; a sweep removes them, and then this folder
+    due/TIME/KEY.index   lists those transcripts in write order; KEY selects all, or one project, run, agent or person
 
-An index file is append-only. A transcript that is written again gets new rows, and its `Log.filed_us` identifies the current
-rows. A row is on disk before the transcript's file is, so every transcript has a row. Rows hold ids, times and hashes, and are
-not encrypted.
+An index file is append-only, so a rewritten transcript gets new rows. The transcript's `Log.filed_us` tells which rows are
+current. A row reaches the disk before the transcript's file does, so every transcript has a row. Rows hold ids, times and
+hashes, and are not encrypted.
 """
 
 from __future__ import annotations
@@ -159,7 +159,10 @@ class TranscriptIndex:
                 end = start
 
     def between(self, key: Key, edges_us: Sequence[int]) -> list[Span]:
-        """Return one `Span` for each interval between consecutive times in `edges_us`, with the rows of the index `key` in it."""
+        """Group the rows of the index `key` by time, and return one `Span` of rows per interval.
+
+        `edges_us` holds the boundaries of the intervals, so three times give two spans.
+        """
         spans = [Span() for _ in edges_us[1:]]
         for path in (self._path(at, key) for at in self.times()):
             with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:

@@ -1,7 +1,7 @@
-"""Computes how long a transcript is shown, and how long it stays on disk. Pure.
+"""Computes how long users can view a transcript, and how long it stays on disk. It does no I/O.
 
-The plan's setting `transcripts` is the retention period. It reaches a piece of work as the label `aip.transcripts`: `off`, or a
-number of seconds. A transcript is shown and stored for that period, counted from its last entry, but for at least these times:
+The plan's setting `transcripts` is the retention period: `off`, or a number of seconds. Messages carry it in the label
+`aip.transcripts`. The period starts at the transcript's last entry. These minimums apply, depending on the state of the work:
 
     state         shown at least   on disk at least   reason
     waiting       367 days         367 days           the work may sleep that long
@@ -10,9 +10,9 @@ number of seconds. A transcript is shown and stored for that period, counted fro
     failed        -                a day
     succeeded     -                5 minutes          its caller may have died before it got the answer
 
-A task's transcript also stays on disk for as long as its run lasts, which may be paused indefinitely. A message's transcript
-stays until the message is done, cancelled or forgotten. The end of a run ends the run's unfinished work. Unfinished work of a
-service leaves a tombstone record, so that the work does not start again in the service's next run.
+A task's transcript also stays on disk until its run ends, and a run may be paused indefinitely. A message's transcript stays
+until the message is done, cancelled or forgotten. When a run ends, its unfinished work ends too. In a service, such work leaves
+a tombstone record, which keeps the service's next run from starting the work again.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from .step_log import Log
 from .transcript import REHEARSAL, Work, work_id
 
 LABEL = "aip.transcripts"
-# The label of a resent durable message. It holds the time at which the message was first due for delivery.
+# The broker adds this label when it resends a durable message. The value is the time when the first delivery was due.
 FIRST_DUE = "aip.first_due"
 # The label names under which a rehearsal's result stores the id of the original transcript, and the id of the original run.
 ORIGINAL, ORIGINAL_RUN = "aip.original", "aip.original_run"
@@ -75,9 +75,11 @@ def is_shown(log: Log, now: float) -> bool:
 
 
 def due_s(log: Log, now: float) -> int:
-    """Return the time at which a sweep removes the transcript, rounded up so that many share a time.
+    """Return the time at which a sweep removes the transcript.
 
-    An overdue transcript of a task or a message is kept for another day.
+    The time is rounded up, so that many transcripts are removed together.
+
+    If that time has already passed for a task or a durable message, the result is a day after `now`.
     """
     until_s = max(
         shown_until_s(log), log.touched_s + (ANSWERED_S if log.state == "succeeded" else UNFINISHED_S)
@@ -104,14 +106,17 @@ def is_in_run(work: Work) -> bool:
 
 
 def awaits_its_run(log: Log, now: float) -> bool:
-    """Return whether this transcript can be removed sooner once its run has ended."""
+    """Return whether the end of the work's run will shorten the life of the transcript `log`."""
     if has_ended(log) and is_shown(log, now):
         return False
     return is_in_run(log.work) or (is_of_task(log.work) and log.state != "running")
 
 
 def after_its_run(log: Log, now: float) -> Log | None:
-    """Return the log as it should be once its run has ended; None if it should be removed."""
+    """Return `log` updated for the end of its run, or None if the transcript should then be removed.
+
+    Unfinished work that ends with the run gets the state "interrupted".
+    """
     if not awaits_its_run(log, now):
         return log
     ended = log if has_ended(log) else msgspec.structs.replace(log, state="interrupted", touched_s=now)
@@ -119,7 +124,10 @@ def after_its_run(log: Log, now: float) -> Log | None:
 
 
 def tombstone_id(work: Work) -> str:
-    """Return the id of the record that keeps a later run of a service from restarting `work`; "" if it is not a service's."""
+    """Return the id of the tombstone for `work`, or "" unless `work` belongs to a service.
+
+    A tombstone is a record that stops a later run of the service from restarting unfinished work.
+    """
     if is_of_task(work) or not is_in_run(work):
         return ""
     agent = work.agent.partition("/")[2].removeprefix(work.run)
@@ -142,6 +150,9 @@ def is_of_person(work: Work, person: str, tenant: str | None) -> bool:
 
 
 def erased(log: Log, now: float) -> Log:
-    """Return a stub without personal data, which replaces an erased log for as long as its message could be sent again."""
+    """Return a stub without personal data, to store in place of the erased `log`.
+
+    The stub is kept as long as the work's message could be resent.
+    """
     nameless = Work(id=log.work.id, agent="", capability="", labels={LABEL: OFF})
     return Log(nameless, state=log.state, touched_s=now, is_erased=True)

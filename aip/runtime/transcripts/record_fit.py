@@ -6,10 +6,13 @@
     a renamed or removed field          the work stops
     a field with another type           the work stops
 
-The fields of a plain class or an exception are the parameters of its `__init__`. A record lists as *loose* the names that did
-not fit when it was written, such as an attribute that is not a field. The check skips those names, so only a change of the
-class can stop the work. Records of earlier releases and objects of a library's classes have no such list, and are checked only
-for renamed or newly required fields.
+The fields of a plain class or an exception are the parameters of its `__init__`.
+
+An object may not fit its class even when it is recorded: it may have an extra attribute, for example. The record lists such
+names as *loose*. The check skips them, so only a change of the class can stop the work.
+
+That list is missing in records of earlier releases, and for objects of a library's classes. Those objects are checked only for
+renamed or newly required fields.
 """
 
 from __future__ import annotations
@@ -63,7 +66,10 @@ def misfit(kind: type, fault: str, cure: str) -> StepsDiverged:
 
 
 def loose_names(kind: type, values: Mapping[str, Any]) -> list[str] | None:
-    """Return the names that already do not fit the class when an object is recorded; None for a library's class."""
+    """Return the attribute and field names on which an object's `values` disagree with its class `kind`.
+
+    Call this when the object is recorded, so that a replay can skip these names. Return None for a library's class.
+    """
     if not is_authors_class(kind):
         return None
     fields = fields_of(kind)

@@ -1,4 +1,4 @@
-"""The checkpoint shard's state machine for the transcript entries of the work that is in memory (semantics W1, W5).
+"""The state machine in which a checkpoint shard holds transcript entries in memory (semantics W1, W5).
 
 It stores entries as bytes, in order, and never decodes them (`transcript.py` does). The `decide_*` methods return the records
 to journal.
@@ -8,10 +8,10 @@ to journal.
     append    The latest attempt adds an entry. A repeated entry changes nothing.
     part      A large entry is about to get a file of its own, which must be deleted with the work.
     filed     The work's file has all entries, and the work leaves memory.
-    unnamed   A person's name is erased from the spending totals, which earlier versions stored here and the ledger imports.
+    unnamed   A person's name is erased from old spending totals. Earlier versions stored those here; the ledger imports them.
 
-A piece of work returns to memory if it is reopened or appended to after it was written to its file. The entries in the file are
-not loaded; `Log.first` is their count.
+After a piece of work is written to its file, a new attempt or entry brings it back into memory. The entries in the file are not
+loaded; `Log.first` is their count.
 """
 
 from __future__ import annotations
@@ -52,7 +52,8 @@ class Log(msgspec.Struct, array_like=True):
     state: State = "running"
     started_s: float = 0.0
     touched_s: float = 0.0
-    # Digests of the entries that are large enough for their own file, even if a crash kept the entry from being appended.
+    # The digests of the large entries, each of which has its own file. After a crash, a digest may be listed although its entry
+    # was never appended.
     parts: list[str] = []
     filed_us: int = 0  # Together with `due_s`, this locates the log in the index (`index.py`).
     due_s: int = 0
@@ -135,7 +136,11 @@ class StepTable:
         return OpenRecord(work, log.attempt + 1, log.count, log.started_s, now)
 
     def decide_start(self, work: Work, first: bytes, filed: Log | None, now: float) -> list[Record]:
-        """Return the journal records that open an attempt. For work without entries, they also append the entry `first`."""
+        """Return the journal records that open a new attempt at `work`.
+
+        If the work has no entries yet, a second record appends the entry `first`. `filed` is the log from the work's file, if
+        any.
+        """
         opened = self.decide_open(work, filed, now)
         return (
             [opened, EntryRecord(work.id, first, "running", now)] if first and not opened.count else [opened]

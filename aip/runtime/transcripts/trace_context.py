@@ -5,8 +5,11 @@
     a task                                the trace of its run
     anything else, such as a chat turn    a trace of its own
 
-Ids are hashes, so all attempts in all processes agree on them, and so does a later export (`aip/telemetry/step_spans.py`). One
-span covers the attempts up to the first outcome that is not a wait. Each later retry has its own span below the first.
+The ids are hashes, so every attempt in every process computes the same ids. A later export does too
+(`aip/telemetry/step_spans.py`).
+
+A piece of work has one span, even if waits split it into several attempts. Any outcome other than a wait ends that span. Each
+retry after that gets its own span, as a child of the first.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""The transcript of a piece of work: the entries that its attempts wrote, and the steps that they add up to. Pure.
+"""The transcript of a piece of work: the entries that its attempts wrote, and the steps built from those entries.
+
+This module does no I/O.
 
     entry            meaning
     Attempt          An attempt begins.
@@ -11,11 +13,12 @@
     Ungoverned       The code has made a request that bypasses the guard, or tried to. Replays ignore this entry.
     Outcome          The attempt has ended. This entry is missing after a crash.
 
-Entries are only appended. The code receives outcomes in the order of their *places*. An entry's place is its index. If edited
-code adds a step between two recorded ones, that step's place is a fraction between theirs. A step that a later attempt repeats
-keeps its number, and has several entries.
+Entries are only appended. Each entry has a *place*, which is normally its index in the transcript. A replay gives the agent's
+code the outcomes of steps in the order of their places. Edited code may add a step between two recorded steps. The new step
+then gets a fractional place, such as 3.5 between 3 and 4. A later attempt may repeat a step. That step keeps its number, and
+has several entries.
 
-A model request is stored as a delta to an earlier request, so that storage grows linearly with a loop's length, not
+A model request is stored as a delta to an earlier request. So storage grows linearly with the number of requests, not
 quadratically.
 """
 
@@ -56,7 +59,8 @@ State = Literal["running", "waiting", "interrupted", "succeeded", "failed"]
 # Steps of these kinds (*acts*) may have side effects, so they must never run under two different keys.
 ACTS = ("call", "tell", "effect", "update")
 AGAIN = (
-    # Part of the idempotency key that AIP derives for a keyless call which equals an earlier call (`durable/keyless.py`).
+    # AIP derives an idempotency key for each call that has none. The derived key contains this marker if the call equals an
+    # earlier call (`durable/keyless.py`).
     ".aip-again-"
 )
 EMBED = "embed"  # The capability of an embedding request, which is not part of a model conversation.
@@ -111,7 +115,8 @@ class StepsLost(AIPError):
     retryable = True
 
 
-# These errors leave the step's outcome unknown. If the agent continued, it might repeat the step under a new idempotency key.
+# After one of these errors, a step's outcome is unknown. The agent must not continue, since it might repeat the step under a
+# new idempotency key.
 CUT_OFF = (AgentLost, Fenced, PlatformUnavailable, Superseded, StepsLost, StepsDiverged, TooManySteps)
 # These errors are never shown to a model. Durable code receives one only if it has a handler for that error (semantics W15).
 ENDS_THE_ATTEMPT = (*WAITS, *CUT_OFF, Killed, Cancelled)
@@ -120,7 +125,8 @@ _Path = Annotated[tuple[int, ...], msgspec.Meta(max_length=BRANCH_DEPTH_MAX)]
 _Digest = Annotated[bytes, msgspec.Meta(max_length=16)]
 
 
-# Stored in `Values.live` instead of a digest, if the call was forbidden to have effects because its replay had diverged.
+# A replay that has diverged from its records may still make a call, but forbids that call to have effects. Such a call has this
+# marker in `Values.live`, instead of a digest.
 PARTED = b"\0"
 
 
@@ -164,7 +170,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
     serial: int = 0  # The sequence number of this step or timer within the attempt.
     parent: int = 0  # The serial of the enclosing step, or 0.
     branch: _Path = ()
-    # For each asyncio task on the path `branch`, the sequence number of the last step requested before that task started.
+    # When each asyncio task on the path `branch` started. Each value is the `serial` of the latest step at that moment.
     born: _Path = ()
     # The codes of the errors that the code around the step handles.
     handles: Annotated[
@@ -181,7 +187,8 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
     arguments: Annotated[bytes, msgspec.Meta(max_length=SHOWN_BYTES_MAX)] = (
         b"\xc0"  # The encoded arguments of the step's function.
     )
-    # If set, this step may only be replayed. Without a record, it raises `StepsDiverged` with this message and hint.
+    # An error message and a hint. If they are set, the step must have a record to replay; otherwise it raises `StepsDiverged`
+    # with them.
     refusal: Annotated[
         tuple[Annotated[str, msgspec.Meta(max_length=1_024)], ...], msgspec.Meta(max_length=2)
     ] = ()
@@ -210,10 +217,10 @@ class Steps(Protocol):
     """The store for the transcript entries of durable work (semantics W1)."""
 
     async def open(self, work: Work, first: bytes = b"") -> tuple[int, Sequence[bytes]]:
-        """Begin an attempt. Return its number and the entries so far.
+        """Begin an attempt at `work`. Return the attempt's number and the work's entries so far.
 
-        If the work has no entries, the store may append `first` in the same request and return it. Otherwise the caller appends
-        it.
+        `first` is the opening entry for work without entries. To save a request, the store may append it at once, and then
+        returns it among the entries. Otherwise the caller must append it.
         """
 
     def append(self, id: str, attempt: int, number: int, entry: bytes, state: State) -> asyncio.Future[Any]:
@@ -226,7 +233,7 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     message: str  # The id of the attempt's message, as it appears in the trace.
     name: str = ""  # The run's id for this attempt at a task: RUN/TASK/UNIT/GENERATION.ATTEMPT.
     arguments: bytes | None = None  # The capability's encoded arguments. Only the first attempt stores them.
-    # True if the previous attempt failed, other than by an outage, or if the run rejected its answer.
+    # True if the previous attempt failed, or if the run rejected that attempt's answer. An outage does not count as a failure.
     is_retry: bool = False
     # False if an older AIP recorded the attempt, without `StepBegun.lane` and `Outcome.again`.
     is_ordered: bool = False
@@ -240,7 +247,10 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
 
 
 class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
-    """Records the start of a step. A replay finds it by `lane`, `family`, `branch` and `digest` (`durable/replay.py`).
+    """Records the start of a step.
+
+    A replay matches a step to this entry by the fields `lane`, `family`, `branch` and `digest`. `durable/replay.py` defines
+    them.
 
     `request` holds the encoded arguments, or an `Addition` for a model request.
     """
@@ -425,12 +435,15 @@ class Step:
 
     @property
     def is_open(self) -> bool:
-        """Whether the latest try's result is unknown: it was interrupted, or it raised an error after possibly acting."""
+        """Whether the step's latest try has an unknown result.
+
+        That is so if the try was interrupted. It is also so if the try raised an error but may have had side effects.
+        """
         return self.ended is None or bool(self.ended.error and self.ended.error.details.get(MAY_HAVE_ACTED))
 
     @property
     def was_cut_off(self) -> bool:
-        """Whether a try of this step was interrupted, and no later try has produced an outcome to replay."""
+        """Whether this step was interrupted in some attempt, and still has no outcome that a replay can use."""
         return not self.is_replayed and (self.is_open or self.has_lost_outcome)
 
     @property
@@ -535,8 +548,8 @@ class Transcript:
                     step.cancelled_s is not None and not has_failed and step.begun.lane not in lanes
                 )
                 step.place, step.cancelled_s = 0, None
-                # The step's function may see other values in the next attempt if the step had succeeded, or if an earlier
-                # step's outcome is discarded too. The steps recorded inside that function are then discarded as well.
+                # A step that runs again may see other values than before. This can happen if it had succeeded, or if an earlier
+                # step runs again too. The outcomes of its nested steps may then be out of date, so discard them as well.
                 follows_another = first < step.begun_place or (was_replayed and not has_failed)
                 if follows_another and not step.is_replayed and not step.may_have_acted:
                     lanes.add(f"#{number}")
@@ -547,9 +560,9 @@ class Transcript:
         }
 
     def _end_older_attempt(self) -> None:
-        """Discard the step errors that ended an old-format attempt, so that those steps run again.
+        """Discard the step errors that ended an attempt recorded by an older AIP, so that those steps run again.
 
-        The old format has no `Outcome.again`, so the errors are inferred.
+        Newer attempts list these steps in `Outcome.again`. Older attempts lack that field, so this method infers the steps.
         """
         outcome = self.outcome
         last = outcome and outcome.error
@@ -562,7 +575,10 @@ class Transcript:
         self._errors.clear()
 
     def _drop_last_answers(self) -> None:
-        """Drop the model answers that no side effect has followed, and the steps after them: they may have caused the failure."""
+        """Drop the latest model answers before a retry, since they may have caused the failure.
+
+        Find the first model call after the last step with side effects. Drop that call and all later steps.
+        """
         steps = [step for step in self.steps.values() if not step.is_dropped]
         acted = max((place for place, step in enumerate(steps) if step.begun.kind in ACTS), default=-1)
         is_after_model = False

@@ -33,7 +33,8 @@ from .transcript import StepsDiverged
 TYPED, TYPE = b"typed", "$type"
 # The keys of a record that pairs a result (`VALUE`) with the fingerprint of the function that made it (`turn_keys.py`).
 BY, VALUE = b"by", b"value"
-# A further record key for a result made in a loop. It holds digests of the loop's item and of the function's variables.
+# The record of a result from a loop also has this key. Its value holds digests of the current loop item and of the variables of
+# the step's function.
 ITEM = b"item"
 ATTRIBUTE_BYTES_MAX = 64 * 2**10  # The size limit of one recorded attribute of an exception.
 
@@ -241,7 +242,8 @@ def _made(kind: Any, content: Any, more: Any) -> Any:
         more = more or [list(content), {}]
         gone = sorted(more[1].keys() - kind.__private_attributes__.keys())
         if gone and kind.__private_attributes__.keys() - more[1].keys() and record_fit.is_authors_class(kind):
-            # The class lost one private attribute and gained another: probably a rename, which would lose the recorded value.
+            # Since the recording, the class has lost one private attribute and gained another. That is probably a rename, so
+            # stop rather than lose the recorded value.
             raise record_fit.missing_field(kind, gone[0])
         value = kind.model_construct(_fields_set=set(more[0]), **content)
         # Restore the set of assigned fields, since OpenAI's models would mark all fields as set.

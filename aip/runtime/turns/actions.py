@@ -135,7 +135,8 @@ class Actions:
         turn = self.turn
         if not is_placed(target):
             target = await turn.find(target, capability)
-        # Report this tell to its chat turn first: an await after the envelope gets its sequence number could reorder messages.
+        # If a chat turn caused this tell, report the tell to that chat turn. Do so before the envelope gets its sequence
+        # number, since a later await could reorder messages.
         if turn.envelope.labels:
             await turn.cell.services.note_started(turn.envelope, capability)
         envelope = turn.new_envelope(Kind.TELL, target, capability, arguments, None, "")
@@ -159,10 +160,11 @@ class Actions:
         else:
             target = await services.named(turn.run, target)
         payload = codec.encode(message, turn.cell.limits)
-        # The new message's idempotency key is built from these values, so they must be equal in every attempt and replica. The
-        # key also covers the new payload, so that a different text from a model on a retry is not dropped as a duplicate.
+        # These values go into the new message's idempotency key, so they must be equal in every attempt and replica. The key
+        # also covers the new message's payload. On a retry a model may write a different text, which must not be dropped as a
+        # duplicate.
         work = (question.asker(turn.agent, turn.run), cause.capability, cause.payload, turn.idempotency_key)
-        # Number the sends within each scope (such as a step), since a retry may skip other scopes.
+        # Each scope, such as a step, numbers its sends separately. A retry may skip a scope, which would shift a shared count.
         name, number = counted or turn.keys.count(SENT)
         # Strip the code digest from the address, so that the message's idempotency key survives an upgrade.
         to = f"{base_type(target)}/{target.partition('/')[2]}"
@@ -242,7 +244,10 @@ class Actions:
         raise self._not_durable("ctx.wait_for_event")
 
     async def claim_event(self, name: str, step: str, until_s: float) -> list[Any]:
-        """Return `[data]` of the event for this wait, or [] after its deadline. Until either happens, raise `Sleeping`."""
+        """Return `[data]` if the event `name` has arrived, or [] if the deadline `until_s` has passed.
+
+        Otherwise raise `Sleeping`. `step` names the step that waits for the event.
+        """
         turn = self.turn
         wait, is_over = self._wait_id(name, step), turn.cell.clock() >= until_s
         if (payload := await turn.cell.services.claim_event(self._work(), name, wait, until_s)) is not None:
@@ -300,7 +305,11 @@ class Actions:
         return address
 
     def _spawned_type(self, kind: str) -> str:
-        """Return the full name of the agent type `kind`. If it is unknown and names this agent's class, use this agent's type."""
+        """Return the full name of the agent type `kind`, for a spawn.
+
+        `kind` may also be the name of this agent's class. Unless a type of that name exists, the result is then this agent's
+        type.
+        """
         turn = self.turn
         named, own = turn.of_own_code(kind), turn.activation.kind.name
         is_own_class = kind in (plain_type(own), type_name(type(turn.activation.instance)))
@@ -488,7 +497,7 @@ class Actions:
                 f"split({name!r}): no amount is given", hint="pass an amount, such as tokens=20_000"
             )
         account = turn.envelope.budget or self._unpaid_account()
-        # Key the budget part by the piece of work, not by the attempt, so that a retry does not get a fresh budget.
+        # All attempts at a piece of work get the same sub-budget name, so that a retry does not get a fresh budget.
         work = hashlib.sha256(f"{turn.agent}\0{turn.idempotency_key}".encode()).hexdigest()[:12]
         part = f"{account}/{name}.{work}"
         if part not in turn.parts and len(turn.parts) >= PARTS_MAX:
@@ -498,7 +507,10 @@ class Actions:
         return Actions(PartTurn(turn, msgspec.structs.replace(turn.envelope, budget=part)))
 
     def _unpaid_account(self) -> str:
-        """Return the unlimited budget account that `ctx.split` divides in a task whose plan sets no budget."""
+        """Return the name of the current task's budget account, for a plan that sets no budget.
+
+        That account is unlimited. `ctx.split` needs it as the parent of its sub-budgets.
+        """
         turn = self.turn
         task = turn.labels.get("task")
         if not turn.run or not task:

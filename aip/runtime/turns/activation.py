@@ -68,7 +68,7 @@ class Activation:
     claimed_by: str = ""  # The cell that is waiting to take this agent over from the current cell.
     turns: dict[RunningTurn, None] = field(default_factory=dict)  # The running turns, in start order.
     run: str = ""  # The run whose message activated the agent.
-    # The run that the agent belongs to, which the agents that it spawns inherit; "" if anybody may call it.
+    # The run that owns this agent, or "" if anybody may call the agent. Spawned agents inherit the value.
     works_for: str = ""
 
     def when_gone(self, release: Callable[[], None]) -> None:

@@ -31,7 +31,8 @@ from ..current_turn import current_turn
 from . import ungoverned
 from .vendors import PORTS, Destination, Headers, why_vendor
 
-# These agents call the addresses that a plan or `aip guard` declares, and each call to them has passed the guard.
+# The (module, class) of each built-in agent whose requests need no check. These agents contact only addresses declared by a
+# plan or by `aip guard`. The guard has already checked each call that they handle.
 OWN_CLIENTS = (
     ("aip.actors.serving.guard_cell", "OutsideAgent"),
     ("aip.models.agent", "ModelAgent"),
@@ -43,7 +44,7 @@ IS_CHECKED = ContextVar("aip_request_is_checked", default=False)
 IS_REPORTED = ContextVar("aip_request_is_reported", default=False)
 PLACEHOLDERS: set[str] = (
     set()
-)  # The placeholder API keys given to clients without one (`aip/adapters/missing_keys.py`).
+)  # Dummy API keys, which AIP gives to clients that lack a real key (`aip/adapters/missing_keys.py`).
 _REQUEST_LINE = re.compile(rb"([A-Z]+) (\S+) HTTP/1\.[01]\r\n")
 _HEADER = re.compile(rb"\r\n(host|user-agent): *([^\r]*)", re.IGNORECASE)
 _GEMINI_MODEL = re.compile(r"/models/([\w.-]+):[a-z]+[A-Z]")  # As in /models/NAME:generateContent.

@@ -1,10 +1,11 @@
-"""Preserves the order of the tool calls that a framework's model requested, when a rule makes one wait for approval.
+"""Keeps a framework's tool calls in order when a rule makes one of them wait for approval.
 
-The framework starts the calls in order and is unaware of approvals, so `book` could overtake a `cancel` that waits for a
-person. Each call therefore acts only after the guard has decided the earlier calls of its run. If one of those waits, the later
-call ends in the same wait without acting. It is still reviewed first, so that an approver gets all requests together.
+Suppose that a model requests the tools `cancel` and then `book`, and `cancel` needs approval. The framework is unaware of
+approvals, so `book` could run first. To prevent that, a tool runs only after the guard has decided the earlier calls of the
+same framework run. If an earlier call has to wait, the later call raises the same `ApprovalNeeded`, and its tool does not run.
+The guard still checks the later call, so that an approver gets all requests together.
 
-An approval that the framework itself requires holds no other call back, just as without AIP.
+A framework may also require an approval itself. Such an approval delays no other call, just as without AIP.
 """
 
 from __future__ import annotations
@@ -31,14 +32,16 @@ async def in_order(
     *,
     holds_others: bool,
 ) -> bytes:
-    """Make a tool call: `call` passes it through the guard, and `action` runs the tool.
+    """Make a tool call, keeping its order among the calls of the same `group`.
 
-    `action` runs only after the guard has allowed this call and has checked the earlier calls of the same `group`. With
-    `holds_others`, this call's wait for approval also holds back the later calls.
+    `action` runs the tool. `call` checks the call with the guard, and then runs the action that it is given. The tool runs only
+    after the guard has also checked the group's earlier calls. If `holds_others` is true and this call waits for approval, the
+    group's later calls wait too.
     """
     undecided = turn.keys.undecided
     before = undecided.get(group)
-    # Resolves to the `ApprovalNeeded` of this or an earlier call, or to None if none of them has to wait.
+    # The next call of the group awaits this future. Its result is an `ApprovalNeeded` if this call or an earlier one must wait,
+    # and otherwise None.
     verdict = undecided[group] = asyncio.get_running_loop().create_future()
 
     def decide(wait: ApprovalNeeded | None = None) -> None:

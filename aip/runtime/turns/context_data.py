@@ -1,9 +1,11 @@
 """Compares, records and restores the fields of a framework's context object under `aip/v2` (`adapters/declared_context.py`).
 
-A record lists each *place* that a call changed: a dict key, an attribute, or a whole list or set. It omits the data that the
-place held before (`given_data.py`). Surrounding code may hold a reference to an object in the context, such as a cart, and must
-see its changes. So if the call mutated an object, a replay mutates that object too instead of replacing it. A record names the
-mutated objects in the format that `in_place` returns.
+A call, such as a tool call, may change the context object. The call's record lists each changed *place*: a dict key, an
+attribute, or a whole list or set. The record omits data that was there before the call (`given_data.py`).
+
+Other code may hold a reference to an object in the context, such as a cart, and must see its changes. So if the call mutated an
+object, a replay mutates that object too instead of replacing it. The record names the mutated objects, in the format that
+`in_place` returns.
 """
 
 from __future__ import annotations
@@ -112,7 +114,7 @@ def picture(context: Any, name: Any, value: Any) -> Picture:
 
 
 def recorded(context: Any, name: Any, value: Any) -> Any:
-    """Return a field's value as a typed tree for its record. Raises `InvalidPayload`."""
+    """Encode `value`, the field `name` of `context`, with `tree_of` for recording. Raises `InvalidPayload`."""
     picture(context, name, value)
     try:
         codec.encode(tree := tree_of([value]))
@@ -140,9 +142,11 @@ def is_unchanged(old: Picture, new: Picture) -> bool:
 
 
 def in_place(old: Picture | None, new: Picture) -> InPlace:
-    """Return a pair `[key, result of this function for that child]` for each child mutated in place between two snapshots.
+    """Describe which parts of a value were mutated in place between its snapshots `old` and `new`.
 
-    Return None if the value itself was replaced. List items are excluded, since a replay's list may have different items.
+    Return None if the value itself was replaced. Otherwise return a pair `[key, children]` for each mutated child, where
+    `children` is again such a list. For example, `[["cart", []]]` says that the child `cart` was mutated. List items are
+    excluded, since the list may have different items in a replay.
     """
     if (
         old is None
@@ -179,7 +183,7 @@ def changed_places(path: list[Any], old: Picture | None, new: Picture | None, ow
 
 
 def is_single(value: Any) -> bool:
-    """Return whether a value is atomic, like a number or a date, so that no later value can contain a part of it."""
+    """Return whether a value is indivisible, like a number or a date. Texts and collections are not."""
     return form_of(type(value)) == "scalar" and type(value) not in (str, bytes, frozenset)
 
 

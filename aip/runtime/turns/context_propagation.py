@@ -1,17 +1,21 @@
 """Propagates the current turn to the threads, worker pools, tasks and subprocesses that an agent's code starts.
 
-The context variable `CURRENT` holds the running turn, to which logs and prints are attributed (`actors/base/run_log.py`).
-Python propagates it only to tasks:
+The context variable `CURRENT` holds the running turn. Logs and prints are attributed to that turn (`actors/base/run_log.py`).
+Python propagates context variables only to asyncio tasks. Threads, pools and subprocesses behave like this by default:
 
     threading.Thread                            begins with an empty context (before Python 3.14)
     ThreadPoolExecutor, ProcessPoolExecutor,    a worker keeps the context of its first job
     multiprocessing.Pool, ThreadPool
-    programs                                    inherit the descriptors of the cell, which are one log for all runs
+    subprocesses                                inherit the cell's stdout and stderr, which go to one log for all runs
 
-`inherit` gives a thread the turn that started it, for its whole life including `threading.excepthook`, and gives a pool job the
-turn that submitted it. Only AIP's variables are propagated, so other context variables behave as usual. `catch_programs`
-redirects a subprocess's inherited stdout and stderr to pipes, and prints the output in its turn. `contain` keeps a task that
-calls `sys.exit` from stopping the event loop that all agents of the cell share.
+`inherit` propagates the turn to threads and pools. A thread keeps the turn that started it for its whole life, even in
+`threading.excepthook`. A pool job gets the turn that submitted it. Only AIP's variables are propagated, so other context
+variables behave as usual.
+
+`catch_programs` redirects a subprocess's inherited stdout and stderr to pipes. It prints the output in the turn that started
+the subprocess.
+
+All agents of a cell share one event loop. `contain` keeps that loop running when a task calls `sys.exit`.
 """
 
 from __future__ import annotations
@@ -111,7 +115,10 @@ def _set(values: Mapping[ContextVar[Any], Any]) -> list[Token[Any]]:
 
 @dataclass(eq=False, repr=False)
 class _PooledWork:
-    """A pool job that runs with a given value of a context variable. Pickling replaces the turn with its `_Names`."""
+    """A pool job that runs `function` with the context variable `variable` set to `value`, which is a turn.
+
+    A turn cannot be pickled, so a job for another process carries only the turn's identity (`_Names`).
+    """
 
     variable: ContextVar[Any]
     value: Any

@@ -56,7 +56,8 @@ async def attempt(
     """Run one attempt at the durable capability of this turn."""
     cell, cancels = turn.cell, CANCEL in turn.labels
     assert cell.steps is not None
-    # Remove the label `CANCEL`, so that the calls in the work's `finally` blocks do not inherit it.
+    # The message label `CANCEL` asks this attempt to cancel the work and run its `finally` blocks. Remove the label, or the
+    # calls in those blocks would inherit it.
     if cancels:
         labels = tuple(label for label in turn.envelope.labels if label[0] != CANCEL)
         turn.envelope = msgspec.structs.replace(turn.envelope, labels=labels)
@@ -341,9 +342,12 @@ class DurableTurn:
         return await self._step(asked, make)
 
     def _effect_key(self, given: str, key: str | None) -> str:
-        """Return the idempotency key to record for an effect. `given` is its actual key, and `key` is what user code passed.
+        """Return the idempotency key to record for an effect.
 
-        The result is `given`, or "" if the effect merely defaulted to the turn's key. Approval digests follow the same rule.
+        `key` is the key that user code passed, if any. `given` is the key that the effect actually got.
+
+        The result is normally `given`. It is "" if `given` is the turn's own key and user code did not pass that key. Approval
+        digests follow the same rule.
         """
         is_numbered = not key or key != self.turn.idempotency_key
         return "" if is_numbered and given == self.turn.idempotency_key else given

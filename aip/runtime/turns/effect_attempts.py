@@ -1,9 +1,10 @@
-"""Counts the tries of an effect that have raised an exception, so that each further try is admitted anew (semantics E10).
+"""Counts how often an effect has raised an exception, so that the guard checks each retry as a new call (semantics E10).
 
-An exception does not prove that nothing happened. So a try that raises still counts in the totals of rules, and uses up its
-approvals. The count is part of the next try's reservation key and approval digests, so the old ones no longer match.
+An exception does not prove that nothing happened. So a failed try uses up its approvals. It also still counts towards any
+running total that a rule limits, such as refunds per day. The next try needs a new approval and a new reservation in that
+total. To force this, the count of failed tries is part of the approval digests and of the reservation's key.
 
-The counts are stored in the agent's effect ledger, and only for calls that depend on an approval or a rule's total.
+The agent's effect ledger stores the counts. Only calls that depend on an approval or a running total are counted.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ PREFIX = "aip.raised:"
 class Tries:
     """Counts how often one action within one call has raised an exception.
 
-    An approval that the policy demands covers all equal calls of a piece of work, whatever their idempotency keys are. So the
-    tries under such an approval are also counted separately, by the approval's digest.
+    Approvals that the policy demands need a second count. Such an approval covers all equal calls of a piece of work, whatever
+    their idempotency keys. So its failed tries are counted across those calls, under the approval's digest.
     """
 
     def __init__(self, turn: CellTurn, call: Envelope, action: str, policy_digests: Iterable[str]) -> None:
@@ -43,11 +44,14 @@ class Tries:
 
     @property
     def repeat(self) -> str:
-        """An identifier for the next try within its call, or "" for the first try."""
+        """An id that distinguishes the action's next try from its failed tries, or "" if no try has failed."""
         return self._name(self._key)
 
     def policy_repeats(self) -> dict[str, str]:
-        """Return {approval digest: id of the next try} for the approvals that the policy required and a failed try used up."""
+        """Map the digest of each used-up policy approval to an id for the next try.
+
+        An approval is used up once a try under it has raised.
+        """
         return {digest: self._name(key) for digest, key in self._policy_keys.items() if self._counts[key]}
 
     def _name(self, key: str) -> str:

@@ -1,12 +1,15 @@
-"""Keeps data that a framework's context held before a call out of the call's record, since it may belong to other people.
+"""Keeps other people's data out of the record of a call, such as a framework's tool call.
+
+A call may change the framework's context object. Data that was in the context before the call is called *given* data. It may
+belong to other people, so the record stores only its digest. For example:
 
     before the call    ["Bob's ticket"]
     after it           ["Bob's ticket", "Ada's ticket"]
     its record         [DIGEST, "Ada's ticket"]
 
-A replay takes the *given* (pre-existing) data from its own context. It looks up each part by its digest, so it either gets
-exactly the recorded value or stops. A part is an item, key or attribute value at any depth, a line of a text, or a longer
-passage. The functions here work on the trees of `object_forms.tree_of`.
+A replay looks up each digest in its own context. So it either gets exactly the recorded value or stops. A digest stands for one
+*part* of the given data. A part is an item, key or attribute value at any depth, or a line or longer passage of a text. The
+functions here work on values encoded by `object_forms.tree_of`.
 """
 
 from __future__ import annotations
@@ -97,9 +100,10 @@ class GivenData:
         return recorded
 
     def _pieces(self, text: Any) -> Iterator[Any]:
-        """Split `text` into new strings, alternating with references to passages of the earlier texts.
+        """Yield the pieces of `text`, replacing each passage that the context held before the call with a reference.
 
-        A reference is [offset in the earlier text, the same offset counted from its end, length, digest].
+        New strings alternate with references. A reference locates a passage in an earlier text of the context. It is the list
+        [offset from that text's start, offset from its end, length, digest].
         """
         done = at = 0
         while at < len(text):
@@ -131,7 +135,10 @@ class GivenData:
         return None
 
     def filled(self, tree: Any) -> Any:
-        """Reverse `left_out`, by replacing digests with their data. Raises `GivenDataGone`."""
+        """Return `tree` with each digest replaced by the data that it stands for. This reverses `left_out`.
+
+        Raises `GivenDataGone` if that data is missing from the context.
+        """
         if isinstance(tree, list):
             return [
                 part
@@ -168,7 +175,7 @@ class GivenData:
 class RemovedKeys:
     """Finds, by digest, the dict keys that a recorded call removed.
 
-    The record holds only their digests, since a key may name another person.
+    A key may contain another person's name, so the call's record holds just the digest of each removed key.
     """
 
     def __init__(self) -> None:
@@ -213,7 +220,10 @@ def _is_typed(tree: Any) -> bool:
 
 
 def _with_content(tree: dict[str, Any], convert: Callable[[Any], Any]) -> dict[str, Any]:
-    """Apply `convert` to the data in a typed tree. Attribute names, dates and decimals are left unchanged."""
+    """Apply `convert` to the contents of an object that `tree_of` has encoded as `tree`.
+
+    Attribute names, dates and decimals are left unchanged.
+    """
     content = tree["value"]
     if isinstance(content, dict):
         tree = {**tree, "value": {name: convert(part) for name, part in content.items()}}

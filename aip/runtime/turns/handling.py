@@ -109,7 +109,7 @@ def _cancels(turn: CellTurn) -> bool:
 
 
 async def _cancel(turn: CellTurn, instance: Agent, spec: Capability | None, terms: Terms) -> bytes:
-    """Run the `finally` blocks of durable work that has begun (semantics W20)."""
+    """Cancel the turn's work. If it is durable and has begun, replay it to run its `finally` blocks (semantics W20)."""
     if not terms.durable or terms.effect or turn.cell.steps is None:
         raise cancelled(turn.agent)
     if instance.keeps_conversation:
@@ -223,7 +223,8 @@ async def _send_parts(turn: CellTurn, promised: Callable[[Any], Any], parts: Any
                     # Let other tasks run: text that goes directly to chat readers never waits for flow control.
                     await asyncio.sleep(0)
     finally:
-        # Chat readers already got the remaining text directly from this cell, so its copy in the stream can wait for the reply.
+        # Add the remaining text to the stream. This is not urgent, since the cell has already sent that text directly to the
+        # chat's readers. So these parts may be delayed and sent with the reply.
         for data in passages.end() if passages else ():
             cell.router.send(envelope.origin, Part(envelope.id, number, data), is_deferred=True)
             number += 1

@@ -6,11 +6,14 @@ raises `EffectFailed`                 (no record)         that exception; the ef
 has no usable outcome                 begun               `EffectInDoubt` (`doubt.py`), or the cancellation that interrupted it
 raises any other exception            raised              that exception; a retry raises `EffectInDoubt` (rule 2 of `aip/v2`)
 
-There is no usable outcome if the response is lost (`unknown_outcome.py`), the function is interrupted, or its result cannot be
-recorded.
+The function has no usable outcome in three cases. Its request gets no reliable response (`unknown_outcome.py`), it is
+interrupted, or its result cannot be recorded.
 
-An attempt that raised still counts in the totals of rules, and the next attempt needs its own approval (`effect_attempts.py`).
-Under `aip/v1` such an attempt has no record, and an action that sent no request, or that waits, counts as failed.
+A rule may limit a running total, such as refunds per day. An attempt that raised still counts towards that total, and the next
+attempt needs its own approval (`effect_attempts.py`).
+
+`aip/v1` differs in two ways. An attempt that raised has no record. Also, an exception counts like `EffectFailed` if no request
+was sent, or if the exception signals a wait.
 """
 
 from __future__ import annotations
@@ -76,14 +79,16 @@ _encode = msgspec.msgpack.Encoder().encode
 async def ledger_key(turn: CellTurn, name: str, key: str | None) -> str | None:
     """Return the key under which the effect ledger records an effect.
 
-    It differs from `key` only if AIP derived that key, in non-durable work.
+    The result is `key`, with one exception: non-durable work passed no key, so AIP derived `key` from the arguments.
 
-    Such an effect is recorded under its sequence number, so that a retry with other arguments is detected and stops. The ledger
-    also maps the arguments to that number, so that a retry finds the effect even if the effects run in another order.
+    Such an effect is recorded under its sequence number instead. A retry with other arguments then finds the same record, and
+    stops. The ledger also remembers which number belongs to which arguments. So a retry finds the right record even if the
+    effects run in another order.
     """
     if not key or KEYLESS not in key or (placed := PLACED.fullmatch(key)) is None:
         return key
-    # If the capability is itself an effect of this name, it is number 1, so the effects inside it start at 2.
+    # Effects with the same name are numbered from 1. The running capability may itself be an effect with this name. It then
+    # takes number 1, and the effects inside it start at 2.
     is_namesake = name == turn.envelope.capability and _capability(turn)[1].effect
     counter = f"{name}:{key.rpartition('#')[0]}"
     number = await count(turn, counter, 0) or await count(turn, counter, int(placed[2]) + is_namesake)
@@ -152,14 +157,16 @@ async def _perform(
         cell.audit.note(kind, turn.agent, about | more)
         if result is None and MAY_HAVE_ACTED not in more:
             turn.keys.effects_begun -= 1
-            # Tell the chat turn that the effect was not performed. If that report is lost, the chat lists the effect as done.
+            # If a chat turn caused this effect, report to it that the effect was not performed. If this report is lost, the
+            # chat lists the effect as done.
             with suppress(AIPError):
                 await cell.services.note_effect(turn.envelope, turn.agent, key, "")
 
     if grant.status == "doubt":
         raise await in_doubt("an earlier attempt did not end")
     if raised and not idempotent and not await count(turn, f"asked {key}", 0):
-        # Record that a person is being asked. Once they confirm that the effect did not happen, a retry skips this branch.
+        # The error below asks a person whether the effect happened. Record that the question was asked. If the person answers
+        # no, the retry then skips this branch and performs the effect.
         await count(turn, f"asked {key}", 1)
         raise await in_doubt(f"an earlier try has raised {raised}, and may have acted before that")
     caller = asyncio.current_task()
@@ -238,7 +245,11 @@ async def _perform(
 
 
 async def _begin(turn: CellTurn, name: str, key: str, idempotent: bool) -> tuple[str, EffectGrant, str]:
-    """Record an effect's intent. Return this attempt's key, the ledger's answer, and the previous attempt's error."""
+    """Record in the effect ledger that an effect is about to begin.
+
+    Return (this try's key, the ledger's answer, the previous try's error or ""). After a try has raised, the next try gets a
+    new key, such as `KEY~try2`.
+    """
     own_key, raised = key, ""
     for number in itertools.count(2):
         try:

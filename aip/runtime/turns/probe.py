@@ -1,16 +1,17 @@
-"""Checks whether an outage is over before a retry, so that unrecorded code does not rerun on every attempt (semantics Q17).
+"""Checks before a retry whether an outage is over, so that user code does not rerun in vain (semantics Q17).
 
-A non-durable capability, a framework's tool and a step all restart in each attempt, with all their side effects. When an error
-with an external cause passes through such code, the failed call is added to the error's details. Later attempts carry that
-information in a label (`messaging/retries.py`), and probe the cause before any user code runs:
+Some code restarts from its beginning in each attempt, and repeats its side effects. This applies to a non-durable capability, a
+framework's tool and a step's function. When such code fails for an external cause, AIP adds the failed call to the error's
+details. The retry's message carries these details in a label (`messaging/retries.py`). Before any user code runs, the retry
+tests the cause with a *probe*:
 
     the error came from            the probe
-    a spent budget                 reserves the amount that was lacking, and releases it
+    a spent budget                 reserves the amount that the budget refused, and releases it
     a call to a model              sends a two-word request to that model, or to its fallbacks
-    any other call                 requests that agent's description, which makes a tool server connect
+    any other call                 asks the called agent for its description; a tool server has to connect to answer
 
-A probe is a call by the agent that handles the message, so it passes the guard and is billed like any other call. User code
-then starts, unless the probe fails because of an outage or a kill order.
+The retried agent sends the probe as its own call, so the probe passes the guard and is billed. If the probe fails because of an
+outage or a kill order, the attempt ends. Otherwise the user code starts.
 """
 
 from __future__ import annotations

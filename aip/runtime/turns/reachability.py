@@ -1,9 +1,11 @@
 """Finds what user code can reach by name: closures, globals, imports, and the values inside them.
 
-`tool_functions.py` does a narrower search: records identify its results by their order, so it follows only references that are
-equal in every attempt. This search also follows references that may differ. It stops at a tool, whose call passes the guard
-anyway, and skips the arguments of `bind_tools`, which only describes tools to a model. It does not enter libraries: any library
-that is not listed as harmless is assumed to have side effects.
+The search stops at a tool, since the guard checks each tool call anyway. It skips the arguments of `bind_tools`, which merely
+describes tools to a model. It does not enter libraries. A library is assumed to have side effects unless it is listed as
+harmless.
+
+`tool_functions.py` has a narrower search. Records refer to the functions found there by position, so that search follows only
+references that are equal in every attempt. The search here follows other references too.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Decides whether to rerun a framework's tool that may have acted in an earlier attempt but has no recorded outcome (W24).
+"""Decides whether to rerun a framework's tool whose earlier call has no recorded outcome (W24).
+
+The earlier call may have had side effects. The plan's list `repeat_framework_tools` names the tools that are safe to repeat:
 
     listed in `repeat_framework_tools`    result
     yes                                   the tool runs again, with the audit entry `tool.repeated`
@@ -7,12 +9,12 @@
 If the plan omits the list, it is empty under `aip/v2` and matches every tool under `aip/v1`. Under `aip/v2`, a tool that raised
 also counts as having no outcome.
 
-User code may execute a model's tool call itself, outside the framework. AIP cannot skip such a call, so the work stops if the
-call has already happened. A repeat of it would not be counted by the rules, so it is never repeated if a rule keeps a running
-total for its tool, whatever the plan says.
+User code may also execute a model's tool call itself, outside the framework. AIP cannot skip such a call, so the work stops if
+the call has already happened. Rules would not count a repeat of such a call. So if a rule keeps a running total for the tool,
+the call is never repeated, whatever the plan says.
 
-Non-durable work has no records. It stops before a tool that is not listed as repeatable, if an earlier attempt began any such
-tool.
+Non-durable work does not record its tool calls. If an earlier attempt began any unlisted tool, a retry stops before it runs an
+unlisted tool.
 """
 
 from __future__ import annotations

@@ -101,15 +101,18 @@ class Review:
     async def run_effect(
         self, effect: Envelope, key: str, perform: Callable[[NoteRaised | None], Awaitable[Any]]
     ) -> Any:
-        """Perform an effect within this call. If an earlier try of it has raised, the call is reviewed again first.
+        """Perform an effect inside the reviewed call, by awaiting `perform`.
 
-        `perform` receives a callback with which it reports that its action has raised.
+        If an earlier try of the effect has raised, first check the call's rules and approvals again.
+
+        `perform` receives a callback, or None. It must invoke the callback if the effect's function raises.
         """
         of_effect = approval.digest_of(effect) if self._grants else ""
         by_policy = [*self._by_policy, *([of_effect] if self._grants.approvers(of_effect) else [])]
         if not (by_policy or self._is_guarded):
             return await perform(None)
-        # Key the count of this effect's failures by the enclosing call's try too, so that a retry of that call starts at zero.
+        # Count this effect's failures separately for each try of the enclosing call. A retry of that call then starts from
+        # zero.
         outer = self._tries.repeat if self._tries else ""
         tries = Tries(self._turn, self._sent, f"{key} {outer}", by_policy)
         await tries.read()
@@ -163,7 +166,10 @@ class Review:
             )
 
     async def _admit_and_count(self) -> None:
-        """Admit the call, and only then add it to the totals of rules. Retry if a concurrent call changes those totals."""
+        """Check that the call may start, and then add its amounts to the running totals that rules limit.
+
+        If a concurrent call changes those totals in between, check again.
+        """
         used = self._used
         for _ in range(JUDGEMENTS_MAX):
             self._turn.envelope, self._used, self._refusal = self._sent, [*used], ""
@@ -204,7 +210,8 @@ class Review:
     async def _admit(self, recalls: bool = True) -> None:
         """Raise an error if the call may not start.
 
-        If `recalls` is false, stateful rules reuse the call history fetched before.
+        Stateful rules depend on the history of earlier calls. If `recalls` is false, reuse the history from the previous check
+        instead of fetching it again.
         """
         turn, function = self._turn, self._function
         matching = [correction for correction in corrections(self._grants) if correction.call == self._call]
@@ -219,8 +226,8 @@ class Review:
             except (InvalidPayload, Refused) as error:
                 turn.envelope, self._refusal, self._used = self._sent, error.message[:400], []
             await self._check(recalls)
-            # The correction was refused. Request approval of the original arguments even if no rule requires it any more,
-            # because the approver who corrected them did not accept them.
+            # An approver corrected the arguments, but the corrected call was refused. That approver never accepted the original
+            # arguments. So the original call needs approval, even if no rule requires that any more.
             self._demand(Approval(*correction.approvers, exclude_requester=bool(correction.excluded)))
         else:
             await self._check(recalls)
@@ -232,7 +239,10 @@ class Review:
         return None
 
     def _keep_denials(self) -> None:
-        """Keep a denied call denied, even if its rule no longer requires approval, as on the next day or after an update."""
+        """Stop the call if an approver has denied it before.
+
+        The denial holds even if no rule requires approval any more, for example after a daily limit resets or a rule changes.
+        """
         for digest, answer in (
             decode_answers(self._sent.answers).items() if approval.has_denied_calls(self._sent) else ()
         ):
@@ -258,7 +268,8 @@ class Review:
                     f"argument `{name}` cannot be corrected: it contains bytes or secrets, which JSON cannot show exactly"
                 )
         for file in bytes_as_links(given)[1] if self._spec is None else ():
-            # If an approver edited this argument, the tool would get the file's link instead of its bytes.
+            # An approver sees a link in place of the file. If the correction contains that link, the tool would get the link
+            # instead of the file's bytes.
             if file.sha256 in json.dumps(correction.changes):
                 raise InvalidPayload(
                     f"an argument that has the file {file.name} cannot be changed by an approver"
@@ -354,9 +365,10 @@ class Review:
             )
 
     def _own_condition(self, needed: Approval, arguments: Any) -> str:
-        """Return the `when` condition of the approval that the capability itself declares.
+        """Return the `when` condition of the capability's own `Approval`, if that is the approval `needed`.
 
-        Return "" if the condition is false for these arguments, or if that approval has other approvers than `needed`.
+        The two approvals count as the same if they name the same approvers. Return "" if they differ, or if the condition is
+        false for `arguments`.
         """
         if (own := self._terms.approval) is None or not own.when or own.approvers != needed.approvers:
             return ""
@@ -384,7 +396,10 @@ class Review:
         return approval.call_digest(self._sent)
 
     async def _record(self, outcome: str) -> None:
-        """Audit the use of approvals. The entry is on disk before the reply is sent, so finished work always has one."""
+        """Write an audit entry for the approvals that the call used, if any.
+
+        The entry is on disk before the call's reply is sent, so finished work never lacks it.
+        """
         if self._used:
             sent = self._sent
             detail = {"capability": sent.capability, "state": outcome, "run": sent.run, "id": sent.id}

@@ -23,9 +23,10 @@ if TYPE_CHECKING:
 
 
 def under_own_rules(turn: CellTurn) -> Envelope:
-    """Return the turn's message with a label that makes the rules of the agent's own plan apply to it.
+    """Return the turn's message, labelled so that the guard applies the rules of the receiving agent's plan.
 
-    Raises `Denied` if the message names no plan's rules and the agent belongs to no run.
+    An agent outside any run has no such plan. Its message must already have a label for some plan's rules, or this raises
+    `Denied`.
     """
     envelope, run = turn.envelope, turn.activation.run
     label = plan_rules(envelope)
@@ -37,8 +38,8 @@ def under_own_rules(turn: CellTurn) -> Envelope:
             hint="call it by the name that its service gives it, PLAN.AGENT: see `aip agents list`",
         )
     labels = [label for label in envelope.labels if label[0] != PLAN_RULES]
-    # This label names just the run, so that the run's current rules apply. If the message has a label with granted approvals,
-    # that label must stay last, so insert before it.
+    # The new label names the run but no version of its rules, so the run's current rules apply. The message may end with a
+    # label that lists granted approvals. That label must stay last, so insert the new label before it.
     labels.insert(len(labels) - bool(Grants.of(envelope)), (PLAN_RULES, f"{run} "))
     return msgspec.structs.replace(envelope, labels=tuple(labels))
 
@@ -72,15 +73,18 @@ async def recall_call(
 
 
 def acts_once(turn: CellTurn, terms: Terms) -> bool:
-    """Return whether a retry of the turn's call reuses its reservation in a rule's total, instead of being counted again."""
+    """Return whether the turn's call takes effect at most once, however often it is retried.
+
+    A rule's running total counts such a call once. For any other call, it counts each retry too.
+    """
     return terms.effect or terms.acts_once or (terms.durable and turn.cell.steps is not None)
 
 
 def _callee(turn: CellTurn, spec: Capability | None, terms: Terms, function: Function | None) -> Callee:
     arguments = partial(_arguments, turn.envelope, spec)
     only_admits = bool(function and function.only_admits)
-    # `is_continued` keeps a retry from being counted twice in a rule's running total. That is safe for a framework's tool in
-    # durable work, which is checked again only if no earlier attempt got past the check (`repeated_tools.py`).
+    # With `is_continued`, a rule's running total does not count a retry again. This is also safe for a framework's tool in
+    # durable work. Once such a tool call has passed the check, no later attempt checks it again (`repeated_tools.py`).
     is_continued = acts_once(turn, terms) or (only_admits and turn.recording is not None)
     return Callee(
         arguments,
@@ -96,12 +100,15 @@ def _callee(turn: CellTurn, spec: Capability | None, terms: Terms, function: Fun
 
 
 def judge_tell(turn: CellTurn, tell: Envelope) -> None:
-    """Raise an error if the sender can already see that a rule will refuse this tell."""
+    """Check the one-way message `tell` against the rules before it is sent. Raise if a refusal is already certain."""
     _judged(turn, tell, Callee(partial(_arguments, tell, None), is_preview=True))
 
 
 def judge_effect(turn: CellTurn, effect: Envelope) -> AIPError | None:
-    """Return a rule's refusal of an effect that the agent performs itself, or None. Rules see the turn's arguments."""
+    """Check the rules for an effect that the agent performs itself. Return the refusal, or None.
+
+    The rules see the arguments of the call that the turn handles.
+    """
     cause, instance, judge = turn.envelope, turn.activation.instance, turn.cell.guard.judge
     assert judge is not None
     spec, terms = None, PLAIN

@@ -98,7 +98,10 @@ class TurnServices:
         return self._labels.data_labels(envelope, more)
 
     def seen_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
-        """Add the valid data labels `more` to the work of `envelope`. Return all its data labels, or () without a policy."""
+        """Add the data labels in `more` to the work that `envelope` belongs to. Invalid labels are ignored.
+
+        Return all data labels of that work, or () if there is no policy.
+        """
         if self._labels is None:
             return ()
         seen = self._labels.data_labels(envelope, ())
@@ -235,7 +238,8 @@ class TurnServices:
         """Make this cell learn the account's remaining budget, which a policy may need in order to decide on an effect."""
         if account and self.budgets is not None:
             try:
-                # Borrow a minimal amount, because the reply reveals the remaining budget. It is given back when the turn ends.
+                # Borrow a minimal amount from the budget ledger, because its reply shows the remaining budget. The cell returns
+                # the amount when the turn ends.
                 await self.budgets.fill(account, _ONE_MESSAGE)
             except (BudgetExceeded, NotFound):
                 return  # Either the budget is known to be exhausted, or the run has ended and has no ledger.

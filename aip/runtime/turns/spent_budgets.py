@@ -1,8 +1,8 @@
 """Checks whether a budget is exhausted, before a request whose cost is unknown (`ungoverned.py`).
 
-A budget seldom reaches zero, because it refuses a model call as soon as the remainder is below that call's reservation. So a
-budget counts as exhausted in two cases. Either nothing is left, or it recently refused an amount to the same agent and person,
-and still cannot cover that amount.
+A budget seldom reaches zero. A model call first reserves its cost, and is refused if less than that remains. So a budget counts
+as exhausted in two cases. In the first, nothing is left. In the second, the budget recently refused an amount to the same agent
+and person, and still cannot cover that amount.
 """
 
 from __future__ import annotations

@@ -1,14 +1,16 @@
-"""Tracks the data labels of the state of an agent that several sessions share (`sessions.py`).
+"""Tracks data labels, such as `pii`, on the state of an agent that several sessions share (`sessions.py`).
 
 An agent that stores data from one session may reveal it to the next. So its state inherits the labels of each turn that may
 have changed it, and each turn inherits the labels of the state. A stateless agent passes no labels on.
 
-A turn may have changed the state if it checkpoints, or if a fingerprint differs from the last one. The fingerprint covers the
-agent's attributes and those of its class, and the containers and texts of its module. It is taken at the agent's first turn, and
-then only while a turn has a label that the state lacks. Files and other processes are not covered.
+A turn may have changed the state if it saves a checkpoint, or if the state's fingerprint has changed. The fingerprint is a hash
+of the attributes of the agent and its class, and of its module's containers and strings. It does not cover files or other
+processes. The first fingerprint is taken at the agent's first turn. Later ones are taken only while a turn has a label that the
+state lacks.
 
-A change to class or module data also labels the run's other agents from that module. The label `untrusted` is exempt, since
-otherwise one shared list would make every conversation require approvals.
+Agents from the same module share its class and module data. So if a turn changes such data, the run's other agents from that
+module inherit the turn's labels too. They do not inherit the label `untrusted`. Otherwise one shared list would make every
+conversation require approvals.
 """
 
 from __future__ import annotations
@@ -54,9 +56,10 @@ class StateLabels:
     def __init__(self, instance: Agent) -> None:
         kind: type = type(instance)
         self._own, self._of_class = fingerprint(_own_data(instance)), _at_first_turn(kind)
-        # Identifies the origin of the last turn, if it had no new data label. `exchange` skips a turn of the same origin.
+        # Identifies the session and caller of the last checked turn, so that `exchange` can skip further turns like it. It is
+        # None if a turn had a data label that the state lacked.
         self._settled: object = None
-        # The value of `label_facts()`, which grows with each new data label, at the last check of all turns.
+        # The value of the counter `label_facts()` when all running turns were last checked. It grows with each new data label.
         self._facts = 0
         # The running turns that have seen a data label which the agent's state does not carry yet.
         self._suspects: Sequence[RunningTurn] = ()
@@ -76,7 +79,11 @@ class StateLabels:
         return activation.labels
 
     def exchange(self, turn: CellTurn, *, begins: bool = False, saves: bool = False) -> None:
-        """Add to the state the labels of the turns that may have changed it, and add the state's labels to `turn`."""
+        """Pass data labels between the agent's state and its running turns.
+
+        First, the state inherits the labels of each turn that may have changed it. Then `turn` inherits the state's labels.
+        `begins` means that `turn` is just starting, and `saves` that it is saving a checkpoint.
+        """
         services, activation = turn.cell.services, turn.activation
         if not (facts := services.label_facts()) or (instance := activation.instance) is None:
             return
@@ -118,7 +125,8 @@ class StateLabels:
 def _sessions(agent: str, module: str) -> tuple[Envelope, Envelope]:
     """Return two dummy envelopes that serve as keys in the store of data labels.
 
-    The first stands for the agent's state, and the second for the data of its module, which the agents of a run share.
+    The first is the key for the agent's state. The second is the key for the globals of `module`, which the agents of a run
+    share.
     """
     own = state_session(agent)
     state = Envelope("", Kind.TELL, agent, agent, "", b"", run=f"{own} state")

@@ -81,9 +81,10 @@ def _may_hold_code(value: Any) -> bool:
 
 @by_class
 def role_of(kind: type) -> str:
-    """Classify a class as "own" (user code), "framework" (a library class of an agent framework) or "data" (all others).
+    """Classify the class `kind` as "own", "framework" or "data".
 
-    A user's class is "own" only if its instances are callable, or if it derives from a framework's class.
+    "own" is a user's class that has callable instances or derives from a framework's class. "framework" is a library class of
+    an agent framework. All other classes are "data".
     """
     modules = [cls.__module__ for cls in kind.__mro__]
     if issubclass(kind, type) or any(

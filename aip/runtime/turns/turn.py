@@ -66,8 +66,8 @@ if TYPE_CHECKING:
 CURRENT: ContextVar[CellTurn | None] = ContextVar("aip_turn", default=None)
 TURNS.append(CURRENT)
 
-# The message label that forbids a call to have effects. A replay sets it on a call that is not in the transcript, as long as
-# the code has not yet reached all recorded side effects (W2).
+# A call with this message label must have no effects (W2). A replay adds the label to a new, unrecorded call while some
+# recorded side effects have not been replayed yet.
 DIVERGED = "aip.diverged"
 _NONE: frozenset[str] = frozenset()
 
@@ -90,7 +90,7 @@ class Extension(Protocol):
 
 
 class EffectReview(Protocol):
-    """The methods of `Review` (`review.py`), which checks a call's rules and approvals, that effects inside the call need."""
+    """The part of `Review` (`review.py`) that an effect uses. A `Review` checks the rules and approvals of a call."""
 
     async def run_effect(
         self, effect: Envelope, key: str, perform: Callable[[NoteRaised | None], Awaitable[Any]]
@@ -449,9 +449,10 @@ class CellTurn:
         return self.envelope.for_model
 
     def session(self) -> str:
-        """Return the id of the conversation or agent under which this work's data labels are tracked.
+        """Return the id of the session whose data labels this turn shares. A session is a conversation or an agent.
 
-        Messages that do not list their callers carry this id instead. It is "" if the labels are tracked by run.
+        Return "" if the turn shares the labels of its whole run. One-way and durable messages carry this id, since they have no
+        chain of callers to derive it from.
         """
         cause = self.envelope
         if cause.conversation or self.run:
@@ -459,9 +460,10 @@ class CellTurn:
         return agent_session(cause.chain[0] if cause.chain else self.agent)
 
     def readers(self) -> tuple[Envelope, ...]:
-        """Return the envelopes whose work must inherit this turn's data labels, because their senders see the turn's data.
+        """Return the messages whose senders see this turn's data. Their work must inherit the turn's data labels.
 
-        The first is the turn's message. If no run or other agent sent it, a dummy message from this agent usually follows.
+        The first is the turn's own message. That message may come from outside, rather than from a run or another agent. A
+        dummy message from this agent then follows, unless this is one of the platform's built-in agents.
         """
         cause = self.envelope
         if cause.run or cause.chain or is_well_known(self.agent):
@@ -474,8 +476,8 @@ class CellTurn:
     async def ask_caller(self, asked: Question, before: int | None = None) -> Any:
         """Return the caller's answer to a question, or raise `InputNeeded`.
 
-        Durable work passes `before`, the number of earlier identical questions. It then collects its unanswered questions
-        itself.
+        `before` is the number of identical questions that the work has already asked. Only durable work passes it. The turn
+        then does not collect the unanswered questions, since durable work does that itself.
         """
         self.check_running()
         cause = self.envelope
@@ -520,7 +522,11 @@ class CellTurn:
         return sibling
 
     def check_may_act(self, name: str, key: str) -> None:
-        """Raise `StepsDiverged` if this call may have no effects: a diverged replay sent it, or it duplicates an earlier call."""
+        """Raise `StepsDiverged` if the current call must not perform the effect `name`.
+
+        There are two such cases. A replay made the call after diverging from its records. Or the idempotency key `key` marks
+        the call as a duplicate of an earlier one.
+        """
         from ..transcripts.transcript import AGAIN, StepsDiverged
 
         if parted := self.labels.get(DIVERGED):
@@ -553,11 +559,13 @@ class CellTurn:
         cause, person = self.reported, self.cell.services.acting_for(self.reported)
         key = next(filter(None, map(conversation_of, (cause.conversation, *cause.chain, self.agent))), "")
         if not key:
-            # Include the `for_each` item, because a plan may give all items of a task the same idempotency key.
+            # A task with `for_each` runs once per item, and a plan may give all items the same idempotency key. So include the
+            # item.
             item = self.labels.get("attempt", "").rpartition(".")[0]
             work = self.run, item, name_in_plan(self.agent), cause.idempotency_key or cause.id
             key = conversation_key(person, "\0".join(work) + hashlib.sha256(cause.payload).hexdigest())
-        # Cut an overlong key to its hash. It then lacks the person's name, but the broker separates people's files anyway.
+        # The key holds the person's name and ends in a hash. If it is too long, keep only the hash. That is safe, since the
+        # broker stores each person's files separately anyway.
         is_short = len(f"{self.run}.{WORKSPACE}:{key}") + 2 * key.count(".") <= 128
         return served_key(self.run, WORKSPACE, key if is_short else key[-HASH_CHARS:])
 
@@ -656,7 +664,7 @@ class PartTurn(CellTurn):
 
     def check_running(self) -> None:
         super().check_running()
-        # The underlying turn's deadline moves while it waits for a model vendor, so copy the new deadline.
+        # The underlying turn's deadline is extended while that turn waits for a model vendor. Copy the current deadline.
         if self.envelope.deadline != (deadline := self.whole.envelope.deadline):
             self.envelope = msgspec.structs.replace(self.envelope, deadline=deadline)
 

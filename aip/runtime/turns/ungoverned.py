@@ -1,16 +1,22 @@
-"""Reports or refuses requests by agent code that bypass the guard, such as to a vendor's model that the plan does not serve.
+"""Reports or refuses the requests of agent code that bypass the guard.
+
+An example is a direct request to a vendor, for a model that the plan does not declare.
 
     situation               the request   where it is reported
     `ungoverned: allow`     is sent       the transcript, and the audit entry `ungoverned.passed`
     `ungoverned: refuse`    is refused    the transcript, and the audit entry `ungoverned.refused`
     a rehearsal             is refused    the rehearsal's report, which lists the turn as skipped, with the cause
 
-A turn reports each model, tool or address once. The report is not a step: a replay ignores it, and the request does not wait
-for it to be on disk. The setting `ungoverned` belongs to the agent's pool, so it applies whoever sent the message, and in
+A turn reports each model, tool or address once. The report is not a step, so a replay ignores it. The request does not wait
+until the report is on disk.
+
+The setting `ungoverned` belongs to the pool of cells that hosts the agent. So it applies to messages from every sender, and in
 `on_start` too.
 
-The hooks of `aip.adapters` report a model or a tool by its name, and `backstop.py` reports any other request by its address.
-An allowed request is not charged, but it is refused under a kill order and once the budget is spent.
+The hooks of `aip.adapters` report a model or a tool by its name. `backstop.py` reports any other request by its address.
+
+`ungoverned: allow` does not charge requests to the budget. It still refuses them under a kill order, or once the budget is
+spent.
 """
 
 from __future__ import annotations
@@ -27,7 +33,8 @@ PASSED, REFUSED = "ungoverned.passed", "ungoverned.refused"  # The kinds of the 
 # The maximum number of reports per turn, since code could invent a new name for each request.
 REPORTS_MAX = 32
 TEXT_CHARS_MAX = 200
-# The timeout of a budget check. A slower check is waiting for amounts that other calls have reserved but not yet spent.
+# The timeout of a budget check. A check takes longer only if it must wait for other calls to spend or release their
+# reservations.
 BUDGET_CHECK_S = 2.0
 REQUEST = "a request to "  # The prefix of reports from `backstop.py`.
 UNSERVED = "no model of the plan serves it"
@@ -74,10 +81,12 @@ def is_refusing(turn: Any) -> bool:
 
 
 def report(turn: Any, what: str, why: str, *, is_in_client: bool = False) -> None:
-    """Report that `what`, such as `model gpt-4o`, is about to bypass the guard, and raise if that is not allowed.
+    """Report that a request is about to bypass the guard, and raise if that is not allowed.
 
-    Any thread may call this, and it does not block. A refusal ends the framework's run, as an exhausted budget does.
-    `is_in_client` means that the caller is an HTTP client, whose SDK may wrap the error.
+    `what` names the request, such as `model gpt-4o`, and `why` says why the guard misses it. Any thread may call this function,
+    and it does not block. If the agent uses a framework, a refusal also ends that framework's run, as an exhausted budget does.
+
+    Pass `is_in_client` from inside an HTTP client. The error is then marked, so that AIP finds it even if an SDK wraps it.
     """
     what, why = (sendable(text)[:TEXT_CHARS_MAX] for text in (what, why))
     if (cell := getattr(turn, "cell", None)) is not None:  # A sandbox has no cell, and no network.

@@ -1,23 +1,26 @@
 """Encryption at rest of secrets, keys, run files, artifacts and journals (`aip/runtime/journal/encryption.py`).
 
-In this package's names, to *seal* is to encrypt, and to *open* is to decrypt.
+In this package's names, to *seal* is to encrypt, and to *open* is to decrypt. An operator turns encryption on and off like
+this:
 
     `at_rest: {key: secret:HOME_KEY}` in aip.yaml     encrypts the files at the next start, or at once with `aip keys seal`
     `aip keys open`                                   decrypts them again
 
-    encrypted_files.py        lists the files
-    sealing.py       encrypts and decrypts bytes
-    conversion.py    encrypts and decrypts a data directory
-    lines.py         encrypts logs line by line
-    memory.py        keeps the nodes' shared key in memory while a platform runs
-    this module      reads and writes files, encrypted or not
+    encrypted_files.py    lists the files to encrypt
+    sealing.py            encrypts and decrypts bytes
+    conversion.py         encrypts and decrypts a data directory
+    lines.py              encrypts logs line by line
+    memory.py             keeps the key of `key: nodes` in memory while a platform runs
+    this module           reads and writes files, encrypted or not
 
-`keys/at_rest.json` names the key. It is created before the first file is encrypted, and removed after the last is decrypted.
-Each file is replaced atomically, and its first byte shows whether it is encrypted, so a process may be killed at any step:
-every file stays readable, and the next call continues. Without that record, files are read and written as plain files.
+The file `keys/at_rest.json` names the encryption key. Without it, all files are read and written as plaintext. It is created
+before the first file is encrypted, and removed after the last is decrypted.
 
-The owner's key is in the environment or the keyring, never in the data directory. With `key: nodes`, the nodes provide it at
-each start.
+A conversion may be killed at any step. Each file is replaced atomically, and its first byte shows whether it is encrypted. So
+every file stays readable, and the next conversion finishes the job.
+
+The key itself is in the environment or the keyring, never in the data directory. With `key: nodes`, the cluster's nodes provide
+it at each start.
 
 Limit: encryption protects only against readers of the disk. Anyone who can write to the data directory can replace an encrypted
 file with a plaintext one.
@@ -160,16 +163,22 @@ def sealed_home_of(path: Path) -> Home | None:
 
 
 def place_of(home: Home, path: Path) -> tuple[str, str]:
-    """Return the relative folder and name to which a file's ciphertext is bound. They survive a move of the data directory."""
+    """Return the file's folder, relative to the data directory, and the file's name.
+
+    Encryption authenticates both, so a moved or renamed file fails to decrypt. Moving the whole data directory changes neither.
+    """
     return path.parent.relative_to(home.root).as_posix(), path.name
 
 
 @contextmanager
 def held(folder: Path, *, strict: bool = False) -> Iterator[None]:
-    """Lock a folder against other writers, so that encrypting its files neither undoes a change nor restores an erased key.
+    """Lock a folder against other writers.
 
-    Some network file systems cannot lock folders. Ordinary writers then proceed without the lock; with `strict`, which the
-    conversion sets, this raises `Unavailable`.
+    A conversion (`conversion.py`) reads each file and writes it back encrypted or decrypted. Without the lock, it could undo a
+    concurrent change, or restore an erased key file.
+
+    Some network file systems cannot lock folders. The block then runs without the lock, unless `strict` is set. With `strict`,
+    which a conversion uses, this raises `Unavailable`.
     """
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:

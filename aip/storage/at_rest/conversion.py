@@ -162,8 +162,8 @@ def _convert_folder(
                     continue
                 write_private(path, _converted(home, path, data, seal, to_sealed=to_sealed), replace=True)
                 count += 1
-                # Overwrite the plaintext of a secret on disk, unless a hard link such as a backup's still uses it. Other files
-                # are left alone, because they may have a reader.
+                # Overwrite a secret's old plaintext on disk. Skip this if a hard link, as from a backup, still points to the
+                # old file. Do it only for secrets, since another process may still be reading any other file.
                 if to_sealed and are_secrets and file.writable() and os.fstat(file.fileno()).st_nlink == 0:
                     file.seek(0)
                     file.write(bytes(len(data)))

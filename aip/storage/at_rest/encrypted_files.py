@@ -11,7 +11,8 @@ from ..stores.store import Encryption
 Patterns = dict[str, re.Pattern[str]]  # Maps a folder's glob to the pattern of the file names in it.
 
 STAMP_KEY = "effects.key"
-# `aip/runtime/journal/encryption.py` binds the ciphertext of all of a journal's files to this name.
+# Encryption authenticates a file's name. All files of a journal use this name instead of their own
+# (`aip/runtime/journal/encryption.py`).
 JOURNAL = "journal"
 
 

@@ -2,10 +2,11 @@
 
     an encrypted line = Base64 of the ciphertext. It begins with "+", which no line of JSON does.
 
-Lines are bound to their folder and the log's original name, since a full log is renamed from `log.jsonl` to `log.old.jsonl`.
+Encryption authenticates the log's folder and name, so a line fails to decrypt in another log. A full log is renamed from
+`log.jsonl` to `log.old.jsonl`, so the original name is always used.
 
-A log with plaintext lines from before encryption was enabled can still be read and appended to. Each writer holds a shared lock
-on its file, so that `conversion.py` replaces only logs without a writer.
+A log may still have plaintext lines from before encryption was enabled. It can be read and appended to as usual. Each writer
+holds a shared lock on its log, which keeps `conversion.py` from replacing a log in use.
 
 Limit: anyone who can write to the disk can remove or repeat lines.
 """
@@ -68,7 +69,7 @@ def _opened(path: Path, *, is_shared: bool) -> int:
 
 
 def bound_to(path: Path) -> Path:
-    """Return the path that a log had before rotation. The log's ciphertext is bound to that path."""
+    """Return the path that a log had before rotation. Its lines are encrypted and decrypted under that path."""
     return path.with_name(path.name.replace(".old.", "."))
 
 

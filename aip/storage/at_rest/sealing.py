@@ -1,13 +1,15 @@
-"""Authenticated encryption of small files under their owner's key.
+"""Authenticated encryption of small files, under the key of the data directory's owner.
 
     sealed = version (1 byte) · key id (8) · nonce (12) · ciphertext and tag (AES-256-GCM)
 
-Each folder ("kind"), and so each run, has its own data key, derived from the owner's key (HKDF with SHA-256, RFC 5869). The
-associated data are version, key id, folder and name, so a file that was changed, truncated, moved or renamed fails to decrypt.
+Each folder has its own data key, so each run has one too. The code calls the folder `kind`. A data key is derived from the
+owner's key (HKDF with SHA-256, RFC 5869). The associated data are the version, key id, folder and file name. So a changed,
+truncated, moved or renamed file fails to decrypt.
 
-The version byte never occurs in UTF-8 (RFC 3629), and in MessagePack it is a complete value, the number -8, so no text or
-object is mistaken for an encrypted file. A nonce is 96 random bits, so one key is good for 2^32 files (NIST SP 800-38D section
-8.3).
+No plaintext can be mistaken for an encrypted file. The version byte never occurs in UTF-8 (RFC 3629). In MessagePack it is the
+number -8, so it cannot begin a longer value.
+
+A nonce is 96 random bits, so one key is good for 2^32 files (NIST SP 800-38D section 8.3).
 """
 
 from __future__ import annotations

@@ -63,10 +63,12 @@ class Limits:
     agent_restarts_max: int = 5
     agent_restart_window_s: float = 60.0  # The time in which failed starts are counted.
     idle_stop_s: float = 1_800.0  # A platform that is unused this long stops itself; 0 means never.
-    # The orchestrator restarts after this many child exits, since Ray keeps about 15 KB for each (`root/cleanup.py`).
+    # The orchestrator restarts after this many of its child processes have exited. Ray keeps about 15 KB for each of them until
+    # that restart (`root/cleanup.py`).
     ended_processes_max: int = 10_000
     # Plans
-    idle_run_s: float = 15.0  # A run that has only waited for a person this long releases its processes.
+    # A run releases its processes after this long with nothing to do but wait for a person.
+    idle_run_s: float = 15.0
     # A service update is rolled back if the updated service's work fails within this time.
     update_watch_s: float = 3_600.0
     plan_bytes_max: int = 8 * 2**20  # The maximum size of a plan file.

@@ -1,4 +1,6 @@
-"""Reads and validates `AIP_HOME/aip.yaml`, the platform's settings file. Each section has its own pydantic model.
+"""Reads and validates `AIP_HOME/aip.yaml`, the platform's settings file.
+
+Each section has its own pydantic model. This example has the sections `kill` and `audit`:
 
     kill:
       reset_signers: 3
@@ -8,13 +10,13 @@
     to add a section      write a `Section` model whose fields each have a default and a description, and list it in `SECTIONS`.
                           `aip settings`, configs/aip.yaml and the tests then include it
 
-Nothing in the file is ignored. An unknown section or setting is an error that names its line and the nearest known name. A
-value out of range and a duplicate key are errors too. A wrong value in one section leaves the others readable: a typo in
-`notify` does not reset the kill switch to its defaults. Defaults apply to a missing file and to omitted settings; `sample`
-lists them (configs/aip.yaml).
+Nothing in the file is ignored. An unknown section or setting is an error, which shows the line and the most similar known name.
+A value out of range and a duplicate key are errors too. A wrong value in one section leaves the other sections readable. So a
+mistake in `notify` does not reset the kill switch to its defaults. Defaults apply to a missing file and to omitted settings.
+`sample` lists the defaults (configs/aip.yaml).
 
-Readers decide when a change takes effect: `limits` at the next start, the others within a second
-(`actors/records/live_settings.py`).
+The code that reads a section decides when a change takes effect. Changes to `limits` apply at the next start, and all others
+within a second (`actors/records/live_settings.py`).
 """
 
 from __future__ import annotations
@@ -108,9 +110,10 @@ class Document:
 
 
 def section(home: Home, name: str, model: type[M]) -> M:
-    """Read one section from the file.
+    """Read the section `name` of aip.yaml, and validate it as `model`.
 
-    Raises `SettingsInvalid` if the section has an error, or if another error may hide the section.
+    Raises `SettingsInvalid` if the section has an error. Invalid YAML or an unknown section raises it too, since either could
+    hide this section.
     """
     document = read(home)
     settings, problems = _validated(home, document, name, model)

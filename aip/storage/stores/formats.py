@@ -21,6 +21,8 @@ def versions() -> dict[str, int]:
 def recorded(home: Rooted) -> dict[str, int]:
     """Return the recorded version of each store; empty for a new or very old data directory. Raises `Corrupt`."""
     path = FORMATS.at(home)
+    # A missing or inaccessible file counts as no recorded versions. A real access problem shows up later, when the data
+    # directory is used.
     try:
         stores = json.loads(path.read_bytes())["stores"]
         return {str(name): int(version) for name, version in stores.items()}
@@ -28,7 +30,7 @@ def recorded(home: Rooted) -> dict[str, int]:
         FileNotFoundError,
         NotADirectoryError,
         PermissionError,
-    ):  # Treat these errors as no record. If they matter, they recur when the data directory is used.
+    ):
         return {}
     except (ValueError, LookupError, TypeError, AttributeError):
         raise Corrupt(

@@ -50,7 +50,10 @@ def is_draft(path: str) -> bool:
 
 
 def copy_of(path: str) -> Copy | None:
-    """Return how a path is backed up and replicated; None if it is not AIP's. A store's undeclared files are copied too."""
+    """Return how `path` is backed up and replicated, or None if the path does not belong to AIP.
+
+    A file in a store's folder is copied even if no declaration matches it.
+    """
     if entry := declared(path):
         return entry.files.copy
     top, slash, _ = path.partition("/")
