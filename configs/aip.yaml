@@ -46,7 +46,7 @@
 #      per_minute: {}                     # The most of each unit that one run may spend: {tokens: 100000}.
 #      level: pause                       # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]
 #      rate: 1                            # The rate of a throttle, in turns a second. [more than 0]
-#    audit_failure:                       # Triggers when the audit log does not answer. Effects cannot start without the log, so the kill order keeps waiting effects from piling up.
+#    audit_failure:                       # Issues a kill order when the audit log does not answer. Effects cannot start without the log. Without the kill order, more and more effects would pile up while they wait.
 #      enabled: true                      # Whether this trigger is on.
 #      after_s: 30                        # How long the audit log may not answer. [more than 0, at most 86400]
 #      level: quarantine                  # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]
@@ -147,7 +147,7 @@
 
 # The nodes that must pass attestation to get the platform's keys. A changed setting applies to nodes that join later.
 #nodes:
-#  confidential:                          # The attestation settings of one kind of node. The kind `agent` means ordinary nodes. Other kinds are named after their slots: `confidential` has `confidential_slots`.
+#  confidential:                          # The attestation settings of one kind of node. Ordinary nodes have the kind `agent`. A node with the Ray resource `NAME_slots` has the kind `NAME`, such as `confidential`.
 #    attest: rules.yaml                   # Rules for its evidence, a file in AIP_HOME (docs/operate/security.md).
 
 # An HTTP proxy for effects, webhooks, A2A, notifications and payments (docs/operate/cluster.md). A change applies to new connections.
@@ -158,7 +158,7 @@
 #  by_name: []                            # Hosts of https URLs that the proxy resolves; for all others it gets a checked address.
 #  direct: []                             # Ranges of public addresses that are reached without it, as private ones are.
 
-# The credentials for the payment facilitator named in gateway.yaml (docs/advanced/economy.md). Each request rereads them.
+# The credentials for the payment facilitator that gateway.yaml names (docs/advanced/economy.md). They are read again for each request to the facilitator.
 #facilitator:
 #  url: ""                                # The facilitator, as in gateway.yaml. No other gets this login.
 #  headers: {}                            # Sent with each request; values may contain secret:NAME.
