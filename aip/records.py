@@ -75,7 +75,7 @@ class Records(Agent):
     def states(self, runs: list[str], ctx: Context) -> dict[str, str]:
         """The state of each of these runs. Unknown runs are left out."""
         if len(runs) > STATES_MAX:
-            raise InvalidPayload(f"too many runs: {len(runs)} are asked for; the limit is {STATES_MAX}")
+            raise InvalidPayload(f"too many runs: {len(runs)} runs are requested; the limit is {STATES_MAX}")
         home, states = Home.find(), {}
         for run in runs:
             try:

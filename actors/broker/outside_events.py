@@ -93,7 +93,7 @@ class OutsideEvents:
         return sum(not self._store.guard.holds_back(project.messages.get(id)[0]) for id in ids)
 
     async def follow(self) -> None:
-        """Wake the messages and runs whose external event has arrived. Check again at each new event or wait, forever."""
+        """Wake the messages and runs whose external event has arrived. Repeat whenever an event arrives or a waiter is added."""
         for project in self._store.projects.values():
             project.event_queues.update(
                 queue for queue in project.messages.waiting() if queue.startswith(EVENTS)

@@ -409,7 +409,8 @@ def _check_cell(holder: str, tenant: str | None = None) -> None:
         str(peer) != holder or tenant not in (None, project_of_pool(pool_of(peer.name)))
     ):
         raise SenderNotAllowed(
-            f"{peer} may not spend for the project {tenant or DEFAULT} as {holder}: it is another process, or in another project"
+            f"{peer} may not spend for the project {tenant or DEFAULT} as {holder}: "
+            "only that process itself may, and only for its own project"
         )
 
 

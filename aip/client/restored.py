@@ -50,7 +50,7 @@ class HoldSource(Protocol):
 
 
 def work_of(row: ApprovalRow) -> str:
-    """Return the id of the message, run or firing in a row."""
+    """Return the id of the held message, run or schedule firing that `row` describes."""
     return row["id"].removesuffix(f"/{RESTORED}")
 
 

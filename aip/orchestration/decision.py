@@ -111,7 +111,7 @@ def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str
 
 
 def _gates_of(run: Run, task: TaskRun, unit: int) -> list[TaskRun]:
-    """Return the gates that the task's unit of work number `unit` has opened since a person last retried the task."""
+    """Return the approval tasks that item number `unit` of `task` has created since a person last retried `task`."""
     gates = (run.order[number] for number in run.unit_gates.get((task.number, unit), ()))
     return [gate for gate in gates if gate.state is not TaskState.SKIPPED]
 

@@ -254,7 +254,7 @@ def examples_of(engine: PolicyEngine, bundle: Bundle) -> list[dict[str, Any]]:
                 try:
                     value = engine.evaluate("/".join((*module.package, name)), {})
                 except PolicyError:
-                    continue  # A function, or a rule that needs an input, is not an example.
+                    continue  # This is a function or a rule that needs an input, so it defines no example document.
                 if isinstance(value, dict):
                     examples.append(value)
     return examples[:EXAMPLES_MAX]

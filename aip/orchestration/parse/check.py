@@ -9,14 +9,15 @@
 
 A manifest describes an agent's code as plain data: {"capabilities": {name: {"input": schema, "output": schema}}}. It may also
 have "config": schema. It has "open_ended": true if the agent accepts undeclared capabilities. Anything that is unknown before
-the run is not checked. So an expression fits every type. Agents without a manifest are skipped, as are tasks without an agent.
+the run is not checked. The value of an expression is unknown, so it fits every type. Agents without a manifest are skipped, as
+are tasks without an agent.
 
 Null results. Suppose that one task (the *reader*) reads the result of a dependency. The reader's `when` may let it start
 although the dependency did not succeed. The result is then null:
 
     `when` of the reader    the result of a dependency may be null if
     all_ok                  never: the reader starts only if all have succeeded
-    none_failed             a failed task caused the dependency to be skipped, and is not in the reader's own `needs`
+    none_failed             the dependency was skipped because of a failed task that the reader does not list in `needs`
     any_ok                  the reader has another dependency, which succeeded
     always                  the dependency did not succeed
 

@@ -105,7 +105,7 @@ def _seal_mac(key: bytes, receiver: str, method: str, payload: bytes, seal: Seal
 
 
 class PeerProver:
-    """Signs the requests of one process. `peer` is a callable because a restarted orchestrator learns its generation late."""
+    """Signs the requests of one process. `peer` is a callable, since an orchestrator learns its restart count after it starts."""
 
     def __init__(self, peer: Callable[[], PeerIdentity], key_of: Callable[[PeerIdentity], bytes]) -> None:
         self._peer = peer

@@ -49,8 +49,8 @@ class EntryWriter:
             state == "running" and self._size_bytes + len(data) > WORK_BYTES_MAX
         ):
             raise TooManySteps(
-                f"a step of {len(data)} bytes cannot be recorded: the limits are {STEP_BYTES_MAX} bytes for one, "
-                f"and {WORK_BYTES_MAX} for a piece of work, of which {self._size_bytes} are used"
+                f"a step of {len(data)} bytes cannot be recorded: the limits are {STEP_BYTES_MAX} bytes for one step, "
+                f"and {WORK_BYTES_MAX} bytes for all steps of a call, which has used {self._size_bytes}"
             )
         written = self._steps.append(self._id, self._attempt, self.count, data, state)
         written.add_done_callback(self._written)

@@ -118,7 +118,7 @@ def frames_of(task: asyncio.Task[Any] | None, frame: FrameType | None) -> Iterat
 
 
 def is_caught(error: BaseException, frame: FrameType | None) -> bool:
-    """Return whether the author's code would catch an error raised in this frame before it leaves the task or import."""
+    """Return whether the user's code would catch `error` if `frame` raised it. Only the current task or import is searched."""
     kinds = {base.__name__ for base in type(error).__mro__}
     while frame is not None and not module_of(frame).startswith(("asyncio.", "aip.runtime.turns.agent_type")):
         guarded = guarded_lines(frame.f_code, frame.f_code.co_filename) if is_authors(frame, "") else None

@@ -248,7 +248,7 @@ def _text(claims: bytes, known: tuple[str, ...], seal: bytes, more: Sequence[str
     if len(data) > CREDENTIAL_BYTES_MAX:
         raise UsageError(
             f"a credential of {len(data)} bytes is larger than {CREDENTIAL_BYTES_MAX}",
-            hint="take fewer claims of the token as attributes, or shorter lists of capabilities",
+            hint="copy fewer claims from the sign-in token into the caller's attributes, or list fewer capabilities",
         )
     return base64.urlsafe_b64encode(data).decode().rstrip("=")
 

@@ -79,7 +79,7 @@ class OutsideChanges:
         # Maps newly changed context locations to their containers. `without` later checks whether each container outlasts the
         # turn.
         self._unsorted: dict[Place, Any] = {}
-        # The changed context locations whose containers outlast the turn.
+        # The changed attributes and keys of objects that outlast the turn, each mapped to its object.
         self._places: dict[Place, Any] = {}
 
     def pause(self, memo: dict[int, Any]) -> None:

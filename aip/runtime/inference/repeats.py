@@ -180,7 +180,7 @@ def _judge(
 def _by_progress(
     loop: ast.AST, tested: set[str], counted: frozenset[str], measured: frozenset[str], is_periodic: bool
 ) -> Verdict:
-    """Decide whether `loop` is retrying after a failed step, or has moved on. Return "retry", "again" or "unknown".
+    """Return "retry" if `loop` is retrying a failed step, "again" if it has moved on to a new step, or else "unknown".
 
     For example, `while queue:` is retrying if the length of `queue` has not changed. `tested` names the variables in the loop's
     exit conditions. `measured` names the tracked integers and lengths, and `counted` names those that have changed.

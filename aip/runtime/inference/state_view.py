@@ -137,7 +137,7 @@ class StateView:
         self._light_outside: set[str] = set()
         self._copies: dict[str, Any] = {}
         self._open: dict[str, Snapshot] = {}  # The attribute values at the start of the open code segment.
-        self._left: dict[str, Snapshot] = {}  # The attribute values as the work last left them.
+        self._left: dict[str, Snapshot] = {}  # The attribute values when the capability last paused.
         # The attributes whose values a replay can derive from the existing records. They need no new record until other code
         # changes them.
         self._on_record: set[str] = set()
@@ -419,7 +419,7 @@ class StateView:
             views.open = self
 
     def asks(self, lines: Sequence[Line]) -> None:
-        """End the current code segment, since the work's code is requesting a step."""
+        """Record the attribute changes that the capability made since its last step, as it now requests the next step."""
         for frame, _ in lines if self._copies else ():
             self._own.update(id(frame.f_locals.get(name)) for name in source.stored_names(frame.f_code))
         if not self._stopped():  # In a cancelled attempt, steps in `finally` blocks do not end the segment.

@@ -525,7 +525,7 @@ class CheckpointTable:
         if successor not in self._succession.upgrades:
             raise NotFound(
                 f"there is no upgrade to {successor} that could be rolled back",
-                hint="an upgrade is final a day after all agents have moved: upgrade with the older code instead",
+                hint="an upgrade is final a day after all agents run the new code; to go back, upgrade to the older code",
             )
         return ReturnRecord(successor, before)
 

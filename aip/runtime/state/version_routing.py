@@ -115,8 +115,8 @@ class Succession:
             successor: tuple(old for old, new in self.successors.items() if new == successor)
             for successor in self.successors.values()
         }
-        # The ids of the runs whose agents are upgraded one by one, by name (`TYPE/RUN.NAME`). Services are upgraded in this
-        # way.
+        # The ids of the runs in which each agent has its own upgrade, as in a service. Such an upgrade is stored under the
+        # agent's name, `TYPE/RUN.NAME`.
         self._by_name = {
             of_run.partition(".")[0]
             for successor in self._predecessors
