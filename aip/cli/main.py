@@ -147,7 +147,7 @@ SECTIONS = {
         "restore": Listed("backup:restore", "Restore a backup into a new data directory."),
         "restored": Listed(
             "restored:restored",
-            "Handle the work that is held after a restore: list, settle, release, resolve, cancel.",
+            "Handle the work that is on hold after a restore from backup: list, settle, release, resolve, cancel.",
         ),
         "erase": Listed("erase:erase", "Erase a person's data in all projects, and list what remains."),
         "gc": Listed(
