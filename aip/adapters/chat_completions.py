@@ -135,7 +135,7 @@ def arguments_of(body: Mapping[str, Any]) -> dict[str, Any]:
             continue
         if name not in PASSED_AS:
             raise InvalidPayload(
-                f"unsupported setting {name}: the plan's model does not take it",
+                f"{name}: this is not supported by the plan's model",
                 hint="remove this unsupported setting from the framework's model settings",
             )
         arguments[PASSED_AS[name]] = value

@@ -1,5 +1,6 @@
-"""Backups and cluster deployments of a whole platform. Each subpackage below implements the commands next to it.
+"""Backups and cluster deployments of a whole platform. Begin with `backup`.
 
+package    its commands
 backup     `aip backup` and `aip restore`
 cluster    `aip cluster`: the files that `ray up`, KubeRay and Kubernetes read
 pod        `aip cluster pod`: runs identical Kubernetes pods as one platform

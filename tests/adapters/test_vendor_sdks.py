@@ -287,14 +287,12 @@ async def of_google() -> Any:
 
 PASSING = {
     ("model other", UNSERVED): lambda: hello(model="other"),
-    ("model gpt-4o", "unsupported setting logprobs: the plan's model does not take it"): lambda: hello(
-        logprobs=True
-    ),
+    ("model gpt-4o", "logprobs: this is not supported by the plan's model"): lambda: hello(logprobs=True),
     ("model gpt-4o", BLOCKS): blocking,
     ("openai /moderations", "no model of the plan answers /moderations"): lambda: (
         openai.AsyncOpenAI().moderations.create(input="Hello")
     ),
-    ("model claude-x", "unsupported setting top_k: the plan's model does not take it"): lambda: (
+    ("model claude-x", "top_k: this is not supported by the plan's model"): lambda: (
         anthropic.AsyncAnthropic().messages.create(**CLAUDE, messages=iter(HELLO), extra_body={"top_k": 3})
     ),
     ("model gemini-3", "AIP does not translate the requests of google.genai"): of_google,

@@ -317,7 +317,7 @@ async def test_a_home_with_too_many_files_is_replicated_again_once_some_are_gone
     async with copy.replicating():
         before = copy.files
         copy.append("runs/r-3/view.json", b"{}")
-        with pytest.raises(Unavailable, match="more than 3 files"):
+        with pytest.raises(Unavailable, match="limit of 3 files"):
             await copy.flush()
     assert copy.files == before
     shutil.rmtree(copy.home.root / "runs/r-0")

@@ -129,7 +129,7 @@ async def test_one_issuer_keeps_the_plain_names_when_it_moves_and_may_share_them
     assert await Gateway(home, CUSTOMERS).of(CUSTOMERS, "7") == "user:7 admin"
     assert await Gateway(home, STAFF).of(STAFF, "7") == "user:7 admin"
     assert await Gateway(home, STAFF, CUSTOMERS).of(CUSTOMERS, "7") == "user:shop.example/7 user"
-    with pytest.raises(UsageError, match="/staff has"):
+    with pytest.raises(UsageError, match=r"already belongs to \S+/staff"):
         Gateway(home, STAFF, {**PARTNERS, "name": ""})
     both = Gateway(home, {**STAFF, "name": ""}, {**PARTNERS, "name": ""})
     assert await both.of(STAFF, "7") == await both.of(PARTNERS, "7") == "user:7 admin"

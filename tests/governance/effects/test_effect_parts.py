@@ -53,7 +53,7 @@ def test_a_file_with_every_kind_of_connector_is_read_and_no_secret_is_looked_up(
     [
         (b"connectors: {x: {connector: ftp}}", "connectors.x"),
         (b"connectors: {x: {connector: file}}", "connectors.x.file.root"),
-        (b"connectors: {x: {connector: file, root: here}}", "from /"),
+        (b"connectors: {x: {connector: file, root: here}}", "starts with /"),
         (b"connectors: {X: {connector: file, root: /}}", "lower case"),
         (b"connectors: {x: {connector: file, root: /, rooot: 1}}", "rooot"),
         (b"connectors: {x: {connector: http, allow: [{url: 'https://*/'}]}}", "allow.0.url"),
