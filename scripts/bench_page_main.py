@@ -30,8 +30,11 @@ DETAILS = re.compile(
     r"shell completion|aip run list|kept effects|nothing else, p99|stale epoch|effects offered|"
     r"file appends|the same, reference|reload: |verify 100,042 entries, (1|2 at once, by)|index 100,042|query by (?!run)|"
     r"1 senders|1 payers|16 payers|as a task of a plan|single writes|batches of 64|a refresh of|the work of all|"
-    r"recall by text|remember \(index|vector search|words and vectors|recall, 100,000 items: |two requests"
+    r"recall by text|remember \(index|vector search|words and vectors|recall, 100,000 items: |two requests|"
+    r"mailbox full, p50|ask each of 10,000|16 rules.*p99|fan of 1,000 steps submitted|aip agents call|500 under way"
 )
+# It also leaves out these references, since a stricter one of the same system stands beside them.
+MILDER_REFERENCES = re.compile(r"LangGraph.*in memory|Temporal [\d.]+, activities")
 Row = dict[str, Any]
 
 
@@ -47,12 +50,14 @@ def page(template: str, rows: Sequence[Row], run: str, before: str = "") -> str:
             raise click.ClickException(
                 f"no rows of {', '.join(missing)}: use the output of `scripts/bench all --json`"
             )
-        lines = table(
-            [row for name in names for row in rows if row["bench"] == name and not DETAILS.search(row["row"])]
-        )
+        lines = table([row for name in names for row in rows if row["bench"] == name and is_shown(row)])
         return "\n".join([*lines, "", f"Measured on {run}."])
 
     return HEAD + TABLE.sub(filled, template)
+
+
+def is_shown(row: Row) -> bool:
+    return not DETAILS.search(row["row"]) and not MILDER_REFERENCES.search(row["reference"] or "")
 
 
 def table(rows: Sequence[Row]) -> Iterator[str]:
