@@ -154,9 +154,7 @@ class PeerVerifier:
             ) from None
         peer, key = claim.peer, peer_key(self._link_key, claim.peer)
         if not hmac.compare_digest(claim.mac, _seal_mac(key, self._receiver, method, payload, claim)):
-            raise PeerNotAuthenticated(
-                f"the seal of {peer} does not verify: the request's MAC is wrong", reason="forged"
-            )
+            raise PeerNotAuthenticated(f"the seal of {peer} does not verify", reason="forged")
         if not now - SEAL_AGE_S_MAX <= claim.at <= now + AHEAD_S_MAX:
             age_s = now - claim.at
             raise PeerNotAuthenticated(
