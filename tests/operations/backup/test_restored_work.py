@@ -349,3 +349,18 @@ def test_after_a_lost_disk_each_invoice_is_paid_once(seed, paid, monkeypatch):
         until(are_all_paid)
     assert max(Counter(paid()).values()) == 1
     assert unwanted & {*paid()} <= {*before}
+
+
+def test_a_child_run_that_began_and_paid_after_the_backup_does_not_pay_again(paid):
+    with opened("old") as platform:
+        (run,) = waiting(platform, platform.submit(PAYABLES / "gated_parent.yaml", {"invoice": "A1"}))
+        typed("old", "backup", "backup")
+        approve(platform, run)
+        (row,) = until(lambda: [row for row in platform.approvals() if row["capability"] == "pay_approved"])
+        platform.decide_approval(row["id"])
+        until(lambda: state(platform, run) == "held" and paid() and platform.approvals())
+    typed("new", "restore", "backup")
+    with opened("new") as platform:
+        result = typed("new", "restored", "settle", "old", code=None)
+        assert (list(result["held"]), result["release"]) == ([run], [])
+    assert paid() == ["A1"]
