@@ -109,8 +109,8 @@ class BrokerChat:
         ):
             head = messages.chats.head(sender, conversation)
             await project.files.check_readable(sender, head.key if head else "", prompt)
-        # Nothing is awaited from here to the journal write. So if two requests have the same history, the second sees the first
-        # one's turn, and starts a branch.
+        # This method does not await until the journal write. So if two requests have the same history, the second sees the
+        # first one's turn, and starts a branch.
         now = broker.clock()
         is_new = message.id not in messages  # A known id means that this request is a repeat.
         known = None if fresh and is_new else _sent_before(messages, sender, message.key, now)

@@ -126,7 +126,7 @@ def similar_names(home: Home, target: str, issued_at: float = math.inf) -> list[
     if target in (PLATFORM, DRILL) or operations.fence_of(home).follows() is not None:
         # Built-in targets always exist. Other names cannot be checked here, unless this is the control node.
         return None
-    # Of an agent address `type/key`, only the type is checked: any key is valid, since agents start when they are called.
+    # This check covers only the type in an address `type/key`. Any key is valid, since agents start when they are called.
     wanted = target if target.startswith("run/") else type_of(target)
     known: set[str] = set()
     for names in _names(home, issued_at):

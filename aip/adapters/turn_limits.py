@@ -241,7 +241,7 @@ class TurnLimits:
         self.earlier: list[Exchange] = []  # The earlier turns of the chat.
         self.state: dict[str, Any] = {}  # The state that the agent saved after the earlier turns.
         self.has_tools = True  # False if the caller set `tool_choice: none`.
-        self.approval = APPROVAL  # Who may approve a tool call that the framework marks as needing approval.
+        self.approval = APPROVAL  # The approvers of a tool call that the framework marks as needing approval.
         # True if an older AIP release made the first attempt at this message or task. That release did not record a framework's
         # handoffs, graph nodes or nested calls. So a replay must not expect such records.
         self.is_older: bool = getattr(turn, "is_older", False)

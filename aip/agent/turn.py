@@ -128,7 +128,7 @@ class Principal:
 
     @property
     def issuer(self) -> str:
-        """Who issued this id: `app/NAME`, `webhook`, `cron`, the name of a secondary token issuer, or "" in all other cases."""
+        """The id's issuer: `app/NAME`, `webhook`, `cron`, the name of a secondary token issuer, or "" in all other cases."""
         return issuer_of(self.id)
 
     @property

@@ -48,7 +48,7 @@ class Step(TypedDict):
 
 
 class Context(TypedDict):
-    """What an approver sees of an approval's background: the original request, and the agent's steps so far.
+    """The background that an approver sees: the original request, and the agent's steps so far.
 
     `is_shown` is false if the plan hides both from approvers. `has_transcript` is false if the agent's transcript was not
     found.

@@ -144,7 +144,7 @@ class RunStep:
         """Release the artifacts of the task's result if they have expired."""
         at_s, run = self.expiry.at_s(task), self.run
         if run.unfinished and (run.ending or run.phase is not Role.WORK) and not run.has_ended:
-            # Keep the result for now. Interrupted calls may be sent again to clean up, and their arguments may use this result.
+            # The result must stay. Interrupted calls may be sent again to clean up, and their arguments may use this result.
             # The expiry is checked again when the run ends.
             return
         if at_s is not None and at_s <= self.now_s:

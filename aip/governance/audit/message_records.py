@@ -70,7 +70,7 @@ class MessageRecordWriter:
             for part in (root, len(records).to_bytes(LENGTH_BYTES, "big"), records)
         )
         if os.write(self._file, data) != len(data):
-            self.close()  # Nothing may follow a partial write, so the next write opens a file anew.
+            self.close()  # A record must not follow a partial write, so the next write opens a file anew.
             raise OSError(f"{self._folder}: not all of {len(data)} bytes were written")
         self._size += len(data)
 

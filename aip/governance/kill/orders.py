@@ -124,15 +124,15 @@ _WORDS = {
 
 @dataclass(frozen=True, slots=True)
 class LevelRules:
-    """What a level of kill order does to its target.
+    """The consequences of one level of kill order for its target.
 
     A level may make messages wait. A message then waits until it expires or the order is lowered.
     """
 
-    messages: Treatment  # What happens to new messages to, from and on behalf of the target.
+    messages: Treatment  # The treatment of new messages to, from and on behalf of the target.
     waiting: Treatment  # The treatment of messages that are already in a mailbox.
-    turns: Treatment  # What happens to turns that are already running.
-    effects: Treatment  # What happens to new effects. An effect that has begun is never interrupted.
+    turns: Treatment  # The treatment of turns that are already running.
+    effects: Treatment  # The treatment of new effects. An effect that has begun is never interrupted.
     new_agents: Treatment  # What happens when an agent is about to be activated or spawned.
     credentials: Treatment  # Whether the target's credentials stay valid.
     processes: Treatment  # The treatment of new cells and runs for the target.

@@ -99,7 +99,7 @@ class ProjectChanges:
         self._project = project
 
     async def publish(self, event: ServerEvent) -> None:
-        raise NotImplementedError  # Nothing publishes to this bus: `Changes` polls for the events.
+        raise NotImplementedError  # The SDK's interface requires this method, but `Changes` polls for the events instead.
 
     def subscribe(self, listener: Callable[[ServerEvent], None]) -> Callable[[], None]:
         return self._changes.subscribe(self._project, listener)
