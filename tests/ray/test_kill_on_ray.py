@@ -110,8 +110,7 @@ def test_a_cell_whose_agent_holds_on_after_its_kill_is_ended_and_its_neighbours_
         finally:
             operations.lift_alone(home, address, "test", "ada", time.time())
     assert after != before
-    ended = [e for e in read(log_path(home.audit)) if e["kind"] == "cell.killed_by_order"]
-    assert address in ended[-1]["detail"]["agents"]
+    assert address in kill_of(home, before)["agents"]
 
 
 def test_a_frozen_cell_is_ended_for_its_agent_that_was_killed_and_comes_back(platform, deploy, home):
@@ -131,8 +130,17 @@ def test_a_frozen_cell_is_ended_for_its_agent_that_was_killed_and_comes_back(pla
         finally:
             operations.lift_alone(home, address, "test", "ada", time.time())
     assert platform.call(address, "where") != before
-    ended = [e for e in read(log_path(home.audit)) if e["kind"] == "cell.killed_by_order"]
-    assert ended[-1]["detail"]["pid"] == before
+    assert kill_of(home, before)["silent_s"] > 0
+
+
+def kill_of(home, pid: int) -> dict:
+    """Wait for the audit entry that says that a kill order ended this process. The node agent sends it after the SIGKILL."""
+
+    def found():
+        kills = [e["detail"] for e in read(log_path(home.audit)) if e["kind"] == "cell.killed_by_order"]
+        return next((detail for detail in kills if detail["pid"] == pid), None)
+
+    return until(found)
 
 
 def cell_of(home, pid: int) -> str:
