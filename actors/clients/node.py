@@ -69,6 +69,7 @@ class SyncRequest(msgspec.Struct, frozen=True):
     known: dict[str, int] = {}  # The size of this node's copy of each other node's log of spawned agents.
     spawns: tuple[Piece, ...] = msgspec.field(default=(), name="births")
     logs: tuple[Piece, ...] = ()
+    policy_loaded: int = 0  # The `Versions.number` of the policy that all processes of the node have loaded.
 
 
 class SyncResponse(msgspec.Struct, frozen=True):

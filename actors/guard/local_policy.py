@@ -1,7 +1,7 @@
 """The policy in one process. The guard checks every message against it, and a new version replaces it at run time.
 
 The file `AIP_HOME/policy/versions.json` is polled five times a second, with one `stat`. A new version is prepared in a thread
-before it is used.
+before it is used. The process then confirms the version, and `aip policy reload` waits for that (`policy/followers.py`).
 
 A decision can carry obligations. Each obligation is fulfilled as follows, or else the message is refused:
 
@@ -37,6 +37,7 @@ is audited.
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -48,12 +49,14 @@ import msgspec
 
 from aip.base.ids import base_type, owner_of_memory, person_name
 from aip.base.principals import spelled_in
+from aip.base.system.ownership import owned
 from aip.errors import AIPError, ApprovalNeeded, PlatformUnavailable, UsageError
 from aip.governance.policy import approval, rollout
 from aip.governance.policy.decision import Decision, PolicyError
 from aip.governance.policy.enforcement import PolicyCheck, format_reason
 from aip.governance.policy.engine import PolicyEngine
 from aip.governance.policy.facts import RateMeter, SpawnCounts, round_down
+from aip.governance.policy.followers import Follower
 from aip.governance.policy.input import (
     DATA_LABEL,
     KINDS,
@@ -186,6 +189,7 @@ class LocalPolicy:
         self._serving = PolicyWithOwnCalls()
         self.labels = SeenLabels(SessionLabels(stores.LABELS.at(home)), clock)
         self._stamp: tuple[int, int] | None = None
+        self._follower: Follower | None = None
         self.credentials = credentials_of(home, epoch)  # `epoch` returns the newest kill order's epoch.
         # Rights by credential, project, and whether the person is the direct sender.
         self._rights: dict[tuple[str, str, bool], Rights] = {}
@@ -239,7 +243,18 @@ class LocalPolicy:
         return self._serving.decide(input, id=id)
 
     async def open(self) -> None:
-        """Wait for an active policy. Raises `PlatformUnavailable` if there is none."""
+        """Wait for an active policy. Raises `PlatformUnavailable` if there is none.
+
+        From now on, a change of the policy waits for this process. So the caller must run `follow` next.
+        """
+        self._follower = owned(Follower(self._home, f"pid-{os.getpid()}"), Follower.close)
+        try:
+            await self._load_first()
+        except BaseException:
+            self._follower.close()
+            raise
+
+    async def _load_first(self) -> None:
         deadline = time.monotonic() + FIRST_S
         while self.number < 0:
             await self._look()
@@ -251,9 +266,13 @@ class LocalPolicy:
                 await asyncio.sleep(FIRST_LOOK_EVERY_S)
 
     async def follow(self) -> None:
-        while True:
-            await next_tick(LOOK_EVERY_S)
-            await self._look()
+        try:
+            while True:
+                await next_tick(LOOK_EVERY_S)
+                await self._look()
+        finally:
+            if self._follower is not None:
+                self._follower.close()
 
     async def _look(self) -> None:
         stamp = _stamp_of(rollout.folder(self._home) / rollout.VERSIONS)
@@ -269,6 +288,8 @@ class LocalPolicy:
                 ready = await asyncio.wrap_future(preparing)
                 self.activate(ready.engine)
                 self.number, self.is_reference_only = versions.number, versions.is_reference_only
+                if self._follower is not None:
+                    self._follower.loaded(self.number)
         except (AIPError, OSError) as error:
             self._note("policy.not_taken", str(rollout.folder(self._home)), {"error": str(error)[:1_000]})
         self._stamp = stamp

@@ -8,6 +8,7 @@
                            code       a pool's code bundle, when the pool's first cell starts on that node
     sent to control node   spawns     which agents the node's own agents have spawned
                            logs       what the node's agents log for their runs
+                           policies   the version that all the node's processes have loaded
 
 So policies and logs work on every node after a short delay, and so do kill orders on spawned agents. Kill orders themselves and
 data labels must take effect at once, so they use other channels.
@@ -35,11 +36,13 @@ from typing import Any
 import msgspec
 
 from aip.base.ids import KEY
+from aip.base.system.ownership import owned
 from aip.base.system.private_file import write_private
 from aip.compute.bundle import make_readable
 from aip.compute.working_copy import documents_of
 from aip.errors import AIPError, NotFound, UsageError
-from aip.governance.policy import rollout
+from aip.governance.policy import followers, rollout
+from aip.governance.policy.followers import Follower
 from aip.governance.policy.rollout import VERSIONS
 from aip.orchestration.stored_runs import OLD_LOG_FILE
 from aip.runtime.ports import CellLost, NotSent
@@ -55,15 +58,34 @@ from ..ipc.request import handles
 PIECE_BYTES_MAX = 2**20  # The maximum number of bytes sent per file in one exchange.
 PIECES_MAX = 64
 TRUST = "trust/"
+# A change of the policy no longer waits for a node that has been silent for this long. The node has left, or is disconnected.
+NODE_SILENT_S = 10.0
 
 
 class NodeSyncServer:
     def __init__(self, home: Home) -> None:
         self._home = home
+        self._followers: dict[str, tuple[Follower, asyncio.TimerHandle]] = {}  # The key is the node's name.
 
     @handles(ControlClient.visit)
     async def _visit(self, request: SyncRequest, /) -> SyncResponse:
+        self._confirm_policy(request.node, request.policy_loaded)
         return await asyncio.to_thread(self.answer, request)
+
+    def _confirm_policy(self, node: str, number: int) -> None:
+        """Record which policy version a node has loaded, until the node falls silent."""
+        if node in self._followers:
+            follower, expiry = self._followers[node]
+            expiry.cancel()
+        else:
+            follower = owned(Follower(self._home, _name(node)), Follower.close)
+        follower.loaded(number)
+        expiry = asyncio.get_running_loop().call_later(NODE_SILENT_S, self._forget_node, node)
+        self._followers[node] = follower, expiry
+
+    def _forget_node(self, node: str) -> None:
+        follower, _ = self._followers.pop(node)
+        follower.close()
 
     @handles(ControlClient.code)
     async def _code(self, digest: str) -> bytes:
@@ -220,6 +242,7 @@ class NodeSyncClient:
         self._on_spawns = on_spawns  # Called when new spawn records arrive: a kill order covers descendants.
         self._note = note
         self._policy = ""
+        self._policy_received = self._policy_loaded = 0  # Both are values of `Versions.number`.
         self._sent = _SentSizes(stores.CARRIED.at(home))
         self._fetching: dict[str, asyncio.Future[None]] = {}
         self._lock = asyncio.Lock()
@@ -248,13 +271,20 @@ class NodeSyncClient:
         sent = self._sent.of("logs", [f"{p.parent.name}/{p.name}" for p in runs.glob("*/log.jsonl")])
         logs = appended(runs, {name: size for name, size in sent.items() if not self._remove_log(name, size)})
         known = {path.name: path.stat().st_size for path in lineage.glob("node-*.*")}
-        request = SyncRequest(self._node, self._policy, known, tuple(spawns), tuple(logs))
+        if self._policy_loaded != self._policy_received and not followers.behind(
+            self._home, self._policy_received
+        ):
+            self._policy_loaded = self._policy_received
+        request = SyncRequest(
+            self._node, self._policy, known, tuple(spawns), tuple(logs), self._policy_loaded
+        )
         response = await self._control.visit.once(request)
         self._sent.add("births", spawns)
         self._sent.add("logs", logs)
         if response.files is not None:
             await asyncio.to_thread(self._write_policy, response.files)
             self._policy = response.policy
+            self._policy_received = rollout.load_versions(rollout.folder(self._home)).number
         for piece in response.spawns:
             put(lineage / Path(piece.name).name, piece)
         if response.spawns:

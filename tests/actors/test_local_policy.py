@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -21,7 +22,7 @@ from aip.governance.effects.gateway import Proposal
 from aip.governance.effects.request_auth import Stamp, stamp_of
 from aip.governance.kill.fence import Lineage
 from aip.governance.kill.orders import LEVEL_RULES
-from aip.governance.policy import approval, rollout
+from aip.governance.policy import approval, followers, rollout
 from aip.governance.policy.approval import refuse_unanswerable
 from aip.governance.policy.bundle import from_files
 from aip.governance.policy.decision import Decision
@@ -142,6 +143,23 @@ async def test_a_new_policy_applies_to_the_next_message(policy: LocalPolicy, hom
     assert passes(policy)
     await serving(policy, home, '{"allow": false}', "r2")
     assert not passes(policy)
+
+
+async def test_a_process_confirms_a_policy_only_when_it_decides_by_it(
+    policy: LocalPolicy, home: Home
+) -> None:
+    """N3."""
+    bring(home, decision(YES))
+    await policy.open()
+    assert followers.behind(home, 1) == []
+    bring(home, decision('{"allow": false}', "r2"))
+    assert followers.behind(home, 2) == [f"pid-{os.getpid()}"]
+    following = asyncio.ensure_future(policy.follow())
+    assert await asyncio.to_thread(followers.wait_for, home, 2) == []
+    assert policy.revision == "r2"
+    following.cancel()
+    await asyncio.wait([following])
+    assert followers.behind(home, 3) == []
 
 
 async def test_an_invalid_policy_version_is_audited_and_the_previous_one_stays(

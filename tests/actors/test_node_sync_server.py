@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
 from contextlib import closing
@@ -12,6 +13,7 @@ import pytest
 from aip.actors.base.run_log import RunLogs, log_path
 from aip.actors.clients.node import ControlClient, Piece, SyncRequest
 from aip.actors.ipc.request import handlers_of
+from aip.actors.nodes import sync
 from aip.actors.nodes.sync import (
     NodeSyncClient,
     NodeSyncServer,
@@ -21,7 +23,7 @@ from aip.actors.nodes.sync import (
 )
 from aip.errors import NotFound, UsageError
 from aip.governance.kill.fence import Lineage
-from aip.governance.policy import rollout
+from aip.governance.policy import followers, rollout
 from aip.storage.settings import Home
 
 
@@ -64,6 +66,31 @@ async def test_the_active_policy_and_its_updates_sync_to_a_node(pair: Pair) -> N
     second, _ = rollout.activate(pair.control, rollout.shipped(), strict)
     await pair.client.sync()
     assert rollout.load_versions(there).active == second != first
+
+
+async def test_a_node_confirms_a_policy_when_all_its_processes_have_loaded_it(pair: Pair) -> None:
+    """N3."""
+    rollout.activate(pair.control, rollout.shipped())
+    number = rollout.load_versions(rollout.folder(pair.control)).number
+    with closing(followers.Follower(pair.node, "pid-1")) as cell:
+        for _ in range(3):
+            await pair.client.sync()
+            assert followers.behind(pair.control, number) == ["node-1"]
+        cell.loaded(number)
+        await pair.client.sync()
+        assert followers.behind(pair.control, number) == []
+        assert followers.behind(pair.control, number + 1) == ["node-1"]
+
+
+async def test_a_policy_change_does_not_wait_for_a_silent_node(pair: Pair, monkeypatch) -> None:
+    monkeypatch.setattr(sync, "NODE_SILENT_S", 0.01)
+    await pair.client.sync()
+    async with asyncio.timeout(60):
+        while followers.behind(pair.control, 1):
+            await asyncio.sleep(0.01)
+    monkeypatch.setattr(sync, "NODE_SILENT_S", 600)
+    await pair.client.sync()
+    assert followers.behind(pair.control, 1) == ["node-1"]
 
 
 async def test_an_empty_trust_folder_syncs_to_a_node(pair: Pair) -> None:

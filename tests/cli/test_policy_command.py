@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from platform_double import Double
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.governance.audit import AuditChain, Batch, Note, log_path
-from aip.governance.policy import load_gate
+from aip.governance.policy import followers, load_gate
 from aip.storage.settings import Home
 
 Type = Callable[..., Result]
@@ -295,6 +296,17 @@ def test_an_external_opa_server_is_shown(typed: Type, folder: Path, home: Home) 
     home.make()
     (home.root / "aip.yaml").write_text("opa: {url: 'https://opa.example.com'}")
     assert "the approval of the OPA server https://opa.example.com" in typed("policy show").stdout
+
+
+def test_reload_and_rollback_name_a_process_that_has_not_loaded_the_policy(
+    typed: Type, folder: Path, home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(followers, "WAIT_S", 0.05)
+    with closing(followers.Follower(home, "pid-7")):
+        late = typed("policy reload open")
+        assert ("pid-7" in late.stderr, "in force" in late.output) == (True, False)
+        assert one_json(typed("policy rollback -o json"))["pending"] == ["pid-7"]
+    assert one_json(typed("policy reload open -o json"))["pending"] == []
 
 
 def test_a_policy_is_reloaded_and_rolled_back(typed: Type, folder: Path) -> None:

@@ -101,7 +101,6 @@ class Reader:
         folder = self.folder
         commands = list(typed(text))
         assert commands
-        before = ""
         for command, shown in commands:
             real = MESSAGE.sub(lambda found: self._messages.get(found[0], found[0]), command)
             program, *words = shlex.split(real, comments=True)
@@ -117,8 +116,7 @@ class Reader:
                 line, _, program, *words = words
                 pipe = ["sh", "-c", 'echo "$0" | "$@"', line]
             start = PROGRAMS.get(program, [program])
-            # Running processes take a new policy a moment after the command has returned, and messages work in the background.
-            is_early = before.startswith("aip policy reload") or command.startswith("aip messages show")
+            is_early = command.startswith("aip messages show")  # Messages are handled in the background.
             for _ in range(TRIES_IF_EARLY if is_early else 1):
                 printed = self._on_terminal([*pipe, *start, *words], folder, PROMPT.findall(shown))
                 if is_shown(printed, shown.replace("user:ada", f"user:{self._account}")):
@@ -129,7 +127,6 @@ class Reader:
                 self._messages[shown.strip()] = printed.strip()
             if key := KEY.search(printed):
                 self._key = key[0]
-            before = command
 
     def _on_terminal(self, words: list[str], folder: Path, answers: list[tuple[str, str]]) -> str:
         ours, theirs = pty.openpty()

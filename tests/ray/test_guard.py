@@ -159,7 +159,7 @@ def test_one_kill_order_and_one_policy_hold_for_models_and_tools(platform, guard
             (tmp_path / "rules.yaml").write_text(json.dumps({"rules": [rule]}))
             aip("policy", "reload", tmp_path / "rules.yaml")
             try:
-                assert "rule_1" in until(lambda: refusal(guarded))
+                assert "rule_1" in refusal(guarded)
                 assert guarded.chat(**HELLO | {"model": "gpt-4o-mini"})
             finally:
                 rollout.roll_back(platform.home)

@@ -255,15 +255,8 @@ def test_a_rule_holds_a_command_and_the_files_outlast_the_wait_and_an_update(lab
         "rules:\n  - {capability: workspace.run, when: \"args.command.contains('rm ')\", then: approval}"
     )
     aip("policy", "reload", rules)
-
-    def held_turn():
-        """Running cells load a new policy shortly after the reload returns (semantics N3), so a first turn may end unheld."""
-        turn = say(
-            lab.owner, "echo 1 >> a; touch b", "rm b; echo 2 >> a", "ls; cat a; /skills/greet/hello.sh"
-        )
-        return turn if turn["state"] == "held" else None
-
-    turn = until(held_turn)
+    turn = say(lab.owner, "echo 1 >> a; touch b", "rm b; echo 2 >> a", "ls; cat a; /skills/greet/hello.sh")
+    assert turn["state"] == "held"
     (lab.folder / "skills/greet/hello.sh").write_text("#!/bin/sh\necho hello # Edited.")
     aip("submit", lab.folder / "plan.yaml", "--update")
     lab.owner.chat.resume(turn["conversation"], [{"id": turn["interrupts"][0]["id"], "approve": True}])

@@ -130,7 +130,8 @@ def _read_private_key(path: Path) -> PrivateKey:
 def reload(session: Session, path: Path | None, config: Path | None, plans: tuple[Path, ...]) -> None:
     """Activate a policy. If it is invalid, the current policy stays active.
 
-    DIR is a policy bundle, a rules.yaml, or a folder that contains a rules.yaml.
+    DIR is a policy bundle, a rules.yaml, or a folder that contains a rules.yaml. The command returns when all running processes
+    have loaded the policy. After 30 seconds it names those that have not.
     """
     from aip.actors.guard.rule_conditions import check_conditions
 
@@ -151,8 +152,9 @@ def reload(session: Session, path: Path | None, config: Path | None, plans: tupl
         "engine": ready.engine.name,
         "why": ready.why,
         "warnings": warnings,
+        "pending": (pending := _wait_for_processes(session)),
     }
-    line = f"{version.revision} is in force ({ready.engine.name})"
+    line = f"{version.revision} is {'active' if pending else 'in force'} ({ready.engine.name})"
     show_value(session, result, lambda: session.say(text.line(line)))
     if not session.machine:
         session.say("to undo this: aip policy rollback")
@@ -164,8 +166,24 @@ def rollback(session: Session) -> None:
     from ...governance.policy import rollout
 
     version = rollout.roll_back(session.home)
-    result = {"revision": version.revision, "digest": version.digest}
-    show_value(session, result, lambda: session.say(text.line(f"{version.revision} is in force again")))
+    pending = _wait_for_processes(session)
+    result = {"revision": version.revision, "digest": version.digest, "pending": pending}
+    line = f"{version.revision} is {'active' if pending else 'in force'} again"
+    show_value(session, result, lambda: session.say(text.line(line)))
+
+
+def _wait_for_processes(session: Session) -> list[str]:
+    """Wait until all running processes have loaded the active policy. Warn of those that have not in time, and return them."""
+    from ...governance.policy import followers, rollout
+
+    pending = followers.wait_for(session.home, rollout.load_versions(rollout.folder(session.home)).number)
+    if pending:
+        session.say(
+            f"warning: after {followers.WAIT_S:g} s these processes or nodes still decide by an earlier policy: "
+            f"{', '.join(pending)}\nThey may be blocked or suspended: see `aip status`. If one could not load the policy, "
+            "`aip audit query --kind policy.not_taken` shows why."
+        )
+    return pending
 
 
 @click.command(

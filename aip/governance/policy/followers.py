@@ -1,0 +1,78 @@
+"""Tracks which policy version each running process has loaded, so that `aip policy reload` can wait for all of them.
+
+A follower is a process that decides by the policy. It keeps one file in `AIP_HOME/platform/policy-followers/`, and holds a lock
+on it. The kernel releases that lock when the process ends, so a dead process is never waited for. The file's size is the
+`Versions.number` that the follower has loaded: a size changes atomically, and needs no free space on the disk.
+
+A follower registers before it first reads the versions. So a process that `behind` does not see yet will load the new version.
+
+A worker node has its own folder. The control node keeps one follower for each connected node (`actors/nodes/sync.py`).
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from ...storage.settings import Home
+
+WAIT_S = 30.0  # How long a change of the policy waits for its followers.
+POLL_S = 0.02
+
+
+class Follower:
+    """The registration of one process or node. It counts as behind every version until `loaded` is called."""
+
+    def __init__(self, home: Home, name: str) -> None:
+        folder = _folder(home)
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._path = folder / f"{name}.{secrets.token_hex(4)}"
+        # The file is hidden until it is locked. Otherwise `behind` could take it for that of a dead process.
+        hidden = folder / f".{self._path.name}"
+        self._file = open(hidden, "xb", buffering=0, opener=_open_private)  # noqa: SIM115 - `close` closes it
+        fcntl.flock(self._file, fcntl.LOCK_EX)
+        hidden.rename(self._path)
+
+    def loaded(self, number: int) -> None:
+        if not self._file.closed:
+            self._file.truncate(number)
+
+    def close(self) -> None:
+        with suppress(OSError):  # `behind` removes the file later.
+            self._path.unlink()
+        self._file.close()
+
+
+def behind(home: Home, number: int) -> list[str]:
+    """Return the names of the live followers that have not loaded version `number` yet. Remove the files of dead ones."""
+    names = []
+    for path in sorted(_folder(home).glob("[!.]*")):
+        with suppress(FileNotFoundError), path.open("rb") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                if os.fstat(file.fileno()).st_size < number:
+                    names.append(path.stem)
+            else:
+                path.unlink()
+    return names
+
+
+def wait_for(home: Home, number: int) -> list[str]:
+    """Wait until all followers have loaded version `number`. Return those that are still behind after `WAIT_S`."""
+    deadline = time.monotonic() + WAIT_S
+    while (names := behind(home, number)) and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+    return names
+
+
+def _folder(home: Home) -> Path:
+    return home.platform / "policy-followers"
+
+
+def _open_private(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)
