@@ -17,6 +17,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
@@ -73,6 +74,17 @@ def signed_in(browser: Any, link: str, **options: Any) -> Any:
     page.goto(link)
     page.locator("main h1").wait_for()
     return page
+
+
+@pytest.mark.parametrize(("day", "hours"), [("2026-03-29", 23), ("2026-06-01", 24), ("2026-10-25", 25)])
+def test_the_day_filter_covers_the_local_day_across_a_clock_change(
+    browser: Any, link: str, day: str, hours: int
+) -> None:
+    page = signed_in(browser, link, timezone_id="Europe/Berlin")
+    with page.expect_request(lambda request: "until_s=" in request.url) as asked:
+        page.get_by_label("Day").fill(day)
+    query = dict(parse_qsl(urlsplit(asked.value.url).query))
+    assert float(query["until_s"]) - float(query["since_s"]) == hours * 3_600
 
 
 def large_plan(shards: int) -> str:
