@@ -355,10 +355,29 @@ def to_record(error: BaseException) -> ErrorRecord:
     )
 
 
+# The base classes of errors that other modules define, where the dotted code does not imply the base. A process that has not
+# imported such a module must still catch its errors by their base, as in `except Denied`. A test keeps this table complete.
+_CODES_BY_BASE: dict[type[AIPError], str] = {
+    AgentLost: "tool.server_lost",
+    BudgetExceeded: "refused.quota",
+    Denied: """refused.credential refused.effect refused.person refused.policy refused.project refused.reset refused.role
+        refused.ungoverned refused.webhook""",
+    EffectFailed: "effect.call_refused effect.not_taken",
+    InvalidPayload: """payload.content payload.malformed payload.media_type payload.payment payload.too_deep payload.too_large
+        payload.unreadable""",
+    Refused: "adapter.unpriced gate.denied gate.limit model.unbounded model.unpriced",
+    Undelivered: "platform.unreachable",
+    UsageError: "adapter.loop_blocked settings.invalid user.fence_changed user.method",
+    UserError: """effects.invalid expression.failed expression.invalid policy.bundle_rejected policy.engine_died result.expired
+        tool.server_unusable""",
+}
+_BASE_BY_CODE = {code: base for base, codes in _CODES_BY_BASE.items() for code in codes.split()}
+
+
 def from_record(record: ErrorRecord) -> AIPError:
-    """Rebuild an error from a record. If its class is unknown here, use the nearest known ancestor of its dotted code."""
+    """Rebuild an error from a record. If its class is unknown here, use the nearest class that is known."""
     exact = AIPError.by_code.get(record.code)
-    cls = exact or _ancestor(record.code)
+    cls = exact or _nearest_class(record.code)
     error = cls.__new__(cls)
     AIPError.__init__(error, record.message, hint=record.hint)
     error.details = dict(record.details)
@@ -370,6 +389,15 @@ def from_record(record: ErrorRecord) -> AIPError:
     if record.details.get(MAY_HAVE_ACTED):
         vars(error)["retryable"] = False
     return error
+
+
+def _nearest_class(code: str) -> type[AIPError]:
+    ancestor = _ancestor(code)
+    base = _BASE_BY_CODE.get(code, ancestor)
+    if issubclass(base, ancestor):
+        return base
+    # Released programs catch the error as the ancestor of its code, so the class derives from that too.
+    return type(base.__name__, (ancestor, base), {"__module__": __name__})
 
 
 def _ancestor(code: str) -> type[AIPError]:
