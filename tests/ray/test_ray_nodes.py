@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ray_kit import AGENTS, at_work, pids, send_away, until
+from ray_kit import AGENTS, CommandLine, at_work, pids, send_away, until
 
 from aip.actors.launch import launcher, local_nodes
 from aip.actors.launch.ray_head import LaunchOptions
@@ -142,6 +142,21 @@ def answers(cluster: Platform, address: str) -> bool:
         return cluster.call(address, "add", {"amount": 0}, timeout_s=5.0) is not None
     except (Killed, Denied):  # The policy reads the order too, and may be the last to see it.
         return False
+
+
+def test_a_reloaded_policy_decides_the_next_call_on_every_node(
+    cluster: Platform, pair: tuple[str, str], tmp_path: Path
+) -> None:
+    """N3."""
+    aip = CommandLine(cluster.home)
+    assert all(answers(cluster, address) for address in pair)
+    (rules := tmp_path / "rules.yaml").write_text("rules: [{capability: add, then: deny}]")
+    try:
+        assert aip.json("policy", "reload", rules)["pending"] == []
+        assert not any(answers(cluster, address) for address in pair)
+    finally:
+        assert aip.json("policy", "rollback")["pending"] == []
+    assert all(answers(cluster, address) for address in pair)
 
 
 def test_output_of_agents_on_other_nodes_is_in_the_run_log(cluster: Platform, tmp_path: Path) -> None:
