@@ -51,7 +51,16 @@ def test_a_task_has_its_steps_in_spans_and_in_its_panel(platform, home, tmp_path
         found = json.loads(aip("run", "trace", run, "-o", "otlp-json", *more))
         return found["resourceSpans"][0]["scopeSpans"][0]["spans"]
 
-    until(lambda: "aip.sender" in str(spans()))  # The audit log has the messages, which must not count twice.
+    def has_all_messages() -> bool:
+        """Each cell reports its messages by itself, and a message is joined with its step only once its cause is logged."""
+        return all(
+            {"aip.sender", "aip.step"} <= keys(span) for span in spans() if span["name"] == "chat small-1"
+        )
+
+    def keys(span: dict[str, Any]) -> set[str]:
+        return {attribute["key"] for attribute in span["attributes"]}
+
+    until(has_all_messages)
     plain = spans()
     assert Counter(one["name"] for one in plain if "aip.step" in str(one) and "chat" in one["name"]) == {
         "chat small-1": 6

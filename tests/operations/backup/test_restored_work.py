@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
+from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -19,6 +20,7 @@ from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
 from aip.errors import AIPError, Killed, NotFound, UsageError
 from aip.gateway.app import application
+from aip.governance.audit.segments import log_path, read
 from aip.governance.projects import FairScheduler
 from aip.storage.settings import Home
 
@@ -44,8 +46,12 @@ def typed(home, *words, code=0):
     return json.loads(done.stdout) if done.stdout else done.output
 
 
+@contextmanager
 def opened(home):
-    return aip.embed(PAYABLES / "service.yaml", home=home)
+    """Start the platform, and wait for its first audit entry. A backup with an empty log cannot be matched with a newer log."""
+    with aip.embed(PAYABLES / "service.yaml", home=home) as platform:
+        until(lambda: next(iter(read(log_path(Home.find(home).audit))), None))
+        yield platform
 
 
 def until(condition):
