@@ -4,6 +4,8 @@ import subprocess
 import sys
 from contextlib import closing
 
+import pytest
+
 from aip.governance.policy.followers import Follower, behind
 from aip.storage.settings import Home
 
@@ -30,12 +32,16 @@ def test_a_follower_is_behind_until_it_has_loaded_the_version_or_a_later_one(tmp
     assert behind(home, 3) == []
 
 
-def test_a_killed_process_is_not_waited_for_and_its_file_is_removed(tmp_path):
+@pytest.mark.parametrize("next_use", ["reload", "start"])
+def test_a_killed_process_is_not_waited_for_and_its_file_is_removed(tmp_path, next_use):
     home = Home(tmp_path)
     command = [sys.executable, "-c", FOLLOWS, str(tmp_path)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout.readline() == b"registered\n"
         assert behind(home, 1) == ["child"]
         child.kill()
-    assert behind(home, 1) == []
+    if next_use == "reload":
+        assert behind(home, 1) == []
+    else:
+        Follower(home, "successor").close()
     assert [path for path in home.platform.rglob("*") if path.is_file()] == []
