@@ -80,7 +80,9 @@ async def test_a_denied_tool_runs_at_no_depth(seed: int, tmp_path: Path) -> None
     async with shop(tmp_path, "{capability: pay, then: deny}") as p:
         # A node that would carry out the call by itself has no other way to hear of it.
         with contextlib.suppress(*([Denied] if "by-hand" in kind + prompt else [])):
-            await p.call("shop/a", "run", kind=kind, prompt=prompt)
+            # The first change of each place in a context searches the application's objects (`lasting_objects.py`). In a
+            # nightly run those are the objects of all test modules, so one search takes seconds.
+            await p.call("shop/a", "run", kind=kind, prompt=prompt, timeout_s=600)
     notes = Counter({one: 1 for one in expected(prompt) if one[0] == "note"})
     assert Counter(ledger) <= notes if "by-hand" in kind + prompt else Counter(ledger) == notes
 
