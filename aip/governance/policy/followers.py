@@ -30,7 +30,8 @@ class Follower:
     def __init__(self, home: Home, name: str) -> None:
         folder = _folder(home)
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        behind(home, 0)  # This removes the files of killed processes, which would otherwise pile up until the next reload.
+        with suppress(OSError):
+            behind(home, 0)  # This removes the files of killed processes, which would otherwise pile up.
         self._path = folder / f"{name}.{secrets.token_hex(4)}"
         # The file is hidden until it is locked. Otherwise `behind` could take it for that of a dead process.
         hidden = folder / f".{self._path.name}"
