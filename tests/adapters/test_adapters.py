@@ -11,6 +11,7 @@ import pytest
 from adapter_kit import FRAMEWORKS, INSTRUCTIONS, Library, find, results
 from model_kit import model
 from scripted_server import Raw, Say, Stall, Status, scripted
+from skipped_deadlines import DEADLINE_S, expired
 
 from aip.adapters import StepsExhausted
 from aip.errors import (
@@ -121,13 +122,15 @@ async def test_a_cancelled_ask_closes_the_connection_to_the_model(framework: Any
 
 @each_framework
 async def test_a_deadline_reaches_into_a_tool(framework: Any) -> None:
-    for timeout_s in (0.5, 5.0, 50.0):  # A slow machine takes longer to get as far as the tool.
-        with scripted(Say(calls=(("book_wait", {}),)), Say("late")) as server:
-            async with platform(framework.kind(tools=["library.book.wait"]), Library, model(server)) as p:
-                with pytest.raises(DeadlineExceeded):
-                    await p.call("reader/a", "ask", prompt="x", timeout_s=timeout_s)
-        if server.requests:
-            break
+    def is_in_tool() -> bool:
+        (cell,) = p.cells.values()
+        return any(turn.envelope.capability == "book.wait" for turn in cell.host.turns.values())
+
+    with scripted(Say(calls=(("book_wait", {}),)), Say("late")) as server:
+        async with platform(framework.kind(tools=["library.book.wait"]), Library, model(server)) as p:
+            call = p.call("reader/a", "ask", prompt="x", timeout_s=DEADLINE_S)
+            with pytest.raises(DeadlineExceeded):
+                await expired(call, once=is_in_tool, platform=p)
     assert len(server.requests) == 1
 
 

@@ -20,6 +20,7 @@ import pytest
 from fastapi import FastAPI
 from hypothesis import example, given
 from hypothesis import strategies as st
+from skipped_deadlines import DEADLINE_S, skip
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
@@ -70,7 +71,7 @@ MOUNT = Mount(
     public={"/.well-known/test": 0.1, "/test/{type}/card": 1.0},
     size_bytes_max=1_000,
     nesting_max=4,
-    body_s_max=0.2,
+    body_s_max=DEADLINE_S,
     problem=own_form,
 )
 
@@ -136,7 +137,7 @@ async def test_a_mount_with_imports_opens_once_at_its_first_request(
     app: FastAPI, home: Home, module: str, requests: int, life: list[str], status: int | None
 ) -> None:
     LIFE.clear()
-    deferred = application(home, mounts=[replace(MOUNT, imports=(module,), body_s_max=60)])
+    deferred = application(home, mounts=[replace(MOUNT, imports=(module,))])
     deferred.state.service.sockets = app.state.service.sockets
     async with deferred.router.lifespan_context(deferred), client(deferred, headers=key(home)) as http:
         assert (await http.post("/test", headers={"Authorization": ""})).status_code == 401
@@ -173,7 +174,8 @@ async def test_every_refusal_has_the_form_of_the_protocol(app: FastAPI, home: Ho
             return answer.status_code, answer.json()["wrong"]
 
         async def slow() -> AsyncIterator[bytes]:
-            await asyncio.sleep(1)
+            skip(DEADLINE_S)
+            await asyncio.sleep(0.001)  # The timer of the deadline is due before this one.
             yield b"1"
 
         whole = key(home)

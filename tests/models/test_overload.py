@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import random
+import threading
 import time
-from dataclasses import replace
 from typing import Any
 
 import pytest
 from model_kit import model
 from scripted_server import Say, Status, scripted
+from skipped_deadlines import skip
 
 import aip
 from aip.errors import AgentLost, AIPError, DeadlineExceeded, Killed
 from aip.governance.kill import Level
 from aip.models import RateLimited
+from aip.models.admission import Admission
 from aip.orchestration.breaker import BreakerCheck, BreakerConfig, Breakers
 from aip.runtime.envelope import Envelope
 from aip.storage.settings import DEFAULT_LIMITS
@@ -59,15 +61,37 @@ async def test_a_limit_of_the_day_is_left_to_the_retry_of_the_task() -> None:
     assert (caught.value.details["retry_after_s"], len(server.requests)) == (40_000, 1)
 
 
-@pytest.mark.parametrize("slow", [Status(429, {"retry-after": "3.5"}), Say("sea", after_s=3.5)])
-async def test_default_deadline_is_paused_while_waiting_for_a_model(slow: Any) -> None:
+@pytest.mark.parametrize("is_refused", [True, False], ids=["rate_limit", "slow_answer"])
+async def test_default_deadline_is_paused_while_waiting_for_a_model(
+    is_refused: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """D1′."""
+    wait_s = round(DEFAULT_LIMITS.call_timeout_s) + 10
+    waiting, waited, failed = threading.Event(), threading.Event(), Admission.failed
+
+    def note_refusal(*given: Any) -> bool:
+        waiting.set()
+        return failed(*given)
+
+    def answer_late(_: Any) -> Say:
+        waiting.set()
+        waited.wait(60)
+        return Say("sea")
+
+    monkeypatch.setattr(Admission, "failed", note_refusal)
+    slow = Status(429, {"retry-after": str(wait_s)}) if is_refused else answer_late
     with scripted(Say("warm"), slow, Say("sea")) as server:
-        async with platform(
-            Asker, model(server), cells=3, limits=replace(DEFAULT_LIMITS, call_timeout_s=3)
-        ) as p:
-            await p.call_with(WRITER, "chat", {"messages": HELLO}, timeout_s=60)
-            assert await p.call_with("asker/a", "lead", {}, timeout_s=60) == ["sea", "sea"]
+        async with platform(Asker, model(server, timeout_s=600), cells=3) as p:
+            await p.call(WRITER, "chat", messages=HELLO)
+            call = asyncio.ensure_future(p.call_with("asker/a", "lead", {}, timeout_s=600))
+            assert await asyncio.to_thread(waiting.wait, 60)
+            for _ in range(
+                wait_s
+            ):  # Deadlines are extended in steps, so the clock must not pass them in one jump.
+                skip(1, p)
+                await asyncio.sleep(0.001)
+            waited.set()
+            assert await call == ["sea", "sea"]
 
 
 async def test_explicit_timeout_is_not_paused_while_waiting_for_a_model() -> None:

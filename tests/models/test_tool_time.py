@@ -8,6 +8,7 @@ import dataclasses
 import pytest
 from model_kit import model
 from scripted_server import Say, scripted
+from skipped_deadlines import DEADLINE_S, expired
 
 import aip
 from aip.errors import DeadlineExceeded, EffectInDoubt
@@ -16,7 +17,8 @@ from aip.models.input.model_tools import Reference, chosen, offered
 from aip.storage.settings import DEFAULT_LIMITS
 from aip.testing import configured, platform
 
-HASTY = dataclasses.replace(DEFAULT_LIMITS, call_timeout_s=1.0)
+HASTY = dataclasses.replace(DEFAULT_LIMITS, call_timeout_s=DEADLINE_S)
+hanging: list[str] = []
 
 
 class Bank(aip.Agent):
@@ -26,24 +28,24 @@ class Bank(aip.Agent):
 
     @aip.capability
     async def look(self) -> None:
+        hanging.append("look")
         await asyncio.Event().wait()
 
     @aip.capability(effect=True)
     async def pay(self) -> None:
+        hanging.append("pay")
         await asyncio.Event().wait()
 
 
 async def ask(tool: str) -> str:
+    hanging.clear()
     with scripted(
         Say(calls=((tool, {}),)), lambda request: Say(request["messages"][-1]["content"])
     ) as server:
         clerk = configured(LLMAgent, "clerk", model="writer", tools=["bank"])
-        async with platform(clerk, Bank, model(server)) as p:
-            for agent in ("clerk/a", "bank/any", "models.writer/any"):
-                await p.call(agent, "aip.start")
-            for cell in p.cells.values():  # Not before: it also limits the start of an agent.
-                cell.limits = HASTY
-            return await p.call("clerk/a", "ask", prompt="go", timeout_s=3_600)
+        async with platform(clerk, Bank, model(server), limits=HASTY) as p:
+            call = p.call("clerk/a", "ask", prompt="go", timeout_s=3_600)
+            return await (call if tool == "audit" else expired(call, once=lambda: hanging, platform=p))
 
 
 async def test_a_tool_gets_the_time_that_its_capability_names() -> None:

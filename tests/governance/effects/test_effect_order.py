@@ -10,6 +10,7 @@ import pytest
 from effects_kit import AGENT, NOW, World, unavailable
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from skipped_deadlines import DEADLINE_S, skip
 
 from aip.base.ids import type_of
 from aip.errors import (
@@ -330,11 +331,12 @@ async def test_invalid_messagepack_is_refused(world: World) -> None:
 
 async def test_deadline_before_the_commit_fails_the_effect(world: World) -> None:
     async def forever() -> None:
+        skip(DEADLINE_S)
         await asyncio.Event().wait()
 
     world.bell.moved = lambda step: forever()  # type: ignore[assignment]
     with pytest.raises(DeadlineExceeded, match="prepare"):
-        await world.effect(deadline=NOW + 0.01)
+        await world.effect(deadline=NOW + DEADLINE_S)
     assert world.bell.rung == []
     assert world.kinds() == ["effect.begun", "effect.failed"]
 
@@ -343,12 +345,13 @@ async def test_deadline_while_writing_the_intent_leaves_nothing_in_doubt(world: 
     begin = world.checkpoints.begin_effect
 
     async def slowly(*arguments: object) -> object:
-        await asyncio.sleep(0.05)
+        skip(DEADLINE_S)
+        await asyncio.sleep(0.001)  # The timer of the deadline is due before this one.
         return await begin(*arguments)  # type: ignore[arg-type]
 
     world.checkpoints.begin_effect = slowly  # type: ignore[assignment]
     with pytest.raises(DeadlineExceeded, match="intent"):
-        await world.effect(key="once", deadline=NOW + 0.01)
+        await world.effect(key="once", deadline=NOW + DEADLINE_S)
     assert world.bell.rung == []
     assert await world.effect(key="once") == {"rung": "hello"}
 
@@ -360,11 +363,12 @@ async def test_deadline_after_the_commit_leaves_the_effect_in_doubt(world: World
     async def stuck(step: str) -> None:
         await moved(step)
         if step == "outcome":
+            skip(DEADLINE_S)
             await hold.wait()
 
     world.bell.moved = stuck  # type: ignore[method-assign]
     with pytest.raises(EffectInDoubt):
-        await world.effect(deadline=NOW + 0.05)
+        await world.effect(deadline=NOW + DEADLINE_S)
     assert world.kinds() == ["effect.begun", "effect.unknown"]
     assert world.bell.discarded == 1
 
@@ -373,11 +377,12 @@ async def test_recording_the_outcome_may_exceed_the_deadline(world: World) -> No
     kept = world.checkpoints.end_effect
 
     async def slowly(*arguments: object) -> None:
-        await asyncio.sleep(0.3)
+        skip(DEADLINE_S)
+        await asyncio.sleep(0.001)  # The timer of the deadline would be due before this one.
         await kept(*arguments)  # type: ignore[arg-type]
 
     world.checkpoints.end_effect = slowly  # type: ignore[method-assign]
-    assert await world.effect(deadline=NOW + 0.2) == {"rung": "hello"}
+    assert await world.effect(deadline=NOW + DEADLINE_S) == {"rung": "hello"}
     assert world.kinds() == ["effect.begun", "effect.done"]
 
 
