@@ -30,13 +30,13 @@ from aip.runtime.turns.agent_type import AgentType
 from aip.testing import TestPlatform, platform
 
 DONE: list[str] = []  # What the nodes have done, in this test, whichever cell they did it in.
-GATE = {"shut": False}
+GATE = {"shut": False, "reached": False}
 
 
 @pytest.fixture(autouse=True)
 def fresh() -> None:
     DONE.clear()
-    GATE["shut"] = False
+    GATE.update(shut=False, reached=False)
 
 
 class Notes(TypedDict):
@@ -49,6 +49,7 @@ def first(state: Notes) -> dict[str, Any]:
 
 
 async def second(state: Notes) -> dict[str, Any]:
+    GATE["reached"] = True
     while GATE["shut"]:
         await asyncio.sleep(0.01)
     DONE.append("second")
@@ -80,7 +81,7 @@ async def test_a_step_that_was_done_before_the_cell_died_is_not_done_again() -> 
     async with platform(Stepper) as p:
         GATE["shut"] = True
         running = asyncio.ensure_future(p.call("stepper/a", "invoke", input={"notes": []}, fields=TASK))
-        while DONE != ["first"] or not await asyncio.sleep(0.05, True):
+        while not GATE["reached"]:  # A step begins only after the previous step is stored.
             await asyncio.sleep(0.01)
         lost = await crash(p, "cell-test-0")
         GATE["shut"] = False

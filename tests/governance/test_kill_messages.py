@@ -40,6 +40,11 @@ class Worker(aip.Agent):
         return "done"
 
     @aip.capability
+    async def await_gate(self) -> str:
+        await until(Worker.gate.is_set)
+        return "done"
+
+    @aip.capability
     async def cling(self) -> str:
         """Catch every cancellation, as no agent should."""
         for _ in range(50):
@@ -156,13 +161,15 @@ async def test_a_turn_under_quarantine_or_drain_goes_on_and_begins_no_effect(lev
 async def test_drained_target_refuses_new_and_queued_messages():
     """K3."""
     async with governed() as (board, platform):
-        running = asyncio.ensure_future(platform.call("worker/a", "linger", seconds=0.3))
+        running = asyncio.ensure_future(platform.call("worker/a", "await_gate"))
         await until(lambda: any(cell.host.turns for cell in platform.cells.values()))
         waiting = asyncio.ensure_future(platform.call("worker/a", "hear", number=1))
         await asyncio.sleep(0)
         board.write(order("worker/a", Level.DRAIN))
         with pytest.raises(Killed):
             await platform.call("worker/a", "hear", number=2)
+        await asyncio.sleep(0.3)  # Sweeps pass, and must not stop the running turn.
+        Worker.gate.set()
         assert await running == "done"
         with pytest.raises(Killed):
             await waiting

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import smtplib
 import ssl
+import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from email import message_from_bytes
@@ -215,8 +217,9 @@ async def test_a_server_that_breaks_off_after_the_dot_leaves_it_in_doubt() -> No
     listening.close()
 
 
-async def test_cancelling_closes_the_connection_to_a_silent_server() -> None:
-    gone = asyncio.Event()
+async def test_cancelling_closes_the_connection_to_a_silent_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    gone, awaits_greeting, getreply = asyncio.Event(), threading.Event(), smtplib.SMTP.getreply
+    monkeypatch.setattr(smtplib.SMTP, "getreply", lambda smtp: awaits_greeting.set() or getreply(smtp))
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()
@@ -226,7 +229,7 @@ async def test_cancelling_closes_the_connection_to_a_silent_server() -> None:
     listening = await asyncio.start_server(serve, "127.0.0.1", 0)
     connector = make_connector(host="127.0.0.1", tls="none", port=listening.sockets[0].getsockname()[1])
     preparing = asyncio.ensure_future(connector.prepare(connector.check(MAIL), KEY, 0.0))
-    await asyncio.sleep(0.05)
+    assert await asyncio.to_thread(awaits_greeting.wait, 60)
     preparing.cancel()
     with pytest.raises(asyncio.CancelledError):
         await preparing

@@ -170,11 +170,11 @@ async def test_a_call_ends_in_time_and_with_it_the_task_outside(version: str) ->
 
 async def test_a_kill_order_ends_the_call_and_cancels_the_task_outside() -> None:
     async with serving() as outside, platform(outside) as p:
-        call = asyncio.create_task(p.call(AGENT, "ask", text="wait"))
+        reports = []
+        call = asyncio.create_task(p.watch(AGENT, "ask", lambda _, text: reports.append(text), text="wait"))
         async with asyncio.timeout(30):
-            while not outside.heard:
+            while "reading" not in reports:  # Only a task whose id has arrived can be cancelled.
                 await asyncio.sleep(0.01)
-            await asyncio.sleep(0.2)
             p.kill(AGENT)
             with pytest.raises(AIPError):
                 await call
