@@ -176,7 +176,8 @@ def test_a_kill_lists_unreachable_nodes_and_effects_in_doubt(typed: Type, home: 
     home.make()
     Fence(home.state / "kill")
     NodeReports(home.state / "kill", clock=lambda: time.time() - 60).store("node-7")
-    NodeReports(home.state / "kill").store("node-8")
+    # This report is dated ahead, because a node counts as unreachable two seconds after its report.
+    NodeReports(home.state / "kill", clock=lambda: time.time() + 60).store("node-8")
     home.audit.mkdir(parents=True, exist_ok=True)
     log = log_path(home.audit)
     log.write_text(

@@ -93,6 +93,14 @@ async def test_revoked_key_is_refused_from_the_next_request(home: Home) -> None:
         assert refused.headers["www-authenticate"] == "Bearer"
 
 
+@pytest.fixture
+def stopped_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Stop the clock of the rate limits, so that `Retry-After` does not depend on the speed of the test."""
+    now_s = time.monotonic()
+    monkeypatch.setattr("aip.gateway.auth.time", SimpleNamespace(monotonic=lambda: now_s, time=time.time))
+
+
+@pytest.mark.usefixtures("stopped_clock")
 async def test_rate_limit_applies_per_key_and_sets_retry_after(home: Home) -> None:
     (_, busy), (_, other) = key(home), key(home)
     async with client(home, limits=Limits(requests_per_s=0.1, burst=3)) as http:
@@ -118,6 +126,7 @@ class NeverAsked(Tokens):
         raise KeyRefused("no")
 
 
+@pytest.mark.usefixtures("stopped_clock")
 async def test_unauthenticated_requests_are_limited_by_address(home: Home) -> None:
     tokens = NeverAsked()
     name, shown = key(home)
