@@ -7,11 +7,12 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import time_machine
 from click.testing import CliRunner
 from starlette.testclient import TestClient
 
@@ -35,6 +36,13 @@ def paid(tmp_path, monkeypatch):
     monkeypatch.setenv("PAYABLES_LEDGER", str(ledger := tmp_path / "ledger"))
     ledger.touch()
     return lambda: ledger.read_text().split()
+
+
+@pytest.fixture
+def skip_time():
+    """Return a function that moves the wall clock ahead by some seconds, until the test ends."""
+    with ExitStack() as travels:
+        yield lambda by_s: travels.enter_context(time_machine.travel(time.time() + by_s))
 
 
 def typed(home, *words, code=0):
@@ -78,11 +86,11 @@ def approve(platform, work):
     platform.decide_approval(row["id"])
 
 
-def test_restored_work_waits_for_a_person_while_new_work_runs(paid):
+def test_restored_work_waits_for_a_person_while_new_work_runs(paid, skip_time):
     with opened("old") as platform:
         sleeper, approval, timer, unwanted, run, done_run = waiting(
             platform,
-            platform.send(CLERK, {"invoice": "A1", "wait_s": 3}, "pay_later"),
+            platform.send(CLERK, {"invoice": "A1", "wait_s": 600}, "pay_later"),
             platform.send(CLERK, {"invoice": "A2"}, "pay_approved"),
             platform.call(CLERK, "set_timer", {"invoice": "A3", "wait_s": 3600, "repeats": True}),
             platform.send(CLERK, {"invoice": "A4"}, "pay_on_event"),
@@ -92,10 +100,11 @@ def test_restored_work_waits_for_a_person_while_new_work_runs(paid):
         expires_at_s = {row["id"]: row["expires_at_s"] for row in platform.approvals()}
         typed("old", "backup", "backup")
     before = paid()
+    skip_time(600)  # The sleep of A1 ends only now, however long the backup has taken.
     assert typed("new", "restore", "backup")["is_held"]
     with opened("new") as platform:
         rows = held(platform)
-        assert rows.keys() >= {approval, timer, unwanted, run, done_run}
+        assert rows.keys() >= {sleeper, approval, timer, unwanted, run, done_run}
         assert (rows[approval]["capability"], rows[approval]["arguments"]) == (
             "pay_approved",
             {"invoice": "A2"},
@@ -118,10 +127,10 @@ def test_restored_work_waits_for_a_person_while_new_work_runs(paid):
         typed("new", "restored", "resolve", done_run, "--comment", "on the statement")
         typed("new", "restored", "release", approval, run)
     with opened("new") as platform:
-        assert held(platform).keys() - {sleeper} == {timer}
+        assert held(platform).keys() == {sleeper, timer}
         later = {row["id"]: row["expires_at_s"] for row in platform.approvals(kinds=["approval"])}
         assert len(later) == 2
-        assert all(at_s >= expires_at_s[id] + 3 for id, at_s in later.items())
+        assert all(at_s >= expires_at_s[id] + 600 + 3 for id, at_s in later.items())
         platform.decide_restored("release", all=True)
         for work in (approval, run):
             approve(platform, work)
@@ -184,8 +193,10 @@ def test_a_new_child_run_is_not_held_after_a_restore(paid):
 
 
 def test_a_missed_firing_is_held_and_an_operator_releases_it_through_the_gateway(monkeypatch):
+    # The firing is half a year away, so the next 366 days have exactly one, whatever the date is.
+    yearly = f"0 0 1 {(time.gmtime().tm_mon + 5) % 12 + 1} *"
     with opened("old") as platform:
-        typed("old", "schedule", "create", PAYABLES / "run.yaml", "--cron", "0 0 1 1 *", "-i", "invoice=A1")
+        typed("old", "schedule", "create", PAYABLES / "run.yaml", "--cron", yearly, "-i", "invoice=A1")
         keys = [
             typed("old", "project", "key", "default", "--role", role)["key"]
             for role in ("viewer", "operator")
