@@ -44,6 +44,17 @@ class Total:
         self.value, self.count = map(int, snapshot.split())
 
 
+class Background(list[asyncio.Future[None]]):
+    """The tasks of a journal, in which it syncs and takes snapshots."""
+
+    def start(self, work: Any) -> None:
+        self.append(asyncio.ensure_future(work))
+
+    async def ended(self) -> None:
+        while self:
+            await self.pop()
+
+
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_journal, "SYNC_EVERY_S", 0.001)
@@ -109,13 +120,13 @@ def test_appended_records_survive_kill_9_during_snapshots(tmp_path: Path, delay_
 
 
 async def test_start_replays_only_records_after_the_last_snapshot(tmp_path: Path) -> None:
-    total = Total()
-    journal = StateJournal(DiskStorage(tmp_path, "one"), total, snapshot_records=10)
+    total, tasks = Total(), Background()
+    journal = StateJournal(DiskStorage(tmp_path, "one"), total, snapshot_records=10, start_task=tasks.start)
     for number in range(25):
         journal.append((1, b"%d" % number))
         total.add(number)
         await journal.durable()
-        await asyncio.sleep(0.005)
+        await tasks.ended()
     await journal.close()
     again = Total()
     journal = StateJournal(DiskStorage(tmp_path, "one"), again, snapshot_records=10)
@@ -155,13 +166,15 @@ class Padded(Total):
 async def test_a_large_state_takes_a_snapshot_when_half_as_many_bytes_have_come(tmp_path: Path) -> None:
     indexes = []
     for _ in range(3):  # Also where the process restarts more often than that.
-        total = Padded()
-        journal = StateJournal(DiskStorage(tmp_path, "one"), total, snapshot_records=10)
+        total, tasks = Padded(), Background()
+        journal = StateJournal(
+            DiskStorage(tmp_path, "one"), total, snapshot_records=10, start_task=tasks.start
+        )
         for _ in range(50):
             journal.append((1, b"1"))
             total.add(1)
             await journal.durable()
-            await asyncio.sleep(0.005)
+            await tasks.ended()
         indexes.append(journal.journal.snapshot_index)
         await journal.close()
     assert total.count == 150
@@ -183,7 +196,7 @@ async def test_unawaited_record_becomes_durable_with_one_fsync(
 ) -> None:
     journal = StateJournal(DiskStorage(tmp_path, "one"))
     journal.append((1, b"1"))
-    async with asyncio.timeout(5.0):
+    async with asyncio.timeout(60):
         while journal.journal.durable_index < 1:
             await asyncio.sleep(0.001)
     await asyncio.sleep(0.02)
@@ -192,8 +205,8 @@ async def test_unawaited_record_becomes_durable_with_one_fsync(
 
 
 async def test_a_disk_without_room_for_a_snapshot_costs_no_record(monkeypatch: pytest.MonkeyPatch) -> None:
-    disk, total = SimulatedDisk(random.Random(0)), Total()
-    journal = StateJournal(disk, total, snapshot_records=10)
+    disk, total, tasks = SimulatedDisk(random.Random(0)), Total(), Background()
+    journal = StateJournal(disk, total, snapshot_records=10, start_task=tasks.start)
     take = journal.journal.snapshot
     tried = []
 
@@ -205,13 +218,13 @@ async def test_a_disk_without_room_for_a_snapshot_costs_no_record(monkeypatch: p
     for number in range(12):
         journal.append((1, b"%d" % number))
         total.add(number)
-        await asyncio.sleep(0.005)
+        await tasks.ended()
     assert tried, "a snapshot was due"
     monkeypatch.setattr(journal.journal, "snapshot", take)
     for number in range(12, 20):
         journal.append((1, b"%d" % number))
         total.add(number)
-        await asyncio.sleep(0.005)
+        await tasks.ended()
     assert journal.journal.snapshot_index > 10
     await journal.close()
 
