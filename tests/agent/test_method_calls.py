@@ -275,6 +275,8 @@ async def test_work_that_an_earlier_release_has_begun_goes_on_with_the_steps_of_
 
 
 def careful_shop(is_reentrant: bool, *others: str):
+    begun: list[int] = []
+
     class Support(aip.LLMAgent):
         model, reentrant, tools = "writer", is_reentrant, others
 
@@ -282,7 +284,10 @@ def careful_shop(is_reentrant: bool, *others: str):
         async def refund(self, usd: int) -> str:
             if paid:
                 return "refunded already"
+            begun.append(usd)
             await asyncio.sleep(0.05)
+            while is_reentrant and len(begun) < 2:  # On a busy machine the second refund begins late.
+                await asyncio.sleep(0.001)
             paid.append(usd)
             return "refunded"
 

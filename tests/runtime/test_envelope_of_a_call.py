@@ -14,7 +14,7 @@ from aip.runtime.guard.question import encode_answers
 class Relay(aip.Agent):
     @aip.capability
     async def relay(self, ctx: aip.Context) -> str:
-        answer = await ctx.call("relay/b", "end", {"n": 7}, timeout_s=5.0, idempotency_key="once")
+        answer = await ctx.call("relay/b", "end", {"n": 7}, timeout_s=50.0, idempotency_key="once")
         return str(answer)
 
     @aip.capability

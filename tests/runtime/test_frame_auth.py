@@ -276,7 +276,7 @@ async def test_only_forged_items_of_a_frame_are_dropped() -> None:
         sender = home(p, "cell-test-0")
         items = [
             Envelope(
-                f"cell-test-0.1.salt.{n}", Kind.CALL, name, there, "say", b"\x81\xa4text\xa1x", n, time.time() + 5, "cell-test-0"
+                f"cell-test-0.1.salt.{n}", Kind.CALL, name, there, "say", b"\x81\xa4text\xa1x", n, time.time() + 60, "cell-test-0"
             )
             for n, name in enumerate([sender, "run/r-1", sender, "client/x"], 1)
         ]  # fmt: skip

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any, ClassVar
 
 import pytest
+from skipped_deadlines import DEADLINE_S, expired
 
 import aip
 import aip.testing
@@ -323,13 +324,19 @@ async def test_error_for_too_many_abandoned_threads_names_their_agents(
         assert await p.call("blocking/other", "quick") == "done"
 
 
-async def test_timeout_waiting_for_a_thread_names_the_busy_agents(blocked: threading.Event) -> None:
+async def test_timeout_waiting_for_a_thread_names_the_busy_agents(
+    blocked: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(executor, "OVERDUE_S", 600.0)
     async with aip.testing.platform(Blocking, limits=TWO_THREADS) as p:
+        (cell,) = p.cells.values()
         calls = await begin(p, 2)
         with pytest.raises(
             DeadlineExceeded, match=r"busy during the whole wait, with blocking/slow: block \(2\)"
         ):
-            await p.call("blocking/other", "quick", timeout_s=0.5)
+            # The cell's clock stays, so only the wait for a thread ends, which is due just before the call's deadline.
+            call = p.call("blocking/other", "quick", timeout_s=DEADLINE_S)
+            await expired(call, once=lambda: cell.threads._places._waiters)
         blocked.set()
         await asyncio.gather(*calls)
 

@@ -26,9 +26,11 @@ class Shop(aip.Agent):
     reentrant = True
 
     @aip.capability
-    async def order(self, name: str, ctx: aip.Context, after_s: float = 0) -> str:
+    async def order(self, name: str, ctx: aip.Context) -> str:
         made.append(name)
-        await asyncio.sleep(after_s)
+        await asyncio.sleep(0)
+        while name == "twice" and made.count(name) < 2:
+            await asyncio.sleep(0.001)
         if name in troubles:
             raise troubles.pop(name)
         if name == "secret":
@@ -51,8 +53,8 @@ class Shop(aip.Agent):
         return f"refunded {next(chance)}"
 
 
-def order(ctx: aip.Context, name: str, **more):
-    return ctx.call("shop/a", "order", {"name": name, **more})
+def order(ctx: aip.Context, name: str):
+    return ctx.call("shop/a", "order", {"name": name})
 
 
 seen: list[object] = []  # By each attempt, before its question.
@@ -82,8 +84,13 @@ class Clerk(aip.Agent):
     async def _concurrently(self, ctx: aip.Context) -> list:
         async def branch(name: str, wait_s: float) -> list[str]:
             await asyncio.sleep(wait_s)
-            return [await order(ctx, f"{name}1"), await order(ctx, f"{name}2")]
+            if wait_s and not seen:
+                await one_has_ended.wait()
+            answers = [await order(ctx, f"{name}1"), await order(ctx, f"{name}2")]
+            one_has_ended.set()
+            return answers
 
+        one_has_ended = asyncio.Event()
         waits = (0.02, 0) if seen else (0, 0.02)
         return list(await asyncio.gather(branch("A", waits[0]), branch("B", waits[1])))
 
@@ -122,7 +129,8 @@ class Clerk(aip.Agent):
         return asyncio.ensure_future(later())
 
     async def _slowly(self, ctx: aip.Context) -> str:
-        return await order(ctx, "slow", after_s=0.05)
+        """The shop answers only when a second attempt has ordered the same."""
+        return await order(ctx, "twice")
 
     @aip.capability
     async def plain(self, ctx: aip.Context) -> None:

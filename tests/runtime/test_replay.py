@@ -10,6 +10,7 @@ import itertools
 import anyio
 import msgspec
 import pytest
+from skipped_deadlines import DEADLINE_S, expired
 
 import aip
 from aip.errors import AgentFailed, BudgetExceeded, DeadlineExceeded, EffectInDoubt, InputNeeded, Sleeping
@@ -240,12 +241,12 @@ async def test_a_time_out_that_has_failed_the_attempt_is_not_replayed(p) -> None
 
 async def test_a_call_that_is_retried_after_its_time_out_is_the_same_call(p) -> None:
     async def insist(ctx):
-        for timeout_s in (0.3, 30):
+        for timeout_s in (DEADLINE_S, 30):
             with contextlib.suppress(DeadlineExceeded):
                 await pay(ctx, "hang", timeout_s=timeout_s)
 
     with pytest.raises(EffectInDoubt):
-        await attempt(p, insist)
+        await expired(attempt(p, insist), once=lambda: book, platform=p)
     assert book == ["hang"]
 
 

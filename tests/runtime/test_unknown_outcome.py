@@ -359,7 +359,12 @@ def by_async_redis(port: int, timeout_s: float) -> None:
 
     async def count() -> None:
         async with Redis(
-            host="127.0.0.1", port=port, socket_timeout=timeout_s, retry=None, protocol=2
+            host="127.0.0.1",
+            port=port,
+            socket_connect_timeout=30,
+            socket_timeout=timeout_s,
+            retry=None,
+            protocol=2,
         ) as client:
             await client.incrby("refunds")
 
