@@ -61,10 +61,12 @@ def say(text: str) -> None:
 
 
 def by_threads_and_programs(run: str) -> None:
-    threading.Thread(target=say, args=(f"{run} thread",)).start()
-    died = threading.Thread(target=die, args=(run,))
-    died.start()
-    died.join()
+    for thread in (
+        threading.Thread(target=say, args=(f"{run} thread",)),
+        threading.Thread(target=die, args=(run,)),
+    ):
+        thread.start()
+        thread.join()
     threads.submit(say, f"{run} thread pool").result()
     processes.submit(say, f"{run} process pool").result()
     with ThreadPool(1) as pool:
@@ -97,7 +99,8 @@ async def speak(run: str, other: asyncio.Barrier, shared: list[Pool]) -> None:
     await other.wait()
     log = log_path(Path(sys.argv[1]), run)
     # A program's line that is read later would be joined to the half line, as on a terminal.
-    while not all(f"{run} {word}" in log.read_text() for word in ("exec", "shell")):
+    programs = "subprocess", "redirected", "system", "exec", "shell"
+    while not all(f"{run} {word}" in log.read_text() for word in programs):
         await asyncio.sleep(0.01)
     print(f"{run} last words", end="")
     del turns[run]

@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import httpx
 import jwt
@@ -34,6 +35,7 @@ from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.governance.projects.project import mint
 from aip.identity.did import keys_of
 from aip.identity.proof import verify_jws
+from aip.protocols.a2a import server
 
 VERSION = {"A2A-Version": "1.0"}
 NO_VERSION = {"A2A-Version": ""}  # As clients of 0.3 send it.
@@ -199,21 +201,29 @@ async def test_a_stream_has_every_part_of_an_answer_as_it_comes(gateway: Gateway
     assert last["status"]["state"] == "TASK_STATE_COMPLETED"
 
 
-async def test_all_subscribers_get_the_same_events_until_a_task_is_cancelled(gateway: Gateway) -> None:
+async def test_all_subscribers_get_the_same_events_until_a_task_is_cancelled(
+    gateway: Gateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    updates = gateway.broker.store.project("").updates
+    monkeypatch.setattr(updates, "tell", progress := Mock(wraps=updates.tell))
     task = (
         await gateway.rpc(
             "SendMessage", message=message("wait", contextId="w"), configuration={"returnImmediately": True}
         )
     )["task"]
     async with asyncio.timeout(60):
-        while "w" not in Waiter.begun:
+        while "w" not in Waiter.begun or not progress.called:
             await asyncio.sleep(0.01)
 
     async def watch() -> list[Any]:
         return [one async for one in gateway.stream(f"/a2a/talker/tasks/{task['id']}:subscribe")]
 
+    # The transport holds a stream back until its end, so only the server can tell that a subscriber has got the task.
+    monkeypatch.setattr(server, "task_of", shown := Mock(wraps=server.task_of))
     watchers = [asyncio.create_task(watch()) for _ in range(2)]
-    await asyncio.sleep(0.3)
+    async with asyncio.timeout(60):
+        while shown.call_count < 2:
+            await asyncio.sleep(0.01)
     cancelled = await gateway.rpc("CancelTask", id=task["id"])
     assert cancelled["status"]["state"] == "TASK_STATE_CANCELED"
     first, second = await asyncio.gather(*watchers)

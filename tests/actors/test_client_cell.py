@@ -51,15 +51,16 @@ async def test_a_client_receives_the_progress_of_each_call(client: ClientCell) -
         heard.append((fraction, text))
 
     for _ in range(2):  # The first one opens the connections.
-        assert await client.call(WAITER, "count", {"to": 2}, 10.0, on_progress=hear) == 2
+        assert await client.call(WAITER, "count", {"to": 2}, 60.0, on_progress=hear) == 2
     assert heard == [(0.0, "0"), (0.5, "1")] * 2
 
 
 async def test_cancelling_the_calling_task_cancels_the_agents_turn(client: ClientCell) -> None:
     call = asyncio.ensure_future(client.call(WAITER, "wait", {"name": "given up"}, 60.0))
-    await client.call(f"waiter@{POOL}/live.2", "count", {"to": 1}, 10.0)  # By now the other one has begun.
-    call.cancel()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(60):
+        while "given up" not in Waiter.begun:
+            await asyncio.sleep(0.01)
+        call.cancel()
         while "given up" not in Waiter.stopped:
             await asyncio.sleep(0.01)
 
@@ -72,7 +73,7 @@ async def test_a_stream_ends_at_the_agent_when_its_reader_leaves(client: ClientC
             if number == 2:
                 break
     assert read == [0, 1, 2]
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(60):
         while "left early" not in Waiter.stopped:
             await asyncio.sleep(0.01)
 
@@ -87,6 +88,6 @@ async def test_a_client_that_missed_a_push_finds_a_new_type(monkeypatch, tmp_pat
     monkeypatch.setattr(Root, "_join", outdated_at_first)
     async with joined(tmp_path, monkeypatch) as client:
         assert not client.placement.membership.types
-        assert await client.call(WAITER, "count", {"to": 2}, 10.0) == 2
+        assert await client.call(WAITER, "count", {"to": 2}, 60.0) == 2
         with pytest.raises(NotFound):
-            await client.call(f"nobody@{POOL}/1", "count", {}, 10.0)
+            await client.call(f"nobody@{POOL}/1", "count", {}, 60.0)

@@ -97,7 +97,9 @@ async def test_a_remote_client_reads_parts_as_they_come_and_cancels_by_leaving(
                     list(platform.stream(WAITER, "courses"))
 
         await asyncio.to_thread(read)
-        assert "read" in Waiter.stopped
+        async with asyncio.timeout(60):
+            while "read" not in Waiter.stopped:
+                await asyncio.sleep(0.01)
 
 
 async def test_a_call_that_a_key_may_not_make_is_audited_with_its_person(

@@ -37,6 +37,7 @@ class Served:
         self.keys: set[str] = set()
         self.server: asyncio.Server | None = None
         self.port = 0
+        self.answers = 0
 
     async def open(self) -> None:
         self.server = await asyncio.start_server(self._serve, "127.0.0.1", self.port)
@@ -49,6 +50,12 @@ class Served:
         body = msgspec.json.encode({"orders": self.orders})
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
         writer.close()
+        self.answers += 1
+
+    async def followed(self) -> None:
+        """Wait until the site has applied a new answer, which it has when it asks again."""
+        before = self.answers
+        await until(lambda: self.answers >= before + 2)
 
     def close(self) -> None:
         assert self.server is not None
@@ -94,10 +101,10 @@ async def test_kill_orders_from_headquarters_apply_and_only_the_site_lifts_them(
     await until(lambda: switch.fence.orders().epoch == count + 2)
     assert "till" in switch.fence.orders().standing, "it returns while it stands there"
     hq.orders = []
-    await asyncio.sleep(0.2)
+    await hq.followed()
     assert "till" in switch.fence.orders().standing, "a lift there lifts nothing here"
     operations.lift_alone(home, "till", "", "gateway", time.time())
-    await asyncio.sleep(0.2)
+    await hq.followed()
     assert not switch.fence.orders().standing
 
 

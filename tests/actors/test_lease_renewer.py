@@ -84,7 +84,7 @@ async def test_a_disconnected_node_stops_effects_and_catches_up_on_reconnect(
 ) -> None:
     assert isinstance(two.refusal(), LeaseLapsed), "nothing was granted yet"
     await until(lambda: two.refusal() is None)
-    assert [(one.name, one.reachable) for one in two.book.nodes()] == [("node-1", True)]
+    await until(lambda: [(one.name, one.reachable) for one in two.book.nodes()] == [("node-1", True)])
     os.kill(two.pid, signal.SIGSTOP)
     two.switch.write(KillOrder("greeter", time.time(), "user:ada", "cut off", level=Level.QUARANTINE))
     await until(lambda: two.refusal() is not None)
@@ -96,9 +96,10 @@ async def test_a_disconnected_node_stops_effects_and_catches_up_on_reconnect(
 
 async def test_node_reports_keep_the_latest_status_and_drop_departed_nodes(two: TwoNodes) -> None:
     two.switch.write(KillOrder("greeter", time.time(), "user:ada", "seen", level=Level.PAUSE))
-    await until(lambda: [one.census.epoch for one in two.book.nodes()] == [1])
+    # In one look: on a busy machine a lease can end between two renewals.
+    await until(lambda: [(one.census.epoch, one.lease) for one in two.book.nodes()] == [(1, "holds")])
     (node,) = two.book.nodes()
-    assert (node.lease, node.census.processes, node.census.cells) == ("holds", 1, 0)
+    assert (node.census.processes, node.census.cells) == (1, 0)
     assert node.census.memory_bytes > 2**20
     await two.agent.closing()
     assert two.book.nodes() == []

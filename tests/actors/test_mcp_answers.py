@@ -84,10 +84,22 @@ async def test_a_slow_response_keeps_its_connection_open_with_pings(
     platform: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(event_stream, "PING_EVERY_S", 0.01)
+    sent, begin = bytearray(), event_stream.LateAnswer.__init__
+
+    def overheard(answer: event_stream.LateAnswer, send: Any) -> None:
+        async def noted(message: Any) -> None:
+            await send(message)
+            sent.extend(message.get("body", b""))
+
+        begin(answer, noted)
+
+    monkeypatch.setattr(event_stream.LateAnswer, "__init__", overheard)
     async with platform.gateway(monkeypatch) as http:
         arguments = {"to": "nobody", "letters": [], "until": "it is late"}
         waiting = asyncio.create_task(http.post("/mcp/asker", **call("post", arguments)))
-        await asyncio.sleep(0.3)
+        async with asyncio.timeout(60):
+            while sent.count(b": ping") < 2:
+                await asyncio.sleep(0.01)
         Waiter.begun.append("it is late")
         answer = await waiting
         assert answer.headers["content-type"] == "text/event-stream"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 import pytest
@@ -21,12 +21,22 @@ from aip.telemetry.metrics import Measure, MetricsReport
 
 
 class Slow(aip.Agent):
+    has_begun: ClassVar[asyncio.Event]
+    may_end: ClassVar[asyncio.Event]
+
     @aip.capability
     async def rest(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
+    @aip.capability
+    async def hold(self, seconds: float) -> None:
+        Slow.has_begun.set()
+        await Slow.may_end.wait()
+        await asyncio.sleep(seconds)
+
 
 async def test_cell_metrics_report_agents_turns_and_durations() -> None:
+    Slow.has_begun, Slow.may_end = asyncio.Event(), asyncio.Event()
     async with aip.testing.platform(Slow) as platform:
         (cell,) = platform.cells.values()
 
@@ -35,11 +45,12 @@ async def test_cell_metrics_report_agents_turns_and_durations() -> None:
             return {(name, label): value for name, value, label in found}
 
         await platform.call("slow/a", "rest", seconds=0.02)
-        calls = [asyncio.ensure_future(platform.call("slow/b", "rest", seconds=0.05)) for _ in range(3)]
-        await asyncio.sleep(0.02)
+        calls = [asyncio.ensure_future(platform.call("slow/b", "hold", seconds=0.05)) for _ in range(3)]
+        await Slow.has_begun.wait()
         busy = read()
         assert (busy["aip_agents", ""], busy["aip_turns", ""], busy["aip_calls", ""]) == (2, 1, 3)
         assert (busy["aip_mailbox_messages", ""], busy["aip_mailbox_messages_max", ""]) == (2, 2)
+        Slow.may_end.set()
         await asyncio.gather(*calls)
         quiet = read()
         assert (quiet["aip_turns", ""], quiet["aip_turn_seconds_count", ""]) == (0, 4)

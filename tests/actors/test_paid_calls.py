@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
 import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -300,12 +301,14 @@ async def test_a_settlement_without_an_answer_is_in_doubt_until_it_is_paid(shop:
 
 async def test_a_slow_facilitator_times_out(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "VERIFY_S", 0.05)
+    is_over = threading.Event()
 
     def slowly(_: Any) -> None:
-        time.sleep(0.5)
+        is_over.wait(60)
 
     shop.facilitator.instead["verify"] = slowly
     refused = await shop.call(ADA.pay(await shop.terms()))
+    is_over.set()
     assert "within 0.05 s" in refused.json()["detail"]
 
 
