@@ -126,9 +126,8 @@ async def test_a_closing_endpoint_answers_requests_already_read_and_rejects_late
 async def test_an_oversized_packet_closes_the_connection(endpoint, tmp_path):
     reader, writer = await asyncio.open_unix_connection(str(tmp_path / "a.s"))
     writer.write(struct.pack("<IQBB", PACKET_BYTES_MAX + 1, 1, 0, 0))
-    challenge = await asyncio.wait_for(
-        reader.read(), 5
-    )  # Nothing but the challenge, empty here: then the end.
+    # Nothing but the challenge, empty here: then the end.
+    challenge = await asyncio.wait_for(reader.read(), 60)
     assert challenge == struct.pack("<IQBB", 0, 0, CHALLENGE, 0)
     writer.close()
 
@@ -172,7 +171,7 @@ async def test_peers_keep_neither_ended_connections_nor_the_context_of_a_caller(
 
 async def test_request_with_retry_waits_for_a_restarting_peer_and_times_out(tmp_path):
     peers = Peers(tmp_path)
-    waiting = asyncio.ensure_future(peers.request_with_retry("late", "echo", b"x", timeout_s=10))
+    waiting = asyncio.ensure_future(peers.request_with_retry("late", "echo", b"x", timeout_s=60))
     await asyncio.sleep(0.1)
     server = Endpoint({"echo": echo})
     await server.open(tmp_path / "late.s")

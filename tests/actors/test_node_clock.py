@@ -94,6 +94,11 @@ async def test_a_refused_lease_renewal_triggers_a_clock_sync(
     async def right(question: bytes) -> bytes:
         return signed_time(link_key_of(KEY), question, time.time_ns())
 
+    # The clocks stand still, since a pause between two readings would count as a difference between them.
+    now_ns, booted_ns = time.time_ns(), timekeeper.boot_ns()
+    monkeypatch.setattr(time, "time", lambda: now_ns / 1e9)
+    monkeypatch.setattr(time, "time_ns", lambda: now_ns)
+    monkeypatch.setattr(timekeeper, "boot_ns", lambda: booted_ns)
     monkeypatch.setattr(timekeeper, "ask_control", right)
     agent = NodeAgent(site, site.node, 1)
     await agent.admit(seal_for_node(await agent.introduce(), KEY))

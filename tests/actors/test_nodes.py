@@ -126,9 +126,13 @@ async def test_node_agents_are_adopted_after_an_orchestrator_restart(cluster: Cl
     assert cluster.update(CONTROL, OTHER) == {NAME: ChildState.STARTING}
 
 
-async def test_a_draining_nodes_agent_ends_right_after_its_last_cell(cluster: Cluster) -> None:
+async def test_a_draining_nodes_agent_ends_right_after_its_last_cell(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = time.time()
+    monkeypatch.setattr(time, "time", lambda: now)
     cluster.cells.add(NAME)
-    goes = {OTHER: int((time.time() + 30) * 1_000)}
+    goes = {OTHER: int((now + 30) * 1_000)}
     assert cluster.update(CONTROL, OTHER, draining=goes) == {NAME: ChildState.STARTING}
     assert cluster.nodes.leaving[NAME] - cluster.now == pytest.approx(30 - LEAVE_S, abs=1)
     assert cluster.nodes.room() == 10, "nobody new has room there"

@@ -77,7 +77,9 @@ def write_view(home: Home, run: str) -> None:
 
 
 @pytest.fixture
-def home(tmp_path: Path) -> Home:
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Home:
+    now = time.time()
+    monkeypatch.setattr(time, "time", lambda: now)  # A daily quota would begin anew at midnight.
     home = Home(tmp_path)
     home.make()
     return home

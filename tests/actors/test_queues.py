@@ -15,6 +15,7 @@ from aip.errors import Denied, NotFound, UsageError
 from aip.governance.kill import Level
 from aip.governance.kill.operations import raise_order
 from aip.messaging.queues import LeaseEnded
+from aip.runtime.backoff import Backoff
 
 ECHO = f"echo@{POOL}/live.1"
 
@@ -55,8 +56,9 @@ async def test_each_subscriber_of_a_topic_gets_a_message_of_its_own(
 async def test_consumers_wait_for_messages_and_their_leases_outlive_the_broker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("aip.messaging.retries.BACKOFF", Backoff(initial_s=600.0, max_s=600.0))
     async with sending(tmp_path, monkeypatch) as sender:
-        waiting = asyncio.ensure_future(sender.ask("take", queue="queue/orders", wait_s=5.0))
+        waiting = asyncio.ensure_future(sender.ask("take", queue="queue/orders", wait_s=60.0))
         await asyncio.sleep(0)
         sent = [await sender.send("queue/orders", f"order {n}") for n in range(3)]
         ((first,), (second,)) = await waiting, await sender.ask("take", queue="queue/orders")

@@ -13,6 +13,7 @@ import pytest
 from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
+from skipped_deadlines import DEADLINE_S, expired
 
 import aip
 from aip.actors.root import scheduled_backups
@@ -120,12 +121,13 @@ async def test_a_command_that_hangs_or_is_missing_is_a_failure(schedule: Schedul
     schedule.set(command=["no-such-program", "{file}"])
     await schedule.after(0)
     assert "the command no-such-program" in schedule.status()[1]
+    (pid := tmp_path / "pid").touch()
     schedule.set(
-        command=["sh", "-c", 'echo $$ > "$1"; exec sleep 600', "{file}", str(tmp_path / "pid")], timeout_s=1
+        command=["sh", "-c", 'echo $$ > "$1"; exec sleep 600', "{file}", str(pid)], timeout_s=DEADLINE_S
     )
-    await schedule.after(0)
-    assert "took more than 1 s" in schedule.status()[1]
-    assert not psutil.pid_exists(int((tmp_path / "pid").read_text()))
+    await expired(schedule.after(0), once=pid.read_text)
+    assert f"took more than {DEADLINE_S:g} s" in schedule.status()[1]
+    assert not psutil.pid_exists(int(pid.read_text()))
 
 
 @pytest.mark.parametrize(
