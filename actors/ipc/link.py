@@ -130,6 +130,7 @@ class _ServerConnection(_PacketProtocol):
 
     def __init__(self, endpoint: Endpoint) -> None:
         super().__init__()
+        self._endpoint = endpoint
         self._handlers = endpoint.handlers
         self._tasks = endpoint._tasks
         self._connections = endpoint._connections
@@ -144,6 +145,9 @@ class _ServerConnection(_PacketProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
+        if self._endpoint._has_ended:  # The endpoint ended while asyncio was accepting this connection.
+            self._abort()
+            return
         self._connections.add(self)
         self.write(0, CHALLENGE, b"", self._challenge)
 
@@ -224,6 +228,7 @@ class Endpoint:
         self._tasks: set[asyncio.Task[None]] = set()
         self._connections: set[_ServerConnection] = set()
         self._server: asyncio.AbstractServer | None = None
+        self._has_ended = False
         self.path: Path | None = None
 
     async def open(self, path: Path) -> None:
@@ -231,21 +236,32 @@ class Endpoint:
         fresh = path.with_name(f"{path.name}.{os.getpid()}")
         fresh.unlink(missing_ok=True)
         loop = asyncio.get_running_loop()
-        self._server = await loop.create_unix_server(lambda: _ServerConnection(self), str(fresh))
+        self._has_ended = False
+        self._server = await loop.create_unix_server(self._accept, str(fresh))
         os.replace(fresh, path)  # The atomic rename ensures that there is always a listener, old or new.
         self.path = path
 
-    def abort(self) -> None:
-        """Drop all connections without an answer, as a killed process does."""
+    def _accept(self) -> _ServerConnection:
+        if self._has_ended:
+            # This error makes asyncio drop the socket. Otherwise asyncio would fail to attach it to the closed server, and
+            # the client would wait until the next garbage collection.
+            raise ConnectionAbortedError
+        return _ServerConnection(self)
+
+    def _stop_listening(self) -> None:
+        self._has_ended = True
         if self._server is not None:
             self._server.close()
+
+    def abort(self) -> None:
+        """Drop all connections without an answer, as a killed process does."""
+        self._stop_listening()
         for connection in list(self._connections):
             connection._abort()
 
     async def close(self) -> None:
         """Stop accepting requests. Running requests get `LAST_ANSWERS_S` to finish, and are then cancelled."""
-        if self._server is not None:
-            self._server.close()
+        self._stop_listening()
         if self.path is not None:
             self.path.unlink(missing_ok=True)
         connections = list(self._connections)

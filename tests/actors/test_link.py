@@ -123,6 +123,24 @@ async def test_a_closing_endpoint_answers_requests_already_read_and_rejects_late
     assert line.transport.is_closing()
 
 
+@pytest.mark.parametrize("ticks", range(6))
+@pytest.mark.parametrize("how", ["close", "abort"])
+async def test_an_ended_endpoint_serves_no_connection_that_it_was_accepting(tmp_path, how, ticks):
+    """asyncio takes several iterations of the loop to accept a connection, and the endpoint may end after any of them."""
+    endpoint = Endpoint({"echo": echo})
+    await endpoint.open(tmp_path / "e.s")
+    connecting = asyncio.create_task(Connection.connect(tmp_path / "e.s"))
+    for _ in range(ticks):
+        await asyncio.sleep(0)
+    if how == "close":
+        await endpoint.close()
+    else:
+        endpoint.abort()
+    with pytest.raises((NotSent, CellLost)):
+        async with asyncio.timeout(60):
+            await (await connecting).exchange("echo", b"late")
+
+
 async def test_an_oversized_packet_closes_the_connection(endpoint, tmp_path):
     reader, writer = await asyncio.open_unix_connection(str(tmp_path / "a.s"))
     writer.write(struct.pack("<IQBB", PACKET_BYTES_MAX + 1, 1, 0, 0))
