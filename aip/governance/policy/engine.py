@@ -33,12 +33,13 @@ table that regorus loads in 0.1 s.
 from __future__ import annotations
 
 import asyncio
+import functools
 import importlib
 import importlib.metadata
 import json
-import os
 import threading
 import weakref
+from collections.abc import Callable
 from typing import Any, Protocol
 
 import msgspec
@@ -162,6 +163,36 @@ def regorus_binding() -> Any:
         raise _not_loaded("regorus", error) from error
 
 
+# The native objects that lost their last reference in a foreign thread, by the id of the thread that must free them.
+_unfreed: dict[int, list[Any]] = {}
+
+
+class RegorusInterpreter:
+    """A `regorus.Engine`, with the same methods. Only the thread that created it may use it, but any thread may drop it.
+
+    regorus prints an error and leaks the memory if a foreign thread frees an engine. That thread cannot be chosen: the garbage
+    collector runs in any thread, and a forked child drops the data of all other threads. So a foreign thread sets the engine
+    aside, and the owning thread frees it when it creates its next interpreter.
+    """
+
+    def __init__(self, original: RegorusInterpreter | None = None) -> None:
+        """Create an empty interpreter, or a copy of `original`."""
+        self._thread_id = threading.get_native_id()
+        _unfreed.get(self._thread_id, []).clear()
+        self._native = regorus_binding().Engine() if original is None else original.clone()
+
+    def __getattr__(self, method: str) -> Callable[..., Any]:
+        # A bound method of the native object would keep it alive, beyond the reach of `__del__`.
+        return functools.partial(self._call, method)
+
+    def _call(self, method: str, *arguments: Any) -> Any:
+        return getattr(self._native, method)(*arguments)
+
+    def __del__(self) -> None:
+        if threading.get_native_id() != self._thread_id:
+            _unfreed.setdefault(self._thread_id, []).append(vars(self).pop("_native", None))
+
+
 class _Program:
     """A token that identifies a set of modules and data. It lives as long as any engine uses them."""
 
@@ -169,27 +200,11 @@ class _Program:
 _programs: weakref.WeakValueDictionary[object, _Program] = weakref.WeakValueDictionary()
 
 
-class _Interpreters(dict["weakref.ref[_Program]", Any]):
-    """A thread's regorus interpreters. It subclasses dict, since a plain dict cannot be weakly referenced."""
-
-
-# The interpreters of all threads. A forked child drops the thread-local data of all other threads. That would free their
-# interpreters in the wrong thread, so the fork hooks below keep the interpreters alive.
-_of_all_threads: weakref.WeakValueDictionary[int, _Interpreters] = weakref.WeakValueDictionary()
-_kept_in_child: dict[int, list[_Interpreters | None]] = {}
-os.register_at_fork(
-    before=lambda: _kept_in_child.update(
-        {threading.get_native_id(): [ref() for ref in _of_all_threads.valuerefs()]}
-    ),
-    after_in_parent=lambda: _kept_in_child.pop(threading.get_native_id(), None),
-)
-
-
 class _ThreadEngines(threading.local):
     """The regorus interpreters of one thread, one for each distinct set of Rego modules and data."""
 
     def __init__(self) -> None:
-        self.engines = _of_all_threads[threading.get_ident()] = _Interpreters()
+        self.engines: dict[weakref.ref[_Program], RegorusInterpreter] = {}
 
 
 _thread = _ThreadEngines()
@@ -199,8 +214,7 @@ class RegorusEngine(_Engine):
     """The fast policy engine, which uses regorus.
 
     Each thread has its own interpreter, because regorus panics if another thread uses one. An interpreter is discarded after a
-    panic. Freeing an interpreter in another thread prints an error and leaks memory, so the garbage collector must not free it.
-    Instead, a thread frees its unused interpreters whenever it builds a new one.
+    panic. A thread frees its unused interpreters whenever it builds a new one.
 
     One process may host many cells, each with an engine. So engines with the same modules and data share a thread's
     interpreter.
@@ -229,18 +243,18 @@ class RegorusEngine(_Engine):
             raise
 
     def lacks(self, names: set[str]) -> set[str]:
-        interpreter = self._binding.Engine()
+        interpreter = RegorusInterpreter()
         interpreter.set_input_json("{}")
         answer = json.loads(interpreter.eval_query_as_json("opa.runtime()"))
         return names - set(answer["result"][0]["expressions"][0]["value"]["builtins"])
 
-    def _build(self, bundle: Bundle) -> Any:
+    def _build(self, bundle: Bundle) -> RegorusInterpreter:
         """Return this thread's interpreter for the bundle, building it if needed. Building also frees unused interpreters."""
         sources = tuple((module.path, module.text) for module in self._modules(bundle))
         self._program = _programs.setdefault((sources, self._data), _Program())
         if (cached := _thread.engines.get(weakref.ref(self._program))) is not None:
             return cached
-        interpreter = self._binding.Engine()
+        interpreter = RegorusInterpreter()
         interpreter.set_gather_prints(True)
         for module in self._modules(bundle):
             try:
@@ -255,7 +269,7 @@ class RegorusEngine(_Engine):
         return interpreter
 
     @staticmethod
-    def _value(interpreter: Any, path: tuple[str, ...]) -> Any:
+    def _value(interpreter: RegorusInterpreter, path: tuple[str, ...]) -> Any:
         """Evaluate `path` as a Rego rule, which is fastest.
 
         Fall back to a query if `path` names a package or data, or if regorus returns the ambiguous `UNDEFINED_TEXT`.

@@ -23,7 +23,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from ...governance.policy.decision import UNDEFINED
-from ...governance.policy.engine import UNDEFINED_TEXT, query_of, regorus_binding
+from ...governance.policy.engine import UNDEFINED_TEXT, RegorusInterpreter, query_of
 from .document import MISSING, get
 from .errors import COMPILING, EVALUATING, INTERNAL, PARSING, Problem, Rejected, invalid
 
@@ -82,7 +82,7 @@ class Regorus:
 
     def __init__(self, modules: Mapping[str, str], data: Mapping[str, Any]) -> None:
         self.modules = modules
-        self._template = regorus_binding().Engine()
+        self._template = RegorusInterpreter()
         # Capture prints, so that a policy cannot write into the log of the process that serves it.
         self._template.set_gather_prints(True)
         for name, text in modules.items():
@@ -99,7 +99,10 @@ class Regorus:
         self._template.add_data_json(json.dumps(data))
         # Use one engine for queries with an input and one for queries without, since regorus cannot remove an input once it is
         # set. `_template` is only cloned, and never evaluates a query.
-        self._without_input, self._with_input = self._template.clone(), self._template.clone()
+        self._without_input, self._with_input = (
+            RegorusInterpreter(self._template),
+            RegorusInterpreter(self._template),
+        )
         # Regorus detects unsafe variables and recursion only at the first query, so run one now.
         self._attempt(COMPILING, lambda: self._without_input.eval_query_as_json("1"))
 
@@ -128,7 +131,7 @@ class Regorus:
 
     def parsed(self, query: str) -> Syntax:
         """Parse a query into a module whose only rule has the query as its body."""
-        alone = regorus_binding().Engine()
+        alone = RegorusInterpreter()
         text = f"package {QUERY_PACKAGE}\nanswers if {{\n{query}\n}}\n"
         self._attempt(PARSING, lambda: alone.add_policy(QUERY, text))
         syntax = _syntax(json.loads(alone.get_ast_as_json())[0])
@@ -136,11 +139,11 @@ class Regorus:
             raise invalid(PARSING)  # The query's text escaped from the rule that wraps it.
         return replace(syntax, package=())
 
-    def _asked(self, input: Any, *, copy: bool = False) -> Any:
+    def _asked(self, input: Any, *, copy: bool = False) -> RegorusInterpreter:
         """Return an engine with this input. With `copy`, return a fresh clone, to which a module may be added."""
         if input is UNDEFINED:
-            return self._template.clone() if copy else self._without_input
-        engine = self._template.clone() if copy else self._with_input
+            return RegorusInterpreter(self._template) if copy else self._without_input
+        engine = RegorusInterpreter(self._template) if copy else self._with_input
         engine.set_input_json(json.dumps(input))
         return engine
 

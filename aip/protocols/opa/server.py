@@ -14,9 +14,9 @@ Limitation: a long evaluation cannot be interrupted. Its request ends at a deadl
 engine's thread, and later requests wait. So any client that may write policies can stall this server. That is why every request
 needs a token.
 
-`EngineThread` runs the `Server` in one thread. Objects of the Rego engine, regorus, may be used and freed only by the thread
-that created them. So results leave that thread as plain values. Errors lose their tracebacks, whose frames would carry engine
-objects into another thread.
+`EngineThread` runs the `Server` in one thread. Objects of the Rego engine, regorus, may be used only by the thread that
+created them. So results leave that thread as plain values. Errors lose their tracebacks, whose frames would keep those objects
+alive.
 
 `PolicyFollower` reads the active policy in AIP_HOME, or the shipped policy if none was ever activated. It polls once a second,
 with one `stat`. It reads and verifies a new policy in a thread, and then switches the server to that policy atomically.

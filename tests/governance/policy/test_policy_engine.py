@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -12,8 +16,15 @@ from hypothesis import strategies as st
 from policies_for_tests import bundle
 
 from aip.governance.policy.bundle import Bundle, from_files
-from aip.governance.policy.decision import FAULT, INPUT_BYTES_MAX, UNDEFINED, PolicyError, encode_input
-from aip.governance.policy.engine import RegorusEngine, decide
+from aip.governance.policy.decision import (
+    FAULT,
+    INPUT_BYTES_MAX,
+    UNDEFINED,
+    BundleRejected,
+    PolicyError,
+    encode_input,
+)
+from aip.governance.policy.engine import RegorusEngine, RegorusInterpreter, _unfreed, decide
 
 BUNDLE = bundle()
 
@@ -132,3 +143,24 @@ def test_engines_share_an_interpreter_only_for_the_same_rules_and_data() -> None
     assert engines.pop(0)._program is engines[0]._program
     engines.append(loaded(20, 1))
     assert [engine.evaluate("sum/value", {}) for engine in engines] == [11, 12, 21]
+
+
+def test_a_thread_may_collect_the_interpreter_of_another_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The traceback of a rejected bundle holds its interpreter, and the garbage collector runs in any thread."""
+    errors: list[Any] = []
+    monkeypatch.setattr(sys, "unraisablehook", errors.append)
+    with pytest.raises(BundleRejected) as rejected:
+        RegorusEngine().load(from_files({"broken.rego": b"package broken\n\nvalue := (\n"}))
+    cycle: list[Any] = [rejected]
+    cycle.append(cycle)
+    gc.disable()
+    try:
+        del rejected, cycle
+        with ThreadPoolExecutor(1) as other:
+            other.submit(gc.collect).result()
+    finally:
+        gc.enable()
+    assert errors == []
+    assert _unfreed[threading.get_native_id()]
+    RegorusInterpreter()
+    assert not _unfreed[threading.get_native_id()]

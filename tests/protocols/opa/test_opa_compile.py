@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import gc
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -44,13 +42,6 @@ chatty if {
 lucky if count(input.items) > 2
 """
 DATA = {"total": 10, "shops": ["a", "b"]}
-
-
-@pytest.fixture(scope="module", autouse=True)
-def engines_end_in_their_thread() -> Iterator[None]:
-    """Tracebacks of expected errors hold engines; regorus must not be dropped in the thread of another test's server."""
-    yield
-    gc.collect()
 
 
 @pytest.fixture(scope="module")
