@@ -190,6 +190,8 @@ class _Delivery:
         where = f"{config.host}:{config.port}"
         try:
             smtp.connect(config.host, config.port)
+            if self._closed:  # The delivery was cancelled before it had a socket to close.
+                return
             smtp.ehlo_or_helo_if_needed()
             if config.tls == "starttls":
                 smtp.starttls(context=smtp.trust)

@@ -22,7 +22,7 @@ from pydantic import ValidationError
 
 from aip.errors import InvalidPayload
 from aip.governance.effects.connector import EffectFailed, NotAllowed
-from aip.governance.effects.smtp import SmtpConfig, SmtpConnector, SmtpRequest, _quoted
+from aip.governance.effects.smtp import SmtpConfig, SmtpConnector, SmtpRequest, _Delivery, _quoted
 from aip.governance.effects.vault import Vault
 
 KEY = "ab" * 32
@@ -215,6 +215,31 @@ async def test_a_server_that_breaks_off_after_the_dot_leaves_it_in_doubt() -> No
         await done(connector)
     assert not isinstance(caught.value, EffectFailed)
     listening.close()
+
+
+async def test_a_mail_that_is_cancelled_while_it_connects_never_reaches_the_server(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    post, connect, open_delivery = Post(), smtplib.SMTP.connect, _Delivery.open
+    connecting, cancelled, ended = threading.Event(), threading.Event(), threading.Event()
+
+    def connect_late(smtp: smtplib.SMTP, *address: Any) -> Any:
+        connecting.set()
+        cancelled.wait(60)
+        return connect(smtp, *address)
+
+    monkeypatch.setattr(smtplib.SMTP, "connect", connect_late)
+    monkeypatch.setattr(_Delivery, "open", lambda delivery: (open_delivery(delivery), ended.set()))
+    async with serving(post, tmp_path) as server:
+        connector = make_connector(**server)
+        preparing = asyncio.ensure_future(connector.prepare(connector.check(MAIL), KEY, 0.0))
+        assert await asyncio.to_thread(connecting.wait, 60)
+        preparing.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await preparing
+        cancelled.set()
+        assert await asyncio.to_thread(ended.wait, 60)
+    assert post.commands == 0
 
 
 async def test_cancelling_closes_the_connection_to_a_silent_server(monkeypatch: pytest.MonkeyPatch) -> None:
