@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -276,6 +277,9 @@ async def test_under_kill_9_of_the_bank_each_answer_is_paid_once(
     """P1, P2. Clients repeat what is not answered. `scripts/acceptance` also ends the gateway, the cells and the root."""
     await client.pay(OWNER, "project:beta", 10_000)
     rng, buyers, calls = random.Random(7), 6, 20
+    # The buyers' progress times the kills. Each meets the other buyers in the middle of a request.
+    kills_due = set(rng.sample(range(buyers * (calls - 1)), 8))
+    begun, restarting = itertools.count(), asyncio.Lock()
 
     async def until_answered(ask: Callable[[], Awaitable[Any]]) -> Any:
         while True:
@@ -289,17 +293,19 @@ async def test_under_kill_9_of_the_bank_each_answer_is_paid_once(
 
     async def buy(buyer: int) -> None:
         for number in range(calls):
+            if next(begun) in kills_due:
+                async with restarting:
+                    await asyncio.sleep(rng.uniform(0.0, 0.005))
+                    await client.start()
             key = f"{buyer}-{number}"
             await until_answered(lambda key=key: client.pay(OWNER, ACME, 1, id=key))  # type: ignore[misc]
             bought = await until_answered(lambda key=key: shop("echo", key))  # type: ignore[misc]
             assert bought["answer"] == 7
 
     async with asyncio.TaskGroup() as group:
-        buying = [group.create_task(buy(buyer)) for buyer in range(buyers)]
-        while not all(one.done() for one in buying):
-            await asyncio.sleep(rng.uniform(0.0, 0.2))
-            await client.start()
-    assert len(client.banks) > 3
+        for buyer in range(buyers):
+            group.create_task(buy(buyer))
+    assert len(client.banks) == 1 + len(kills_due)
     sold = (await client.ask("statement", project="default"))["lines"]
     assert [(line["count"], line["usd_micro"]) for line in sold] == [(buyers * calls, 4 * buyers * calls)]
     assert (await client.ask("statement", project="acme"))["usd_micro"] == buyers * calls
