@@ -8,8 +8,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,7 @@ from aip.actors.records.platform import PlatformRecord, connect_environment
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.client import Platform
+from aip.governance.policy import followers, rollout
 from aip.storage.settings import Home
 
 AGENTS = Path(__file__).parent / "agents_one"
@@ -43,6 +44,27 @@ def pids(platform: Platform) -> dict[str, int]:
 def at_work(platform: Platform, address: str) -> None:
     """Wait until this agent has begun what it was asked."""
     until(lambda: any(agent["running"] for agent in platform.agents() if agent["address"].endswith(address)))
+
+
+@contextmanager
+def holding(path: Path) -> Iterator[None]:
+    """Keep a file during the block. Agents wait while it exists, so their work cannot end before the test has acted."""
+    path.touch()
+    try:
+        yield
+    finally:
+        path.unlink()
+
+
+def last_mark_held(path: Path) -> AbstractContextManager[None]:
+    """Hold back the last item of `marks.yaml`, in the runs that write to this path."""
+    return holding(Path(f"{path}.hold-l"))
+
+
+def policy_loaded(home: Home) -> None:
+    """Wait until all processes decide by the active policy. `rollout.activate` and `rollout.roll_back` do not wait."""
+    number = rollout.load_versions(rollout.folder(home)).number
+    until(lambda: not followers.behind(home, number))
 
 
 def contents(folder: Path) -> dict[Path, bytes]:

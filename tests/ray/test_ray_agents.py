@@ -5,7 +5,7 @@ from __future__ import annotations
 import concurrent.futures
 
 import pytest
-from ray_kit import at_work, kill9, pids, until
+from ray_kit import at_work, holding, kill9, pids, until
 
 from aip.client import connect
 from aip.errors import AgentLost, AIPError, Deadlock, Killed, NotFound
@@ -66,9 +66,7 @@ def test_platform_recovers_from_kill_9_of_any_process_with_agent_state(platform,
     address = deploy(f"agents:Counter/kept-{name}")
     assert platform.call(address, "add", {"amount": 5}) == 5
     before = pids(platform)
-    victim = next(
-        child for child in before if child == name or (name == "cell" and child.startswith("cell-"))
-    )
+    victim = platform.agent(address)["cell"] if name == "cell" else name
     kill9(before[victim])
 
     def healed() -> bool:
@@ -112,14 +110,15 @@ def test_killed_agent_refuses_calls_until_the_order_is_lifted(platform, deploy):
     assert platform.call(address, "add", {"amount": 1}) == 2
 
 
-def test_an_agent_that_blocks_its_loop_is_named_and_its_neighbours_go_on_after(platform, deploy):
+def test_an_agent_that_blocks_its_loop_is_named_and_its_neighbours_go_on_after(platform, deploy, tmp_path):
     address = deploy("agents:Counter/blocker")
     from aip.actors.records.health import read_all
 
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
-        call = pool.submit(platform.call, address, "block", {"seconds": 3})
         health = platform.home.platform / "health"
-        named = until(lambda: [p.blocked_by for p in read_all(health) if p.blocked_by])
+        with holding(hold := tmp_path / "hold"):
+            call = pool.submit(platform.call, address, "block", {"seconds": 0, "hold": str(hold)})
+            named = until(lambda: [p.blocked_by for p in read_all(health) if "/blocker" in p.blocked_by])
         assert "/blocker blocks its cell's loop at agents.py:" in named[0]
         assert call.result() == "blocked"
     until(lambda: not [p.blocked_by for p in read_all(health) if p.blocked_by])

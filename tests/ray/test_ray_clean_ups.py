@@ -202,9 +202,7 @@ def test_a_clean_up_outlasts_kill_9_of_its_run(shop: Shop) -> None:
     shop.sleeping_task("gate")
     shop.platform.cancel(shop.run)
     until(lambda: "begin" in shop.notes())
-    for name, pid in pids(shop.platform).items():
-        if name.startswith("run"):
-            kill9(pid)
+    kill9(pids(shop.platform)[f"run-{shop.run}"])
     (shop.folder / "open").touch()
     assert shop.becomes(*ENDED)["state"] == "cancelled"
     assert shop.notes() == ["seat", "hold", "begin", "release", "unseat", "sweep"]

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ray_kit import AGENTS, CommandLine, until
+from ray_kit import AGENTS, CommandLine, last_mark_held, until
 
 from aip.storage.settings import Home
 
@@ -19,9 +19,6 @@ pytestmark = pytest.mark.ray
 ROOT = Path(__file__).parents[2]
 POOL = Path(__file__).parent / "agents_pool"
 OUT_OF_BUDGET = 6
-SLOWLY_S = (
-    2.0  # Twelve, four at once: a command takes a second to start, and there must be something left to pause.
-)
 TALK = """apiVersion: aip/v1
 kind: Plan
 metadata: {name: talk}
@@ -50,11 +47,12 @@ def aip(platform: Any) -> CommandLine:
 
 def test_pause_starts_nothing_new_and_resume_goes_on(aip, platform, tmp_path):
     marks = tmp_path / "m"
-    run = aip(
-        "submit", AGENTS / "marks.yaml", "-i", f"path={marks}", "-i", f"seconds={SLOWLY_S}", "--detach"
-    ).strip()
-    until(lambda: platform.run(run).get("in_flight"))
-    aip("pause", run)
+    with last_mark_held(marks):
+        run = aip(
+            "submit", AGENTS / "marks.yaml", "-i", f"path={marks}", "-i", "seconds=1", "--detach"
+        ).strip()
+        until(lambda: platform.run(run).get("in_flight"))
+        aip("pause", run)
     until(lambda: platform.run(run)["in_flight"] == 0)
     paused = aip.run(run)
     assert paused["state"] == "paused"

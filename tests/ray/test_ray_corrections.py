@@ -8,7 +8,7 @@ import json
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from ray_kit import CommandLine, kill9, pids, until
+from ray_kit import CommandLine, kill9, pids, policy_loaded, until
 from test_ray_approvals import people  # noqa: F401
 from test_ray_doubts import row_of
 from test_ray_gateway import contained
@@ -63,9 +63,11 @@ def folder(running, tmp_path_factory):
     (folder / "treasurers.py").write_text(AGENTS)
     (rules := tmp_path_factory.mktemp("rules") / "rules.yaml").write_text(RULES)
     rollout.activate(running.home, rules.parent)
+    policy_loaded(running.home)
     running.deploy(folder, "treasurers:Treasurer")
     yield folder
     rollout.roll_back(running.home)
+    policy_loaded(running.home)
 
 
 def submit(platform, folder, name, agent=None, **more):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from ray_kit import contents, kill9, pids, until
+from ray_kit import contents, holding, kill9, pids, until
 
 pytestmark = pytest.mark.ray
 
@@ -25,9 +25,10 @@ def test_tasks_that_an_agent_adds_are_run_and_those_that_wait_for_it_see_them(pl
 
 
 def test_added_tasks_survive_the_death_of_the_runs_process(platform, tmp_path):
-    run = platform.submit(FOLDER / "book.yaml", {"folder": str(tmp_path), "chapters": 6})
-    until((tmp_path / "planned").exists)
-    kill9(pids(platform)[f"run-{run}"])
+    with holding(tmp_path / "hold"):
+        run = platform.submit(FOLDER / "book.yaml", {"folder": str(tmp_path), "chapters": 6})
+        until((tmp_path / "planned").exists)
+        kill9(pids(platform)[f"run-{run}"])
     view = last(platform.watch(run))
     assert view["state"] == "succeeded"
     assert view["outputs"]["book"].count("chapter") == 6

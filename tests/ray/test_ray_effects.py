@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import ClassVar
 
 import pytest
-from ray_kit import kill9, pids, until
+from ray_kit import kill9, pids, policy_loaded, until
 from test_ray_corrections import receipt_of
 
 from aip.errors import Denied, Killed
@@ -169,9 +169,10 @@ def strict(running, tmp_path_factory):
             active.items() <= {"kind": e["kind"], **e["detail"]}.items() for e in entries(running.home.audit)
         )
     )
-    time.sleep(0.5)  # Every process looks ten times a second.
+    policy_loaded(running.home)
     yield
     rollout.roll_back(running.home)
+    policy_loaded(running.home)
 
 
 def test_an_external_write_needs_an_editor(platform, sink, strict):

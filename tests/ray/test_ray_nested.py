@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from ray_kit import kill9, pids, until
+from ray_kit import holding, kill9, pids, until
 
 from aip.actors.ipc.peers import host_of
 from aip.errors import PlanInvalid
@@ -36,9 +36,10 @@ def test_a_task_is_a_run_of_another_plan_and_its_outputs_are_the_result(platform
 @pytest.mark.slow
 def test_restarted_parent_run_resumes_its_child_runs(platform, tmp_path):
     given = {"titles": ["one", "two"], "folder": str(tmp_path), "seconds": 3.0}
-    run = platform.submit(FOLDER / "book.yaml", given)
-    until((tmp_path / "marks").exists)
-    kill9(pids(platform)[f"run-{run}"])
+    with holding(tmp_path / "hold"):
+        run = platform.submit(FOLDER / "book.yaml", given)
+        until((tmp_path / "marks").exists)
+        kill9(pids(platform)[f"run-{run}"])
     view = last(platform.watch(run))
     assert view["outputs"] == {"texts": [{"text": "ONE"}, {"text": "TWO"}]}
     both = children(platform, run)

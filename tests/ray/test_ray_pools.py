@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ray_kit import pids, until
+from ray_kit import holding, pids, until
 
 from aip.actors.records.run_spec import read_spec
 from aip.client import Platform
@@ -81,15 +81,18 @@ def test_minimum_replicas_start_before_the_first_call(platform, submitted):
     platform.cancel(run, "test")
 
 
-def test_no_replica_above_the_minimum_lives_until_there_is_work_for_it(platform, submitted):
-    ask = "ask: {for_each: [1, 2, 3, 4], agent: one, capability: tell, with: {words: [a], seconds: 1.5}}"
+def test_no_replica_above_the_minimum_lives_until_there_is_work_for_it(platform, submitted, tmp_path_factory):
+    hold = tmp_path_factory.mktemp("replicas") / "hold"
+    given = json.dumps({"words": ["a"], "seconds": 0.0, "hold": str(hold)})
+    ask = f"ask: {{for_each: [1, 2, 3, 4], agent: one, capability: tell, with: {given}}}"
     run = submitted(
         {"isolation": "process", "replicas": {"min": 0, "max": 2}}, WAITS, f"{ask[:-1]}, needs: [wait]}}"
     )
     assert ended(platform, run)["state"] == "held"
     assert not cells(platform, run)
-    platform.decide(run, "wait", True, by="user:ada")
-    until(lambda: len(cells(platform, run)) == 2)
+    with holding(hold):
+        platform.decide(run, "wait", True, by="user:ada")
+        until(lambda: len(cells(platform, run)) == 2)
     assert ended(platform, run)["state"] == "succeeded"
 
 

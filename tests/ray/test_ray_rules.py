@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from ray_kit import kill9, pids, until
+from ray_kit import kill9, pids, policy_loaded, until
 from test_mcp_guard import guard as guard
 from test_ray_gateway import contained
 
@@ -28,8 +28,10 @@ PLAN = {
 @pytest.fixture(scope="module", autouse=True)
 def rules(running):
     rollout.activate(running.home, FOLDER)
+    policy_loaded(running.home)
     yield
     rollout.roll_back(running.home)
+    policy_loaded(running.home)
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import random
 from collections import Counter
 
 import pytest
-from ray_kit import CommandLine, contents, kill9, pids, until
+from ray_kit import CommandLine, contents, kill9, pids, policy_loaded, until
 from test_mcp_guard import guard as guard
 from test_ray_gateway import contained
 from test_ray_rehearsal_engine import desk as desk
@@ -76,8 +76,10 @@ class Bank(aip.Agent):
 def rules(running, tmp_path_factory):
     (file := tmp_path_factory.mktemp("rules") / "rules.yaml").write_text(RULES)
     rollout.activate(running.home, file)
+    policy_loaded(running.home)
     yield
     rollout.roll_back(running.home)
+    policy_loaded(running.home)
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import psutil
 import pytest
-from ray_kit import AGENTS, kill9, pids, until
+from ray_kit import AGENTS, kill9, last_mark_held, pids, until
 
 from aip.actors.launch import launcher
 from aip.actors.records import processes
@@ -61,19 +61,22 @@ def test_a_plan_runs_to_its_outputs(platform, tmp_path):
 
 def test_no_actor_starts_an_interpreter_not_even_a_run_or_a_new_cell(platform, tmp_path):
     """The fork server has imported what they need. Each interpreter would take a second of processor time."""
-    path = tmp_path / "m"
-    run = platform.submit(AGENTS / "marks.yaml", {"path": str(path), "seconds": 0.2})
-    until(lambda: marks(path))
-    cells = {
-        agent["cell"] for agent in platform.agents(run)
-    }  # Those of other tests may have an environment of their own.
-    found = {
-        name: pid for name, pid in pids(platform).items() if not name.startswith("cell-") or name in cells
-    }
     (server,) = [use.pid for use in processes.process_costs(platform.home) if use.role == "fork server"]
-    assert {f"run-{run}", *cells} <= found.keys()
-    assert cells
-    assert {name: psutil.Process(pid).ppid() for name, pid in found.items()} == dict.fromkeys(found, server)
+    path = tmp_path / "m"
+    with last_mark_held(path):
+        run = platform.submit(AGENTS / "marks.yaml", {"path": str(path), "seconds": 0.2})
+        until(lambda: marks(path))
+        cells = {
+            agent["cell"] for agent in platform.agents(run)
+        }  # Those of other tests may have an environment of their own.
+        found = {
+            name: pid for name, pid in pids(platform).items() if not name.startswith("cell-") or name in cells
+        }
+        assert {f"run-{run}", *cells} <= found.keys()
+        assert cells
+        assert {name: psutil.Process(pid).ppid() for name, pid in found.items()} == dict.fromkeys(
+            found, server
+        )
     assert last(platform.watch(run))["state"] == "succeeded"
 
 
@@ -93,12 +96,13 @@ def finished_before(home, run):
 @pytest.mark.slow
 def test_kill_9_on_the_way_changes_no_result_and_repeats_nothing_finished(platform, tmp_path, victim):
     path = tmp_path / "m"
-    run = platform.submit(AGENTS / "marks.yaml", {"path": str(path), "seconds": 0.5})
-    until(lambda: len(marks(path)) >= 4)
-    before = pids(platform)
-    done = finished_before(platform.home, run)
-    name = next(n for n in before if n == f"run-{run}" or (victim != "run-" and n.startswith(victim)))
-    kill9(before[name])
+    with last_mark_held(path):
+        run = platform.submit(AGENTS / "marks.yaml", {"path": str(path), "seconds": 0.5})
+        until(lambda: len(marks(path)) >= 4)
+        before = pids(platform)
+        done = finished_before(platform.home, run)
+        own = {"cell-": platform.agents(run)[0]["cell"], "run-": f"run-{run}"}
+        kill9(before[own.get(victim, victim)])
     view = last(platform.watch(run))
     assert view["state"] == "succeeded", view
     assert view["outputs"] == {"all": ITEMS, "last": "l!"}
@@ -200,9 +204,10 @@ def test_cancel_reaches_the_agents(platform, tmp_path):
 
 def test_pause_starts_nothing_new_and_resume_goes_on(platform, tmp_path):
     path = tmp_path / "m"
-    run = platform.submit(AGENTS / "marks.yaml", {"path": str(path), "seconds": 1.0})
-    until(lambda: len(marks(path)) >= 2)
-    platform.pause(run)
+    with last_mark_held(path):
+        run = platform.submit(AGENTS / "marks.yaml", {"path": str(path), "seconds": 1.0})
+        until(lambda: len(marks(path)) >= 2)
+        platform.pause(run)
     until(lambda: platform.run(run)["in_flight"] == 0)
     count = len(marks(path))
     time.sleep(0.6)
@@ -214,10 +219,11 @@ def test_pause_starts_nothing_new_and_resume_goes_on(platform, tmp_path):
 def test_killed_plan_ends_current_and_later_runs(platform, tmp_path):
     path = tmp_path / "m"
     inputs = {"path": str(path), "seconds": 0.5}
-    run = platform.submit(AGENTS / "marks.yaml", inputs)
-    until(lambda: len(marks(path)) >= 1)
-    platform.kill("plan:marks", "test")
     try:
+        with last_mark_held(path):
+            run = platform.submit(AGENTS / "marks.yaml", inputs)
+            until(lambda: len(marks(path)) >= 1)
+            platform.kill("plan:marks", "test")
         ended = len(marks(path))
         assert last(platform.watch(run))["state"] == "killed"
         count = len(marks(path))

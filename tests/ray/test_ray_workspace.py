@@ -284,18 +284,20 @@ def victims(lab):
 
 
 def test_a_kill_during_a_command_ends_its_processes_and_doubles_no_write(lab):
-    mark = f"2.{random.randrange(10**8)}"
-    turn = send(lab.ada, "echo 1 >> log", f"echo 2 >> log; sleep {mark}", "cat log")
-    keeper = next(
-        one
-        for one in until(lambda: sleeper(mark)).parents()
-        if "commands.launcher" in " ".join(one.cmdline())
-    )
+    mark = f"600.{random.randrange(10**8)}"
+    turn = send(lab.ada, "echo 1 >> log", f"echo 2 >> log; (sleep {mark}; true) 2>/dev/null", "cat log")
+    first = until(lambda: sleeper(mark))
+    keeper = next(one for one in first.parents() if "commands.launcher" in " ".join(one.cmdline()))
     launcher_process = keeper.parent()
     kill9(launcher_process.ppid())
     until(
-        lambda: not any(one.is_running() and one.status() != "zombie" for one in (keeper, launcher_process))
+        lambda: (
+            not any(
+                one.is_running() and one.status() != "zombie" for one in (first, keeper, launcher_process)
+            )
+        )
     )
+    until(lambda: sleeper(mark)).kill()  # The command runs again, and this lets it end.
     assert output(ended(lab.ada, turn)) == ["1", "2"]
 
 

@@ -1,5 +1,6 @@
 """An agent that plans: it adds tasks to its run, and hands a child a part of its budget."""
 
+import asyncio
 from pathlib import Path
 
 import aip
@@ -45,6 +46,8 @@ class Planner(aip.Agent):
 class Writer(aip.Agent):
     @aip.capability
     async def draft(self, chapter: int, folder: str) -> str:
+        while (Path(folder) / "hold").exists():
+            await asyncio.sleep(0.05)
         with (Path(folder) / "drafts").open("a") as file:
             file.write(f"{chapter}\n")
         return f"chapter {chapter}"

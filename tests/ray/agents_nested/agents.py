@@ -11,6 +11,8 @@ class Worker(aip.Agent):
     def write(self, title: str, folder: str, seconds: float = 0.0) -> str:
         with Path(folder, "marks").open("a") as file:
             file.write(f"{title}\n")
+        while Path(folder, "hold").exists():
+            time.sleep(0.05)
         time.sleep(seconds)
         if title == "bad":
             raise ValueError("a bad title")

@@ -55,8 +55,10 @@ class Counter(aip.Agent):
         return "slept"
 
     @aip.capability
-    async def block(self, seconds: float) -> str:
+    async def block(self, seconds: float, hold: str = "") -> str:
         time.sleep(seconds)  # What an agent must not do.
+        while hold and Path(hold).exists():
+            time.sleep(0.05)
         return "blocked"
 
     @aip.capability
@@ -75,6 +77,8 @@ class Counter(aip.Agent):
     async def mark(self, path: str, seconds: float, text: str, ctx: aip.Context) -> str:
         """Append a line to an outside file once the work is done."""
         await asyncio.sleep(seconds)
+        while Path(f"{path}.hold-{text}").exists():
+            await asyncio.sleep(0.05)
         with Path(path).open("a") as file:
             file.write(text + "\n")
         return text

@@ -29,11 +29,13 @@ class One(aip.Agent):
         os._exit(9)
 
     @aip.capability
-    async def tell(self, words: list[str], seconds: float, ctx: aip.Context) -> int:
+    async def tell(self, words: list[str], seconds: float, ctx: aip.Context, hold: str = "") -> int:
         """Say each word in the log, and wait after it."""
         for word in words:
             ctx.log.info("saying %s", word)
             await asyncio.sleep(seconds)
+        while hold and os.path.exists(hold):
+            await asyncio.sleep(0.05)
         return len(words)
 
 
