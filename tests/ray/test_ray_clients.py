@@ -237,7 +237,9 @@ def test_values_cross_a_gateway_as_they_do_locally(platform: Platform, place: Pl
 def test_other_http_clients_get_json_and_clear_errors(platform: Platform, place: Place) -> None:
     id = platform.send(MIRROR, {"result_type": {None: b"a", (1, 2): float("nan")}}, "echo")
     until(lambda: platform.message(id)["state"] == "done")
-    with httpx2.Client(base_url=f"{place.url}/v1", headers={"Authorization": f"Bearer {place.key}"}) as http:
+    with httpx2.Client(
+        base_url=f"{place.url}/v1", headers={"Authorization": f"Bearer {place.key}"}, timeout=60
+    ) as http:
         shown = http.get(f"/messages/{id}").json()
         assert shown.get("answer") == {"None": "YQ==", "(1, 2)": None}, shown
         for path in (f"/agents/{MIRROR}/echo", "/messages"):

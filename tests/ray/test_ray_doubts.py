@@ -119,6 +119,7 @@ def test_a_run_waits_and_goes_on_with_the_given_result(running: Platform, folder
     assert (row["run"], row["arguments"]) == (run, {"book": str(book)})
     CommandLine(running.home)("effects", "resolve", row["id"], "--happened", "--result", '"receipt 7"')
     assert (list(running.watch(run))[-1]["outputs"], book.read_text()) == ({"receipt": "receipt 7"}, "x")
+    until(lambda: {"resolved", "done"} <= set(audited(running, row["key"])))
     assert audited(running, row["key"]) == ["begun", "unknown", "resolved", "done"]
 
 

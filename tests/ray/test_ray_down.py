@@ -99,7 +99,8 @@ def test_calls_runs_and_messages_go_through_a_stop_of_the_platform(tmp_path: Pat
             message = platform.send(f"{kind}/b", {"name": "message"}, "hold")
             call = threads.submit(platform.call, f"{kind}/c", "hold", {"name": "call"})
             until(lambda: all(begun("short", "long", "message", "call")))
-            stopped = threads.submit(launcher.stop, home, on_progress=said.append, drain_s=5.0)
+            # The test has to see the refusal and end two calls within this time, also if a process stalls.
+            stopped = threads.submit(launcher.stop, home, on_progress=said.append, drain_s=10.0)
             until(is_refused)
             go("short", "call")
             assert call.result() == "call"

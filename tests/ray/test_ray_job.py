@@ -121,7 +121,8 @@ def test_ctrl_c_cancels_the_run_and_waits_for_its_end(here: Here, tmp_path: Path
     )
     run = until(lambda: next((one for one in here.platform.runs() if one["state"] == "running"), None), 120)
     until(lambda: here.platform.run(run["run"])["in_flight"])
-    time.sleep(3)  # So that it is the run that is interrupted, not the wait for its id.
+    assert f"run {run['run']}\n" in process.stderr  # The command has the id, so Ctrl-C is for the run.
+    time.sleep(1)  # It sets up its display.
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=120)
     assert process.returncode == 5, err

@@ -41,6 +41,7 @@ def test_calls_agents_spending_and_lost_processes_are_counted(platform, deploy):
     until(lambda: grew("aip_spent_total", "tokens") == 10 * 10)
     until(lambda: grew("aip_runs_ended_total", "succeeded") >= 1)
     until(lambda: grew("aip_turn_seconds_count") >= 7 and grew("aip_agents_started_total") >= 2)
+    platform.call(address, "where")  # An idle agent may have left its cell meanwhile.
     cell = platform.agent(address)["cell"]
     kill9(pids(platform)[cell])
     until(lambda: grew("aip_processes_lost_total", "cell") >= 1)

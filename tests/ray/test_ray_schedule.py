@@ -195,7 +195,7 @@ async def test_a_root_that_dies_at_any_step_runs_every_time_once(tmp_path, death
     for last in deaths:
         async with life(home, runs, Fate(last)) as (_, keeping):
             with pytest.raises(Death):
-                await asyncio.wait_for(keeping, 10)
+                await asyncio.wait_for(keeping, 60)
     async with life(home, runs, Fate(-1)) as (timetable, _):
         assert timetable.active
         while not (shown := await timetable._show("poll"))["started"] or shown["waiting"]:

@@ -103,11 +103,11 @@ def test_a_team_goes_on_after_an_approval_and_the_death_of_a_child(platform, hom
         (task,) = (one for one in aip.json("run", "trace", run)["tree"]["children"] if one["name"] == "work")
         return [costs(one) for one in task["children"] if one["kind"] == "attempt"]
 
-    until(lambda: [name for name, *_ in attempts()[-1]] == ["helper"])  # Each cell reports by itself.
-    assert attempts() == [
+    expected = [
         [("helper", 17, [("payer", 17, [])])],
         [("helper", 17, [("payer", 0, []), ("payer", 17, [])])],
     ]
+    until(lambda: attempts() == expected)  # Each cell reports by itself.
     assert len(aip.entries(run, "effect.done")) == 1
 
 
