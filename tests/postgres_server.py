@@ -3,7 +3,6 @@
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 import threading
@@ -13,14 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from aip.actors.launch.ray_head import free_port
+
 
 def address(port: int) -> str:
     return f"postgresql://postgres@127.0.0.1:{port}/postgres?sslmode=disable"
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
 
 
 @contextmanager

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from ..records.platform import PlatformRecord
+from aip.errors import PlatformUnavailable
+
+from ..records.platform import PlatformRecord, head_log_path
+from ..records.running import head_is_alive
 from . import ray_head, worker
 
 ERROR_TAIL_LINES = 15
+LOOK_EVERY_S = 0.5
 
 
 class DriverResult(NamedTuple):
@@ -27,28 +33,44 @@ def run_driver(
     environment: Mapping[str, str],
     timeout_s: float,
 ) -> DriverResult:
-    """Run the module until it exits. Raises `TimeoutError` on timeout, in which case a forked process keeps running."""
+    """Run the module until it exits.
+
+    Raises `TimeoutError` on timeout, and `PlatformUnavailable` if Ray ends first. In both cases a forked process keeps running.
+    """
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         server = ray_head.fork_server_socket(platform.temp_dir)
         files = [output.fileno(), output.fileno(), errors.fileno()]
         if (forked := worker.fork(server, module, arguments, environment, files)) is not None:
             with forked:
-                forked.settimeout(timeout_s)
-                code = ord(forked.recv(1) or b"\1")
+                forked.settimeout(LOOK_EVERY_S)
+                code = _exit_code(platform, lambda: ord(forked.recv(1) or b"\1"), timeout_s)
         else:
-            try:
-                code = subprocess.run(  # noqa: S603 - our own interpreter and module
-                    [sys.executable, "-P", "-m", module, *arguments],
-                    env=environment,
-                    stdin=subprocess.DEVNULL,
-                    stdout=output,
-                    stderr=errors,
-                    timeout=timeout_s,
-                    check=False,
-                ).returncode
-            except subprocess.TimeoutExpired:
-                raise TimeoutError from None
+            with subprocess.Popen(  # noqa: S603 - our own interpreter and module
+                [sys.executable, "-P", "-m", module, *arguments],
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=errors,
+            ) as process:
+                try:
+                    code = _exit_code(platform, lambda: process.wait(LOOK_EVERY_S), timeout_s)
+                finally:
+                    process.kill()
         output.seek(0)
         errors.seek(0)
         lines = errors.read().decode(errors="replace").strip().splitlines()
         return DriverResult(code, output.read(), "\n".join(lines[-ERROR_TAIL_LINES:]))
+
+
+def _exit_code(platform: PlatformRecord, wait: Callable[[], int], timeout_s: float) -> int:
+    """Repeat `wait` until it returns. A driver does not notice that Ray has ended, so check that between the calls."""
+    until_s = time.monotonic() + timeout_s
+    while time.monotonic() < until_s:
+        with contextlib.suppress(TimeoutError, subprocess.TimeoutExpired):
+            return wait()
+        if not head_is_alive(platform):
+            text, log_path = "Ray ended before the start was complete", head_log_path(platform.home)
+            if platform.is_guest or not log_path.exists():
+                raise PlatformUnavailable(text, hint="see `aip doctor`")
+            raise ray_head.failure_with_log(text, log_path)
+    raise TimeoutError

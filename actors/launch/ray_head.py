@@ -13,6 +13,7 @@ import contextlib
 import json
 import os
 import random
+import signal
 import socket
 import subprocess
 import sys
@@ -53,6 +54,7 @@ AGENT_PORTS = (
     "runtime-env-agent-port",
 )
 AGENT_PORT_MIN = 20_000  # Ray assigns the ports below this one to its workers.
+RESERVE_TIMEOUT_S = 1.0  # A firewall may drop connections on loopback. The port then stays unreserved.
 # The reporting interval of Ray's agent (default 5,000). Each report reads every process's memory maps, and Prometheus scrapes
 # less often than the default.
 REPORT_EVERY_MS = 15_000
@@ -75,6 +77,8 @@ WITHOUT_DASHBOARD = {
 ENDED_KEPT_MAX = 100  # The number of dead actors and workers that Ray keeps for its dashboard.
 # The size limit of each of a Ray agent's three log files. Without a dashboard, that agent logs the same traceback every second.
 AGENT_LOG_BYTES_MAX = 128 * 2**10
+# The exit codes that `ray start --block` ignores.
+GRACEFUL_EXIT_CODES = (0, signal.SIGTERM, -signal.SIGTERM, 128 + signal.SIGTERM)
 LOG_TAIL_LINES = 30  # Errors include about one screenful of the log.
 
 Progress = Callable[[str], None]
@@ -188,17 +192,33 @@ def agent_ports() -> list[str]:
     """
     # Stay below the ephemeral range: Ray opens many ephemeral ports before its agents bind theirs.
     end = max(ephemeral_port_min(), AGENT_PORT_MIN + 1_000)
-    free = filter(is_free, random.sample(range(AGENT_PORT_MIN, end), 100))
+    free = filter(reserve_port, random.sample(range(AGENT_PORT_MIN, end), 100))
     return [f"--{name}={port}" for name, port in zip(AGENT_PORTS, free, strict=False)]
 
 
-def is_free(port: int) -> bool:
-    with socket.socket() as probe:
+def free_port() -> int:
+    """Return a port that the kernel chooses, reserved as `reserve_port` describes."""
+    return reserve_port(0)
+
+
+def reserve_port(port: int) -> int:
+    """Reserve a free port for a server that starts soon. Return the port, or 0 if it is in use.
+
+    Seconds pass until the server binds the port, and a platform that starts meanwhile could choose it too. So this function
+    closes a connection on the port, which then stays in the state TIME_WAIT for about a minute. In that state only a socket
+    with SO_REUSEADDR can bind it. Servers set that option, and this function's own `bind` does not (socket(7)).
+    """
+    with socket.socket() as listener:
         try:
-            probe.bind((LOOPBACK, port))
+            listener.bind((LOOPBACK, port))
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # The connection inherits it.
+            listener.listen()
         except OSError:
-            return False
-    return True
+            return 0
+        address = listener.getsockname()
+        with contextlib.suppress(OSError), socket.create_connection(address, RESERVE_TIMEOUT_S):
+            listener.accept()[0].close()  # The side that closes first enters TIME_WAIT.
+        return int(address[1])
 
 
 def head_environment(
@@ -290,10 +310,31 @@ def trim_head(ray_params: Any, head: bool) -> None:
     # Otherwise Ray imports the dashboard's libraries just to check that they exist. `ray[default]` includes them.
     utils.get_dashboard_dependency_error = lambda: None
     prepare_node(ray_params)
+    _end_with_raylet()
     if not ray_params.include_dashboard:
         # With `--include-dashboard=false`, Ray still starts the dashboard process to report usage, and waits 2 s for it. This
         # patch prevents that. If Ray renames `start_api_server`, the patch has no effect, and startup is merely slower.
         Node.start_api_server = lambda self, **kwargs: None
+
+
+def _end_with_raylet() -> None:
+    """Make `ray start --block` end the head when its raylet has ended, whatever the exit code.
+
+    A raylet exits with 0 when one of Ray's agents dies, and Ray ignores that code. The platform would then count as running,
+    although no actor can run on it.
+    """
+    from ray._private.node import Node
+
+    dead_processes = Node.dead_processes
+
+    def with_failed_raylet(node: Any) -> Any:
+        dead = dead_processes(node)  # type: ignore[no-untyped-call]
+        for kind, process in dead:
+            if kind == "raylet" and process.returncode in GRACEFUL_EXIT_CODES:
+                process.returncode = 1
+        return dead
+
+    Node.dead_processes = with_failed_raylet  # type: ignore[method-assign,assignment]
 
 
 def prepare_node(ray_params: Any) -> None:
@@ -317,12 +358,6 @@ def prepare_node(ray_params: Any) -> None:
     Node.start_raylet = start_at_once
 
 
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind((LOOPBACK, 0))
-        return int(probe.getsockname()[1])
-
-
 def wait_until_ready(
     head: subprocess.Popen[bytes],
     starting: PlatformRecord,
@@ -338,7 +373,9 @@ def wait_until_ready(
     address = ""
     while time.monotonic() - began_s < timeout_s:
         if head.poll() is not None:
-            raise _failed(f"Ray ended with exit code {head.returncode} while it was starting", log_path)
+            raise failure_with_log(
+                f"Ray ended with exit code {head.returncode} while it was starting", log_path
+            )
         port = session_port(starting.temp_dir, "gcs_server_port")
         if port and not address:
             address = f"{starting.node_ip}:{port}"
@@ -346,7 +383,7 @@ def wait_until_ready(
         if address and any(Path(starting.temp_dir).glob("r/session_2*/sockets/raylet")):
             return replace(starting, address=address)
         time.sleep(POLL_S)
-    raise _failed(f"Ray was not ready after {timeout_s:g} s", log_path)
+    raise failure_with_log(f"Ray was not ready after {timeout_s:g} s", log_path)
 
 
 def session_port(temp_dir: str, name: str) -> int | None:
@@ -357,7 +394,8 @@ def session_port(temp_dir: str, name: str) -> int | None:
     return None
 
 
-def _failed(text: str, log_path: Path) -> PlatformUnavailable:
+def failure_with_log(text: str, log_path: Path) -> PlatformUnavailable:
+    """Return an error with `text` and the end of the head's log."""
     lines = log_path.read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:]
     return PlatformUnavailable(
         "\n".join([text, *lines]), hint=f"run `aip doctor`; the whole log is {log_path}", log_tail=lines

@@ -229,6 +229,15 @@ def test_ray_waits_for_no_port_of_its_agents() -> None:
     assert min(ports) >= ray_head.AGENT_PORT_MIN
 
 
+def test_a_port_that_one_start_has_chosen_is_left_to_its_server() -> None:
+    port = int(ray_head.agent_ports()[0].partition("=")[2])
+    assert ray_head.reserve_port(port) == 0
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(("127.0.0.1", port))
+    with socket.create_server(("127.0.0.1", port)):
+        assert ray_head.reserve_port(port) == 0
+
+
 def test_workers_import_this_installation_first() -> None:
     root = str(Path(aip.__file__).resolve().parent.parent)
     assert ray_head.import_path(f"/elsewhere{os.pathsep}{root}").split(os.pathsep) == [root, "/elsewhere"]

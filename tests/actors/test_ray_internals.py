@@ -34,6 +34,7 @@ NAMES = {
         "user_headers"
     ],
     "ray._private.node:Node._drain_node_before_shutdown": [],
+    "ray._private.node:Node.dead_processes": [],
     "ray._private.node:Node.get_session_dir_path": [],
     "ray._private.node:Node.node_id": [],
     "ray._private.node:Node.start_api_server": [],
@@ -71,6 +72,7 @@ MODULES = [
 WORDS = {
     "__ray_tracing_wrapped__": "util/tracing/tracing_helper.py",
     "def main():": "scripts/scripts.py",
+    "deceased = node.dead_processes()": "scripts/scripts.py",
     **{f"--{name}": "scripts/scripts.py" for name in ray_head.AGENT_PORTS},
     "ray-dashboard-": "dashboard/subprocesses/module.py",
     "session_{date_str}_{os.getpid()}": "_private/node.py",

@@ -140,6 +140,7 @@ async def test_shared_port_still_serves_after_a_replica_stops(home: Home) -> Non
 OTHER = """
 import socket, sys
 there = socket.socket()
+there.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
 if sys.argv[2] == "shares":
     there.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
 there.bind(("127.0.0.1", int(sys.argv[1])))

@@ -18,7 +18,7 @@ from typing import Any
 import psutil
 import pytest
 
-from aip.actors.launch import launcher, ray_head
+from aip.actors.launch import driver, launcher, ray_head
 from aip.actors.records import processes
 from aip.actors.records.health import HealthPage
 from aip.actors.records.platform import PlatformRecord, connect_environment, read_record
@@ -161,6 +161,18 @@ def test_after_kill_9_of_the_head_a_start_gives_a_new_clean_platform(
     assert not Path(platform.temp_dir).exists()
     assert not page.path.exists()
     assert drive(fresh, "print(len(ray.nodes()))") == "1"
+
+
+def test_the_platform_ends_with_its_raylet_and_a_waiting_driver_is_told_why(
+    home: Home, platform: PlatformRecord
+) -> None:
+    """The raylet exits with 0 if one of Ray's agents dies, as an agent does when its port is taken."""
+    agent = wait_for(lambda: [use for use in processes.process_costs(home) if use.role == "dashboard agent"])
+    os.kill(agent[0].pid, signal.SIGKILL)
+    with pytest.raises(PlatformUnavailable, match=r"(?s)^Ray ended .* agent failed"):
+        driver.run_driver(platform, "timeit", ["import time; time.sleep(120)"], dict(os.environ), 120)
+    assert launcher.find(home) is None
+    assert launcher.start(home).platform_id != platform.platform_id
 
 
 def test_a_process_of_the_platform_can_end_it_from_inside(home: Home, platform: PlatformRecord) -> None:

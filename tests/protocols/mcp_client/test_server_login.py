@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import socket
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -35,6 +34,7 @@ from test_tool_plan_keys import planned
 from test_tool_server_web import SEEN, bound, heard, listening
 from test_tool_server_web import server as friendly
 
+from aip.actors.launch.ray_head import free_port
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.errors import Corrupt
@@ -124,12 +124,6 @@ class Accounts:
         return OAuthToken(
             access_token=made.token, refresh_token=renewal.token, scope=" ".join(scopes), expires_in=3600
         )
-
-
-def free_port() -> int:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        return int(free.getsockname()[1])
 
 
 @asynccontextmanager
