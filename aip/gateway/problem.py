@@ -25,6 +25,7 @@ from ..errors import (
     UsageError,
     to_record,
 )
+from ..protocols.unexpected import unexpected_error
 from ..runtime.journal.disk_space import typed
 
 STATUS = {
@@ -129,7 +130,7 @@ def status_of(code: str) -> int:
 def shown_error(error: Exception) -> AIPError:
     """Return the error to show to a client. The text of an unexpected exception appears only in the log."""
     converted = typed(error)
-    return converted if isinstance(converted, AIPError) else AIPError("internal error: see the gateway's log")
+    return converted if isinstance(converted, AIPError) else unexpected_error()
 
 
 def unhandled(error: AIPError) -> AIPError:

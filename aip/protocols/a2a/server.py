@@ -54,6 +54,7 @@ from ...errors import AIPError, InvalidPayload, UsageError
 from ...message import is_message
 from ...results.messages import WebhookView
 from ..questions import answers_in, question_of, questions_in
+from ..unexpected import unexpected_error
 from ..waits import sleeps_long
 from .card import LEGACY, VERSION
 from .errors import internal, named
@@ -326,7 +327,7 @@ def translated(call: Call, *, about_task: bool = False) -> Iterator[None]:
         raise
     except Exception as error:  # The SDK would reveal the exception's text to the client.
         logging.getLogger(__name__).exception("an A2A request failed")
-        call.refusal = AIPError("internal error: see the gateway's log")
+        call.refusal = unexpected_error()
         raise internal(call.refusal) from error
 
 

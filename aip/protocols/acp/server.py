@@ -28,6 +28,7 @@ from starlette.responses import Response, StreamingResponse
 
 from ...errors import AIPError, NotFound, UsageError
 from ..questions import answers_in, question_of, questions_in
+from ..unexpected import unexpected_error
 from ..waits import reason_of, sleeps_long
 from . import messages
 from .runs import (
@@ -319,7 +320,7 @@ def create_app(problem: Problem, prefix: str) -> FastAPI:
                 f"there is no {request.method} {request.scope['path']}", hint="see docs/advanced/acp-anp.md"
             )
         elif not isinstance(error, AIPError):
-            error = AIPError("internal error: see the gateway's log")
+            error = unexpected_error()
         return problem(error)
 
     app = FastAPI(
