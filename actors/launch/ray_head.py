@@ -328,13 +328,13 @@ def _end_with_raylet() -> None:
     dead_processes = Node.dead_processes
 
     def with_failed_raylet(node: Any) -> Any:
-        dead = dead_processes(node)  # type: ignore[no-untyped-call]
+        dead = dead_processes(node)
         for kind, process in dead:
             if kind == "raylet" and process.returncode in GRACEFUL_EXIT_CODES:
                 process.returncode = 1
         return dead
 
-    Node.dead_processes = with_failed_raylet  # type: ignore[method-assign,assignment]
+    Node.dead_processes = with_failed_raylet
 
 
 def prepare_node(ray_params: Any) -> None:

@@ -58,7 +58,7 @@ from ..ipc.request import handles
 PIECE_BYTES_MAX = 2**20  # The maximum number of bytes sent per file in one exchange.
 PIECES_MAX = 64
 TRUST = "trust/"
-# A change of the policy no longer waits for a node that has been silent for this long. The node has left, or is disconnected.
+# A node that has not synchronised for this long loses its policy follower. It has left, or is disconnected.
 NODE_SILENT_S = 10.0
 
 

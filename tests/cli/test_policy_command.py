@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import cache
@@ -17,7 +18,10 @@ from platform_double import Double
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.governance.audit import AuditChain, Batch, Note, log_path
+from aip.governance.kill.lease import NodeReport
+from aip.governance.kill.nodes import NodeReports
 from aip.governance.policy import followers, load_gate
+from aip.storage import stores
 from aip.storage.settings import Home
 
 Type = Callable[..., Result]
@@ -307,6 +311,22 @@ def test_reload_and_rollback_name_a_process_that_has_not_loaded_the_policy(
         assert ("pid-7" in late.stderr, "in force" in late.output) == (True, False)
         assert one_json(typed("policy rollback -o json"))["pending"] == ["pid-7"]
     assert one_json(typed("policy reload open -o json"))["pending"] == []
+
+
+def test_reload_waits_for_a_node_without_a_follower_and_names_a_silent_node(
+    typed: Type, folder: Path, home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(followers, "WAIT_S", 0.05)
+    now, long_ago = (NodeReports(stores.KILL.at(home), lambda s=s: time.time() + s) for s in (3_600, -3_600))
+    now.store("node-0", NodeReport(has_lease=False))
+    now.store("node-1")
+    long_ago.store("node-2")
+    assert one_json(typed("policy reload open -o json"))["pending"] == ["node-1"]
+    with closing(followers.Follower(home, "node-1")) as node:
+        node.loaded(100)
+        done = typed("policy rollback")
+    assert "in force" in done.output
+    assert "these nodes are silent: node-2\n" in done.stderr
 
 
 def test_a_policy_is_reloaded_and_rolled_back(typed: Type, folder: Path) -> None:

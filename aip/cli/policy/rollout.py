@@ -183,6 +183,11 @@ def _wait_for_processes(session: Session) -> list[str]:
             f"{', '.join(pending)}\nThey may be blocked or suspended: see `aip status`. If one could not load the policy, "
             "`aip audit query --kind policy.not_taken` shows why."
         )
+    if silent := followers.silent_nodes(session.home):
+        session.say(
+            f"warning: these nodes are silent: {', '.join(silent)}\n"
+            "They keep the earlier policy, and make no effects, until they connect again: see `aip status`."
+        )
     return pending
 
 

@@ -6,7 +6,8 @@ on it. The kernel releases that lock when the process ends, so a dead process is
 
 A follower registers before it first reads the versions. So a process that `behind` does not see yet will load the new version.
 
-A worker node has its own folder. The control node keeps one follower for each connected node (`actors/nodes/sync.py`).
+A worker node has its own folder. The control node keeps one follower for each connected node (`actors/nodes/sync.py`). A node
+can lack one, as it does after a restart of the control node's agent. So the kill switch's list of nodes tells which are missing.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from ...storage import stores
 from ...storage.settings import Home
+from ..kill.nodes import Node, NodeReports
 
 WAIT_S = 30.0  # How long a change of the policy waits for its followers.
 POLL_S = 0.02
@@ -31,7 +34,7 @@ class Follower:
         folder = _folder(home)
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         with suppress(OSError):
-            behind(home, 0)  # This removes the files of killed processes, which would otherwise pile up.
+            _followers(home)  # This removes the files of killed processes, which would otherwise pile up.
         self._path = folder / f"{name}.{secrets.token_hex(4)}"
         # The file is hidden until it is locked. Otherwise `behind` could take it for that of a dead process.
         hidden = folder / f".{self._path.name}"
@@ -51,25 +54,44 @@ class Follower:
 
 def behind(home: Home, number: int) -> list[str]:
     """Return the names of the live followers that have not loaded version `number` yet. Remove the files of dead ones."""
-    names = []
+    return [name for name, loaded in _followers(home) if loaded < number]
+
+
+def wait_for(home: Home, number: int) -> list[str]:
+    """Wait until all followers and reachable nodes have loaded version `number`. Return those still behind after `WAIT_S`."""
+    deadline = time.monotonic() + WAIT_S
+    while True:
+        followers = _followers(home)
+        names = [name for name, loaded in followers if loaded < number]
+        names += [node.name for node in _nodes_without(home, followers) if node.reachable]
+        if not names or time.monotonic() >= deadline:
+            return names
+        time.sleep(POLL_S)
+
+
+def silent_nodes(home: Home) -> list[str]:
+    """Return the nodes that are cut off or lost. They cannot load a policy, and without a lease they make no effects."""
+    return [node.name for node in _nodes_without(home, _followers(home)) if not node.reachable]
+
+
+def _followers(home: Home) -> list[tuple[str, int]]:
+    """Return the name of each live follower, and the version that it has loaded. Remove the files of dead ones."""
+    followers = []
     for path in sorted(_folder(home).glob("[!.]*")):
         with suppress(FileNotFoundError), path.open("rb") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
-                if os.fstat(file.fileno()).st_size < number:
-                    names.append(path.stem)
+                followers.append((path.stem, os.fstat(file.fileno()).st_size))
             else:
                 path.unlink()
-    return names
+    return followers
 
 
-def wait_for(home: Home, number: int) -> list[str]:
-    """Wait until all followers have loaded version `number`. Return those that are still behind after `WAIT_S`."""
-    deadline = time.monotonic() + WAIT_S
-    while (names := behind(home, number)) and time.monotonic() < deadline:
-        time.sleep(POLL_S)
-    return names
+def _nodes_without(home: Home, followers: list[tuple[str, int]]) -> list[Node]:
+    """Return the worker nodes that are not among `followers`."""
+    nodes, names = NodeReports(stores.KILL.at(home)).nodes(), dict(followers)
+    return [node for node in nodes if node.census.has_lease and node.name not in names]
 
 
 def _folder(home: Home) -> Path:
