@@ -69,10 +69,15 @@ class Settler:
 
     def __init__(self, home: Home, source: Path, by: str, *, is_complete: bool = False) -> None:
         self._home, self._by, restore = home, by, last_restore(home)
+        if not restore.restored_at_s:
+            raise UsageError(
+                f"{home.root} was not restored from a backup",
+                hint="run `aip restore FILE` first, or name the restored data directory with --home",
+            )
         if not restore.log_head:
             raise UsageError(
-                f"{home.root} was not restored from a backup with an intact audit log",
-                hint="run `aip restore FILE` first, or name the restored data directory with --home",
+                "the backup's audit log was empty or damaged, so no newer log can be shown to continue it",
+                hint="decide on the held work by hand: see `aip restored --help`",
             )
         later, is_home = verified_entries(source, home, restore)
         self._log = NewerLog(restore.taken_at_s, restore.is_traced and (is_complete or is_home))
