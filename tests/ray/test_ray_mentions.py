@@ -52,8 +52,8 @@ agents:
   clerk: {use: "mentioned:Clerk"}
   book: {use: "mentioned:Book"}
 triggers:
-  fail: {cron: "0 9 1 1 *", agent: clerk, prompt: decline the order of Kim@Mentioned.example}
-  book: {cron: "0 9 1 1 *", agent: book}
+  fail: {cron: "0 9 29 2 *", agent: clerk, prompt: decline the order of Kim@Mentioned.example}
+  book: {cron: "0 9 29 2 *", agent: book}
 """
 
 

@@ -68,8 +68,8 @@ triggers:
   slack: {webhook: slack, secret: "secret:HOOKED", agent: desk, prompt: Reply.}
   stripe: {webhook: stripe, secret: "secret:HOOKED", agent: desk, prompt: Enter this., mode: live}
   mail: {webhook: standard, secret: "secret:HOOKED", agent: desk, capability: spend, role: user, budget: {per_day: {stamps: 4}}}
-  post: {cron: "0 9 1 1 *", agent: desk, capability: spend}
-  morning: {cron: "0 9 1 1 *", timezone: Asia/Tokyo, agent: desk, prompt: Good morning.}
+  post: {cron: "0 9 29 2 *", agent: desk, capability: spend}
+  morning: {cron: "0 9 29 2 *", timezone: Asia/Tokyo, agent: desk, prompt: Good morning.}
 """
 NOTED = """
 apiVersion: aip/v1
@@ -80,7 +80,7 @@ tools:
 agents:
   desk: {use: "hooked:Desk"}
 triggers:
-  digest: {cron: "0 9 1 1 *", agent: desk, capability: notes}
+  digest: {cron: "0 9 29 2 *", agent: desk, capability: notes}
 """
 
 
@@ -325,7 +325,7 @@ def test_payables_works_under_the_strict_policy_with_its_rules(running, gateway,
 @pytest.mark.nightly
 def test_cron_trigger_fires_on_schedule(running, gateway, folder):
     before = {one["message"] for one in running.messages()}
-    serve(running, folder, PLAN.replace('morning: {cron: "0 9 1 1 *"', 'morning: {cron: "* * * * *"'))
+    serve(running, folder, PLAN.replace('morning: {cron: "0 9 29 2 *"', 'morning: {cron: "* * * * *"'))
     (id,) = until(lambda: {one["message"] for one in running.messages()} - before)
     assert reached(running, id)["answer"][0] == "Good morning."
 

@@ -19,6 +19,7 @@ from itertools import chain
 import pytest
 
 import aip
+from aip.actors.launch.ray_head import free_port
 from aip.errors import AgentFailed, DeadlineExceeded, Denied, EffectInDoubt
 from aip.governance.effects.connector import EffectFailed
 from aip.runtime.agent_error import agent_error
@@ -53,15 +54,17 @@ def server(talk: Callable[[socket.socket], None] | None) -> Iterator[int]:
                 with listener.accept()[0] as client, suppress(OSError):
                     talk(client)
 
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        port = listener.getsockname()[1]
-        if talk is None:
-            listener.close()
-        else:
-            listener.listen()
-            threading.Thread(target=serve, daemon=True).start()
-        yield port
+    if talk is None:
+        yield free_port()
+        return
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=serve, daemon=True).start()
+        try:
+            yield listener.getsockname()[1]
+        finally:
+            # `close` alone leaves the thread in `accept`, where a signal makes it listen on the descriptor's next owner.
+            with suppress(OSError):
+                listener.shutdown(socket.SHUT_RDWR)
 
 
 # HTTP -------------------------------------------------------------------------------------------------------------------
