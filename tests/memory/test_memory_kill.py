@@ -46,7 +46,7 @@ def written_until_killed(folder: Path, seed: int, delay_s: float) -> list[str]:
             os._exit(1)
     os.close(writing)
     with os.fdopen(reading) as acknowledged:
-        lines = [acknowledged.readline()]  # It has started, and is at work.
+        lines = [acknowledged.readline() for _ in range(4)]  # It has started, and is at work.
         time.sleep(delay_s)
         os.kill(child, signal.SIGKILL)
         os.waitpid(child, 0)

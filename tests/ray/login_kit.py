@@ -100,7 +100,7 @@ class Company:
 
     def about(self, token: str) -> Any:
         form = {"token": token, "client_id": "notes", "client_secret": PASSWORD}
-        return httpx2.post(f"{self.issuer}/token/introspection", data=form).json()
+        return httpx2.post(f"{self.issuer}/token/introspection", data=form, timeout=60).json()
 
     async def verify_token(self, token: str) -> AccessToken | None:
         if token in self.expired or not (told := self.about(token))["active"]:

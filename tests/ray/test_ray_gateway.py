@@ -183,7 +183,7 @@ def test_projects_decide_a_gate_in_a_council(
     viewer = {"Authorization": f"Bearer {new_key(home, 'globex', 'user:vic', Role.VIEWER)[1]}"}
     assert (
         httpx2.post(
-            f"{url}/v1/councils/trade/questions/1/vote", json={"approve": True}, headers=viewer
+            f"{url}/v1/councils/trade/questions/1/vote", json={"approve": True}, headers=viewer, timeout=60
         ).status_code
         == 403
     )

@@ -250,7 +250,7 @@ def use_as(name, home, client_of, plans):
     notes = platform.send("office.clerk/" + name, {}, "notes")
     question, (login,) = waiting(platform, notes), logins_of(home, f"user:{name}")
     page = asyncio.run(login.begin("http://127.0.0.1/console/callback"))["url"]
-    told = httpx2.URL(httpx2.get(page, trust_env=False).headers["location"]).params
+    told = httpx2.URL(httpx2.get(page, trust_env=False, timeout=60).headers["location"]).params
     asyncio.run(login.finish(told["code"], told["state"], told.get("iss"), recorder(Session(home=home))))
     platform.decide_approval(question, answer=DONE)
     assert has_ended(platform, notes) == "Buy stamps."
