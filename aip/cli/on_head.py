@@ -149,10 +149,11 @@ def submit(session: Session, submission: dict[str, Any]) -> None:
             rank_by=submission["rank_by"],
             **({"update": True} if submission.get("update") else {}),
         )
-        send({"run": run_id})
         if submission["detach"]:
+            send({"run": run_id})
             return
         try:
+            send({"run": run_id})  # A Ctrl-C that follows this message at once has to cancel the run too.
             follow(platform, run_id, submission["files"])
         except KeyboardInterrupt:
             if submission.get("update"):

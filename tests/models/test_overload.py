@@ -85,9 +85,8 @@ async def test_default_deadline_is_paused_while_waiting_for_a_model(
             await p.call(WRITER, "chat", messages=HELLO)
             call = asyncio.ensure_future(p.call_with("asker/a", "lead", {}, timeout_s=600))
             assert await asyncio.to_thread(waiting.wait, 60)
-            for _ in range(
-                wait_s
-            ):  # Deadlines are extended in steps, so the clock must not pass them in one jump.
+            # Deadlines are extended in steps, so the clock must not pass them in one jump.
+            for _ in range(wait_s):
                 skip(1, p)
                 await asyncio.sleep(0.001)
             waited.set()
