@@ -128,6 +128,7 @@ class Process:
         self.methods = handlers_of(self)
         self._tasks: set[asyncio.Task[Any]] = set()
         self._opened = False
+        self._opening = asyncio.Lock()
         self._has_gone_away = False
         self._left = asyncio.Event()
         self._refused: Counter[str] = Counter()  # Refused requests by reason, not yet in the audit log.
@@ -142,46 +143,53 @@ class Process:
         return self._opened
 
     async def open(self) -> dict[str, Any]:
-        """Prepare the process. Calling this again has no effect, which matters because a restarted supervisor does so."""
-        if not self._opened:
-            if not self.site.is_control:
-                await self._admitted()
-            sockets = Path(self.site.sockets)
-            self._link_key = link_key(self.site.home)
-            write_client_key(sockets, self._link_key)
-            self.clock = self.host.clock(self.site)
-            self.label_sync = LabelSync(
-                SessionLabels(stores.LABELS.at(self.site.home)), self.site.node, self._ask_labels, sockets
-            )
-            self.peers = self.peers_as(lambda: PeerIdentity(self.name, self.generation))
-            self.fence = Fence(self.site.fence, self.name)
-            self.kill_check = KillCheck.at(self.fence, self.places())
-            self.feed = AuditFeed(
-                f"{self.name}#{self.generation}",
-                self._send_audit,
-                self.clock,
-                credentials_of(self.site.home).salt,
-            )
-            self.meter = MetricsReporter(self)
-            self.host.opening(self)
-            self.page = HealthPage(self.site.health, self.name)
-            await succeed(self.page)
-            self.page.blocked("")
-            if self.site.is_replicated and self.site.is_control:
-                self.replicas = Replicas(self.peers.flush_replicas)
-                use_replicas(self.replicas)
-            await self.opened()
-            self.endpoint = await self._listen(self.name, self.methods)
-            self.begin()
-            self.task(self._beat())
-            watches = self.watches_node_agent or not (self.site.is_control or self.name == self.site.node)
-            if watches and not self.host.is_embedded:
-                self.task(self._watch_node_agent())
-            self.task(self.meter.run())
-            if self.name != AuditClient.process:
-                self.task(self.feed.run())
-            self._opened = True
+        """Prepare the process, once.
+
+        A restarted supervisor calls this again to adopt the process, perhaps while the call of its predecessor is still running.
+        """
+        async with self._opening:
+            if not self._opened:
+                await self._open()
         return {"pid": os.getpid(), "generation": self.generation, "node": self.site.node}
+
+    async def _open(self) -> None:
+        if not self.site.is_control:
+            await self._admitted()
+        sockets = Path(self.site.sockets)
+        self._link_key = link_key(self.site.home)
+        write_client_key(sockets, self._link_key)
+        self.clock = self.host.clock(self.site)
+        self.label_sync = LabelSync(
+            SessionLabels(stores.LABELS.at(self.site.home)), self.site.node, self._ask_labels, sockets
+        )
+        self.peers = self.peers_as(lambda: PeerIdentity(self.name, self.generation))
+        self.fence = Fence(self.site.fence, self.name)
+        self.kill_check = KillCheck.at(self.fence, self.places())
+        self.feed = AuditFeed(
+            f"{self.name}#{self.generation}",
+            self._send_audit,
+            self.clock,
+            credentials_of(self.site.home).salt,
+        )
+        self.meter = MetricsReporter(self)
+        self.host.opening(self)
+        self.page = HealthPage(self.site.health, self.name)
+        await succeed(self.page)
+        self.page.blocked("")
+        if self.site.is_replicated and self.site.is_control:
+            self.replicas = Replicas(self.peers.flush_replicas)
+            use_replicas(self.replicas)
+        await self.opened()
+        self.endpoint = await self._listen(self.name, self.methods)
+        self.begin()
+        self.task(self._beat())
+        watches = self.watches_node_agent or not (self.site.is_control or self.name == self.site.node)
+        if watches and not self.host.is_embedded:
+            self.task(self._watch_node_agent())
+        self.task(self.meter.run())
+        if self.name != AuditClient.process:
+            self.task(self.feed.run())
+        self._opened = True
 
     def peers_as(self, identity: Callable[[], PeerIdentity]) -> Peers:
         """Return connections that authenticate as this process, or as a run that it hosts."""

@@ -29,7 +29,7 @@ import time
 from collections.abc import Awaitable, Collection, Iterable, Iterator
 from functools import partial
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -130,7 +130,6 @@ class Orchestrator(Process):
         super().__init__(site, name, generation)
         self._idle_stop_s = idle_stop_s
         self.consensus: ConsensusGroup | None = None
-        self._opening: asyncio.Lock | None = None
         self._drained: asyncio.Task[Drained] | None = None
         self._ended_children = 0
         self.vendors = Vendors()
@@ -148,12 +147,6 @@ class Orchestrator(Process):
         while not self._opened:
             me.open.remote()
             time.sleep(OPEN_AGAIN_S)
-
-    async def open(self) -> dict[str, Any]:
-        if self._opening is None:
-            self._opening = asyncio.Lock()
-        async with self._opening:
-            return await super().open()
 
     async def opened(self) -> None:
         home, note = self.site.home, self.feed.note

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import tempfile
+from collections.abc import AsyncIterator
 from pathlib import Path
 
+import pytest
 import ray
 from ray.util.tracing.tracing_helper import _inject_tracing_into_class
 
@@ -15,24 +18,38 @@ from aip.governance.kill import Fence
 
 
 class Probe(Process):
+    restores = 0
+
     async def opened(self) -> None:
+        self.restores += 1
+        await asyncio.sleep(0)
         self.door_at_restore = self.peers.socket(self.name).exists()
 
     def begin(self) -> None:
         self.door_at_begin = self.peers.socket(self.name).exists()
 
 
-async def test_a_process_listens_after_restore_and_before_begin(tmp_path: Path) -> None:
+@pytest.fixture
+async def probe(tmp_path: Path) -> AsyncIterator[Probe]:
     with tempfile.TemporaryDirectory() as sockets:  # A socket's path must be short.
         site = NodePaths("p", str(tmp_path), sockets)
         site.home.make()
         site.health.mkdir(parents=True, exist_ok=True)
         Fence(site.fence)
         probe = Probe(site, "audit", 1)
-        await probe.open()
-        assert not probe.door_at_restore
-        assert probe.door_at_begin
+        yield probe
         await probe.endpoint.close()
+
+
+async def test_a_process_listens_after_restore_and_before_begin(probe: Probe) -> None:
+    await probe.open()
+    assert not probe.door_at_restore
+    assert probe.door_at_begin
+
+
+async def test_a_process_that_is_adopted_while_it_starts_restores_its_state_once(probe: Probe) -> None:
+    started, adopted = await asyncio.gather(probe.open(), probe.open())
+    assert (probe.restores, adopted) == (1, started)
 
 
 def test_inner_methods_are_not_wrapped_by_ray() -> None:
