@@ -119,6 +119,21 @@ async def test_paused_message_neither_starts_its_agent_nor_blocks_shutdown():
     assert Worker.started == 0
 
 
+@pytest.mark.parametrize("ticks", range(3))
+async def test_shutdown_ends_while_a_sweep_retries_a_paused_message(ticks):
+    async with governed() as (board, platform):
+        board.write(order("worker", Level.PAUSE))
+        await platform.tell("worker/new", "hear", number=1)
+        (cell,) = platform.cells.values()
+        await until(lambda: cell.host._held)
+        stopping = asyncio.ensure_future(cell.host.stop_all())
+        for _ in range(ticks):
+            await asyncio.sleep(0)
+        cell.sweep()
+        await asyncio.wait_for(stopping, 60)
+    assert Worker.started == 0
+
+
 async def test_paused_message_blocks_only_later_messages_of_its_sender():
     async with governed() as (board, platform):
         await platform.call("worker/a", "hear", number=0)

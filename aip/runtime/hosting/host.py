@@ -710,6 +710,9 @@ class Host:
 
     async def stop(self, activation: Activation) -> None:
         """Stop an agent: let its running turns finish, run `on_stop`, and forward its queued messages to its next cell."""
+        while activation.state is State.NEW and activation.server and not activation.server.done():  # noqa: ASYNC110
+            # The task's first step either begins the start, or finds that a kill order holds the agent back.
+            await asyncio.sleep(0)
         if activation.state is State.NEW and activation.server is None:
             self._remove(activation)  # The agent never started, because a kill order held it back.
             self._send_mail_on(activation)
