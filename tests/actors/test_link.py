@@ -144,7 +144,7 @@ async def test_an_ended_endpoint_serves_no_connection_that_it_was_accepting(tmp_
 async def test_an_oversized_packet_closes_the_connection(endpoint, tmp_path):
     reader, writer = await asyncio.open_unix_connection(str(tmp_path / "a.s"))
     writer.write(struct.pack("<IQBB", PACKET_BYTES_MAX + 1, 1, 0, 0))
-    # Nothing but the challenge, empty here: then the end.
+    # The server sends only its challenge, which is empty here, and then closes the connection.
     challenge = await asyncio.wait_for(reader.read(), 60)
     assert challenge == struct.pack("<IQBB", 0, 0, CHALLENGE, 0)
     writer.close()

@@ -1,4 +1,4 @@
-"""What a client is told of an exception that no server expected."""
+"""The servers hide the text of an unexpected exception, and let a client retry if their process is exiting."""
 
 import subprocess
 import sys
