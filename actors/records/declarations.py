@@ -168,6 +168,13 @@ class Declarations:
         for name in pools:
             self.pools.pop(name, None)
         self.pools.update({name: spec.without(types) for name, spec in self.pools.items()})
+        for gone in sorted(types & self.predecessors.keys()):
+            # Link the versions before a removed one to its successors, so that a service still knows all its versions.
+            before = self.predecessors[gone]
+            for successor, older in self.predecessors.items():
+                if gone in older:
+                    every = dict.fromkeys((*older, *before))
+                    self.predecessors[successor] = tuple(kind for kind in every if kind != successor)
         for successor, older in list(self.predecessors.items()):
             self.predecessors[successor] = tuple(kind for kind in older if kind not in types)
             if successor in types or not self.predecessors[successor]:

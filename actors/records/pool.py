@@ -33,6 +33,7 @@ from typing import Any
 import msgspec
 
 from aip.base.former_names import current
+from aip.runtime.delivery.addresses import Service
 from aip.runtime.delivery.placement import CellRecord
 from aip.storage.settings import DEFAULT_LIMITS, Limits
 
@@ -180,6 +181,7 @@ def make_room(pools: Iterable[Pool], room: int, now: float) -> None:
 class Pool:
     def __init__(self, spec: PoolSpec, now: float, limits: Limits = DEFAULT_LIMITS) -> None:
         self.spec = spec
+        self.service: Service | None = None  # Set while the pool receives a service's calls.
         self.density = spec.density or limits.density
         self._idle_s = REPLACED_IDLE_S if spec.rehearses else limits.idle_pool_s
         self.is_replaced = False  # Whether an update replaced the pool. Declaring it again resets this.

@@ -161,4 +161,5 @@ def membership(
         predecessors=dict(predecessors),
         names={kind: names for pool in pools.values() for kind, names in pool.spec.names.items()},
         outside=frozenset().union(*(pool.spec.outside for pool in pools.values())),
+        services=tuple(pool.service for pool in pools.values() if pool.service),
     )

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from aip.base.ids import is_well_known, pool_of, project_of, project_of_pool
-from aip.errors import AIPError, NotFound, PlatformUnavailable, UsageError
+from aip.errors import AIPError, Corrupt, NotFound, PlatformUnavailable, UsageError
 from aip.governance.kill import ENDING, LEVEL_RULES, KillCheck, KillOrder, Treatment
 from aip.governance.kill.check import refusal
 from aip.governance.kill.orders import PLAN
@@ -35,7 +35,8 @@ from ..ipc.request import TIMEOUT_S, handles
 from ..nodes.cluster import ClusterNodes, slots_of
 from ..records.declarations import Declarations, Kind
 from ..records.pool import CELL_START_S, Pool, PoolSpec, make_room, node_of_cell
-from ..records.run_spec import PoolUse, RunSpec
+from ..records.run_spec import PoolUse, RunSpec, read_spec
+from ..records.services import service_of
 from ..retention.code import CodeRemover
 from ..runs.service import refuse_taken
 from ..runs.service_update import older_types
@@ -110,6 +111,8 @@ class Pools:
     async def add_for(self, spec: RunSpec) -> None:
         """Declare a run's pools, and keep them alive for the run."""
         self.colocation.begin(spec.run, spec.pools)
+        for pool in self.served_by(spec.run) if spec.serves else ():
+            self._read_service(pool, spec.run)  # A person may have continued the run with new code.
         older = older_types(spec)
         await asyncio.gather(*(self._add(use, older, spec.run) for use in spec.pools))
         self._follow_callers()
@@ -129,6 +132,8 @@ class Pools:
             pool.spec = merged
             # Send nothing for a service's pool: the service's process reads the types from the run's specification.
             await asyncio.gather(*(self._send_types(cell, pool) for cell in pool.members if not merged.run))
+        if merged.run:
+            self._read_service(pool, merged.run)
         for successor in declared.types.keys() & predecessors.keys():
             known = self.declarations.predecessors.get(successor, ())
             older = tuple(dict.fromkeys([*predecessors[successor], *known]))
@@ -218,11 +223,17 @@ class Pools:
         await self._add(service, {})
         self.process.task(self.membership.publish())
 
+    def _read_service(self, pool: Pool, run: str) -> None:
+        """Describe the service for the resolver of addresses, from the specification that its run uses."""
+        # A run without a readable specification cannot start, and reports that itself.
+        with contextlib.suppress(NotFound, Corrupt):
+            pool.service = service_of(read_spec(self.process.site.home, run))
+
     async def end_service(self, pool: Pool) -> None:
         """Remove the agent types of a service whose run has ended, so that their names can be used again."""
         ended, empty = pool.spec, msgspec.structs.replace(pool.spec, types={}, configs={})
         self.write(Kind.POOL, _encode(empty))
-        pool.spec = empty
+        pool.spec, pool.service = empty, None
         self.ending.add(ended.pool)
         try:
             for kind in ended.types:
@@ -236,6 +247,8 @@ class Pools:
     def restore(self, spec: PoolSpec, alive: Collection[str]) -> None:
         """Restore a pool from the journal, and adopt its cells that survived the previous orchestrator."""
         pool = self._pool(spec)
+        if spec.run:
+            self._read_service(pool, spec.run)
         pool.adopt((name for name in alive if name.startswith(f"cell-{spec.pool}-")), time.monotonic())
         self._reconcile(pool)
 

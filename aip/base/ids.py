@@ -165,6 +165,18 @@ def served_key(run: str, name: str, key: str) -> str:
     return served
 
 
+def served_parts(address: str) -> tuple[str, str, tuple[str, ...]]:
+    """Return the run, the name and the callers' keys in the address of a service's agent; the inverse of `served_key`.
+
+    A key with dots has two spellings, and the one with plain dots comes first. For any other agent, all parts are empty.
+    """
+    match = _IN_PLAN.match(address)
+    if match is None or match[2] is None:
+        return "", "", ()
+    run = address.partition("/")[2].partition(".")[0]
+    return run, match[1], tuple(dict.fromkeys((match[2].replace("=2E", "."), match[2])))
+
+
 def child_key(run: str, name: str, levels: int, mark: str) -> str:
     """Return the key for the address of a sub-agent. An agent starts sub-agents to delegate work (`aip/models/team.py`).
 

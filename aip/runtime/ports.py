@@ -12,6 +12,7 @@ from ..errors import AIPError
 if TYPE_CHECKING:
     import asyncio
 
+    from .delivery.addresses import AddressBook
     from .envelope import Envelope
     from .new_message import NewMessage
     from .spending import Charge
@@ -267,6 +268,8 @@ class Locator(Protocol):
 
     @property
     def epoch(self) -> int: ...
+    @property
+    def addresses(self) -> AddressBook: ...
     def locate(self, address: str) -> str | None:
         """Return the cell that owns this agent, or None if no cell does. `absent` gives the reason."""
 

@@ -191,6 +191,8 @@ async def platform(
         if settings.rules and running.policy:
             running.labels[PLAN_RULES] = f"test {running.policy.rules.plans.add(settings.rules)[0]}"
         running.is_service = settings.is_service
+        if settings.service:
+            running.serve(settings.service)
         running.closing.enter_context(opening.pop_all())
     keep_memories(
         kinds, memory_home, lambda: running.closing.enter_context(TemporaryDirectory(prefix="aip-memory-"))

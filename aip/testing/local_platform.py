@@ -9,6 +9,8 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from aip.actors.guard.principal import PrincipalCheck
 
 from ..base.ids import project_of
@@ -19,6 +21,7 @@ from ..models.routing.model_calls import ModelCalls
 from ..orchestration.budget import Ledger
 from ..orchestration.conditions import holds
 from ..runtime import codec
+from ..runtime.delivery.addresses import AddressBook, Service
 from ..runtime.delivery.placement import AgentFacts, CellRecord, Membership, Placement
 from ..runtime.envelope import Envelope, Kind
 from ..runtime.executor import executor_of
@@ -149,6 +152,14 @@ class LocalPlatform:
         for name in names:
             self.add_cell(name)
 
+    def serve(self, *services: Service) -> None:
+        """Resolve addresses through the plan that `services` describes."""
+        self.membership = msgspec.structs.replace(self.membership, services=services)
+        self.placement.addresses = AddressBook(self.membership)
+
+    def _resolved(self, target: str) -> str:
+        return ("/" in target and self.placement.addresses.resolve(target, CLIENT)) or target
+
     def _known(self, address: str) -> AgentFacts:
         return self.placement.known(address)
 
@@ -201,7 +212,7 @@ class LocalPlatform:
         timeout_s: float | None,
         fields: Any,
     ) -> tuple[Cell, Envelope]:
-        cell = next(iter(self.cells.values()))
+        cell, target = next(iter(self.cells.values())), self._resolved(target)
         self._sequence += 1
         fields = {
             "budget": self._account,
@@ -223,12 +234,16 @@ class LocalPlatform:
 
     def kill(self, target: str, level: Level = Level.TERMINATE) -> None:
         """Issue a kill order, which is in force on return, as with `aip kill`."""
-        order = KillOrder(check_target(target), self.clock(), "user:test", "the test says so", level=level)
+        order = KillOrder(
+            check_target(self._resolved(target)), self.clock(), "user:test", "the test says so", level=level
+        )
         self._orders.write(order)
 
     def lift(self, target: str) -> None:
         """Revoke the kill order on a target."""
-        order = KillOrder(check_target(target), self.clock(), "user:test", "the test says so", lifted=True)
+        order = KillOrder(
+            check_target(self._resolved(target)), self.clock(), "user:test", "the test says so", lifted=True
+        )
         self._orders.write(order)
 
     def send_event(self, name: str, data: Any = None) -> None:
@@ -316,7 +331,8 @@ class LocalPlatform:
         Raises:
             NotFound: No call of this agent waits.
         """
-        work = next((call for call in reversed(self._waiting.values()) if call.target == target), None)
+        waiting, agent = reversed(self._waiting.values()), self._resolved(target)
+        work = next((call for call in waiting if self._resolved(call.target) == agent), None)
         if work is None:
             raise NotFound(
                 f"no call of {target} is waiting",

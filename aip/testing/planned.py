@@ -12,12 +12,14 @@ from pathlib import Path
 
 from ..agent.base import manifest
 from ..base.formats.amounts import OF_TRIGGER
+from ..base.ids import SERVERS, type_name
 from ..client.deployment.build import invalid, read_plan
 from ..client.deployment.plan_rules import BESIDE, checked_rules, warn_of_unused_rules
 from ..models.scripted import ScriptedModel
 from ..orchestration.parse import parse
 from ..orchestration.parse.agents import MODEL_AGENTS, OUTSIDE
 from ..orchestration.plan import Plan
+from ..runtime.delivery.addresses import Service
 from ..runtime.guard.sessions import PLAN_SETTING
 from ..runtime.turns.agent_type import AgentType
 from .settings import Settings
@@ -46,6 +48,7 @@ def opened(
             _budget_of(plan),
             bool(plan.serves),
             _rules_of(plan, path, kinds, policy),
+            _service_of(plan, kinds),
         )
         yield kinds, settings
     finally:
@@ -53,6 +56,16 @@ def opened(
             os.environ.pop(name, None)
         if str(folder) in sys.path:
             sys.path.remove(str(folder))
+
+
+def _service_of(plan: Plan, kinds: Sequence[AgentType]) -> Service:
+    """Describe the plan's agents for the resolver of addresses. A plan with tasks has no addresses `PLAN.NAME/KEY`."""
+    classes = {
+        kind.name: type_name(kind.load())
+        for kind in kinds
+        if kind.name in (plan.serves or plan.agents) and kind.name.partition(".")[0] not in SERVERS
+    }
+    return Service(plan.name if plan.serves else "", {name: name for name in classes}, classes=classes)
 
 
 def _rules_of(

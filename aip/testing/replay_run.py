@@ -95,6 +95,7 @@ class Trial(LocalPlatform):
         self.clock.skipped_s = of.clock.skipped_s
         self.files |= of.files
         self.labels, self.is_service = of.labels, of.is_service
+        self.serve(*of.membership.services)
         self.seen = Seen()
         self.saved: set[str] = set()  # Agents that have written a checkpoint.
         self._results, self._interruption = steps, interruption

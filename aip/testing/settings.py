@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from ..runtime.delivery.addresses import Service
 from ..runtime.terms import V2
 
 
@@ -25,6 +26,7 @@ class Settings(NamedTuple):
     budget: Mapping[str, int] | None = None
     is_service: bool = False  # In a service, each address is a separate conversation.
     rules: bytes = b""  # The encoded `PlanRules`.
+    service: Service | None = None  # The plan's agents, for the resolver of addresses.
 
     @classmethod
     def of_version(cls, api_version: str | None) -> Settings:

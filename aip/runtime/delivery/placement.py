@@ -47,6 +47,7 @@ from ...base.ids import (
 )
 from ...errors import AIPError, NotFound, PlatformUnavailable, UsageError
 from ..ports import Clock, Locator
+from .addresses import AddressBook, Service
 
 CELLS_MAX = 10_000  # The whole membership is pushed at once: about 1 MB at 100 bytes per cell.
 PINS_MAX = 100_000
@@ -88,6 +89,7 @@ class Membership(msgspec.Struct, frozen=True):
     outside: frozenset[str] = frozenset()  # Agent types that pass requests on to outside services.
     is_closed: bool = False  # Whether new work is refused, because it could not be journaled or audited.
     local: dict[str, dict[str, str]] = {}  # node -> stateless agent type -> the cell for callers on that node
+    services: tuple[Service, ...] = ()
 
     def cells(self) -> Iterator[CellRecord]:
         for cells in self.pools.values():
@@ -211,12 +213,10 @@ class Placement:
         return self.membership.types.get(type_of(address)) == pool_of(cell_id)
 
     def precedes(self, cell_id: str, address: str) -> bool:
-        """Return whether the cell runs a version of the agent at `address` that an upgrade has since replaced."""
+        """Return whether the cell runs a version of the agent at `address` that an upgrade has replaced, or its twin."""
         membership, pool = self.membership, pool_of(cell_id)
-        return any(
-            membership.types.get(predecessor) == pool
-            for predecessor in membership.predecessors.get(type_of(address), ())
-        )
+        older = *membership.predecessors.get(type_of(address), ()), *self.addresses.twin_types(address)
+        return any(membership.types.get(predecessor) == pool for predecessor in older)
 
     def absent(self, address: str) -> AIPError:
         """Build the error for messages to an address that no cell owns."""
@@ -231,6 +231,7 @@ class Placement:
 
     def _adopt(self, membership: Membership) -> None:
         self.membership = check_membership(membership)
+        self.addresses = AddressBook(membership)
         self._cells = {cell.cell_id: cell for cell in membership.cells()}
         self._circles = {pool: _PoolHasher(cells) for pool, cells in membership.pools.items()}
         self._owners: dict[str, str | None] = {}

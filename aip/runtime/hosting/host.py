@@ -144,6 +144,11 @@ class Host:
         if activation is None:
             if self.closing:
                 return False  # The sender retries once the agent is assigned to another cell.
+            if owner := self._cell.locator.addresses.forwarded(recipient, envelope.run):
+                self._pass_on(
+                    envelope, Upgraded(f"{recipient} is the agent {owner} of a service", address=owner)
+                )
+                return True
             kind = self.types.get(type_of(recipient))
             if kind is None:
                 error = NotFound(f"no agent type {type_of(recipient)!r} in this cell")
@@ -584,16 +589,21 @@ class Host:
             self._cell.tasks.start(self._release_incarnation(activation))
         for envelope in activation.mailbox.queue:
             self._tally(activation, 0.0, error)
-            if isinstance(error, Upgraded) and envelope.kind == Kind.TELL:
-                # A one-way message has no waiting sender, so forward it to the upgraded agent. For a call, the sender gets the
-                # `Upgraded` error and resends the call.
-                successor = error.details["address"]
-                self._router.route(msgspec.structs.replace(envelope, recipient=successor, sequence=PASSED_ON))
+            if isinstance(error, Upgraded):
+                self._pass_on(envelope, error)
             else:
                 self._router.answer(envelope, error=error)
         activation.mailbox.queue.clear()
         if activation.claimed_by:
             self._send_mail_on(activation)
+
+    def _pass_on(self, envelope: Envelope, moved: Upgraded) -> None:
+        """Send a message on to the address in `moved`. A caller gets that error and resends; a one-way message is forwarded."""
+        if envelope.kind == Kind.TELL:
+            successor = moved.details["address"]
+            self._router.route(msgspec.structs.replace(envelope, recipient=successor, sequence=PASSED_ON))
+        else:
+            self._router.answer(envelope, error=moved)
 
     async def _release_incarnation(self, activation: Activation) -> None:
         try:
@@ -795,11 +805,12 @@ class Host:
                 self._router.route(envelope, later)
 
     def moved(self, gone: list[str]) -> None:
-        """Handle a new list of live cells: stop the agents now assigned elsewhere, and stop waiting for the cells in `gone`."""
+        """Handle a new list of live cells: stop twins and agents assigned elsewhere, and stop waiting for cells in `gone`."""
         cell = self._cell
         for activation in list(self.agents.values()):
             owner = cell.locator.locate(activation.address)
-            if owner is not None and owner != cell.name:
+            is_twin = cell.locator.addresses.forwarded(activation.address, "")
+            if is_twin or (owner is not None and owner != cell.name):
                 cell.tasks.start(self.stop(activation))
         for agent, (holder, future) in self.claims.items():
             if not future.done() and (holder in gone or cell.locator.locate(agent) not in (None, cell.name)):

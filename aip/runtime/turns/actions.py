@@ -14,7 +14,7 @@ from typing import Any, cast
 import msgspec
 
 from ...agent import Context, Principal, turn_of
-from ...base.ids import base_type, check_address, is_channel, plain_type, type_name
+from ...base.ids import base_type, check_address, is_channel, plain_type, type_name, type_of
 from ...errors import (
     AIPError,
     EffectFailed,
@@ -27,6 +27,7 @@ from ...errors import (
 )
 from .. import codec
 from ..agent_error import sendable
+from ..delivery.addresses import AmbiguousAddress
 from ..envelope import WAITED_S_MAX, Envelope, Kind, Progress, work_ids
 from ..guard import question
 from ..guard.credential import MAY, condition, end_after
@@ -155,10 +156,12 @@ class Actions:
         turn = self.turn
         turn.check_running()
         services, cause = turn.cell.services, turn.envelope
-        if "/" in target:
-            target = target if is_channel(target) else turn.with_digest(target)
-        else:
+        if "/" not in target:
             target = await services.named(turn.run, target)
+        # Use the address as written, without a code digest, so that the message's idempotency key survives an upgrade.
+        to = f"{base_type(target)}/{target.partition('/')[2]}"
+        if not is_channel(target):
+            target = await turn.completed(target, is_stored=True)
         payload = codec.encode(message, turn.cell.limits)
         # These values go into the new message's idempotency key, so they must be equal in every attempt and replica. The key
         # also covers the new message's payload. On a retry a model may write a different text, which must not be dropped as a
@@ -166,8 +169,6 @@ class Actions:
         work = (question.asker(turn.agent, turn.run), cause.capability, cause.payload, turn.idempotency_key)
         # Each scope, such as a step, numbers its sends separately. A retry may skip a scope, which would shift a shared count.
         name, number = counted or turn.keys.count(SENT)
-        # Strip the code digest from the address, so that the message's idempotency key survives an upgrade.
-        to = f"{base_type(target)}/{target.partition('/')[2]}"
         about = (*work, number if name == SENT else (name, number), to, capability, payload)
         if timer is not None:
             name = sendable(timer["key"])
@@ -300,9 +301,23 @@ class Actions:
         activation.spawned += 1
         own_key = turn.agent.partition("/")[2]
         address = check_address(f"{name}/{key or f'{own_key}.{activation.incarnation}-{activation.spawned}'}")
+        if key and "@" not in kind:
+            address = self._in_plan(f"{kind}/{key}") or address
         await turn.cell.services.note_started(turn.envelope, plain_type(name))
         await self.call(address, "aip.start", {}, None, "")
         return address
+
+    def _in_plan(self, target: str) -> str:
+        """Return the address of the agent that a short address means in this agent's service, or "" if it means no single one."""
+        turn = self.turn
+        book = turn.cell.locator.addresses
+        if (service := book.service_of(turn.agent)) is None:
+            return ""
+        try:
+            address = book.resolve(target, turn.agent) or ""
+        except AmbiguousAddress:
+            return ""
+        return address if type_of(address) in service.types.values() else ""
 
     def _spawned_type(self, kind: str) -> str:
         """Return the full name of the agent type `kind`, for a spawn.
@@ -313,13 +328,15 @@ class Actions:
         turn = self.turn
         named, own = turn.of_own_code(kind), turn.activation.kind.name
         is_own_class = kind in (plain_type(own), type_name(type(turn.activation.instance)))
-        return own if is_own_class and turn.cell.locator.locate(f"{named}/any") is None else named
+        if turn.cell.locator.locate(f"{named}/any") is not None:
+            return named
+        return own if is_own_class else type_of(self._in_plan(f"{kind}/any")) or named
 
     async def kill(self, target: str, reason: str) -> None:
         turn = self.turn
         turn.cell.services.check_live("ctx.kill")
         if "/" in target:
-            target = turn.with_digest(target)
+            target = await turn.completed(target)
         fence, now = turn.cell.guard.fence, turn.cell.clock()
         await turn.cell.threads.run(CURRENT.get(), lambda: fence.stop(turn.agent, target, reason, now))
 

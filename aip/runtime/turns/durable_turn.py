@@ -447,7 +447,8 @@ class DurableTurn:
                     origin, lambda *_: self._recorder.prepare(finding, lambda: turn.find(target, capability))
                 )
             )
-        name = f"{party(address) if target else 'any'}.{capability}"
+        # A short address names its step as it is written, whichever agent it resolves to.
+        name = f"{party(target if '/' in target else address) if target else 'any'}.{capability}"
         kind = kind or kind_of(address, capability)
         return StepRequest(kind, scope, name, payload, address, capability, key, origin=origin)
 

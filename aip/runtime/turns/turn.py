@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import functools
 import hashlib
+import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager
@@ -20,19 +21,18 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
 import msgspec
 
 from ...base.ids import (
-    WELL_KNOWN,
+    SERVERS,
     WORKSPACE,
     is_well_known,
     name_in_plan,
-    project_of,
     served_key,
     type_of,
-    well_known,
 )
-from ...errors import AIPError, ApprovalNeeded, InputDeclined, UsageError
+from ...errors import AIPError, ApprovalNeeded, InputDeclined, NotFound, UsageError
 from .. import codec
 from ..agent_error import agent_error, sendable
 from ..current_turn import TURNS
+from ..delivery.addresses import AmbiguousAddress, of_same_code
 from ..durable.turn_keys import TurnKeys
 from ..envelope import WAITED_S_MAX, Envelope, Kind, Part
 from ..guard import question
@@ -70,6 +70,7 @@ TURNS.append(CURRENT)
 # recorded side effects have not been replayed yet.
 DIVERGED = "aip.diverged"
 _NONE: frozenset[str] = frozenset()
+_log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 
 # A callback that records that an effect raised, and may have acted.
 NoteRaised = Callable[[], Awaitable[None]]
@@ -507,19 +508,26 @@ class CellTurn:
         raise question.input_needed(missing, self.agent)
 
     def of_own_code(self, kind: str) -> str:
-        _, at, digest = self.activation.kind.name.partition("@")
-        return f"{kind}{at}{digest}"
+        return of_same_code(kind, self.agent)
 
-    def with_digest(self, target: str) -> str:
-        """Complete an address that omits the code digest, as an agent may do for agents of the same code."""
-        if "@" in target or self.cell.locator.locate(target) is not None:
+    async def completed(self, target: str, *, is_stored: bool = False) -> str:
+        """Complete an address that omits the code digest (`delivery/addresses.py`). `is_stored` is set for a durable message."""
+        if "@" in target:
             return target
-        kind, _, key = target.partition("/")
-        own = self.activation.kind.name
-        sibling = f"{self.of_own_code(kind)}/{key}"
-        if kind in WELL_KNOWN and "@" in own and self.cell.locator.locate(sibling) is None:
-            return f"{well_known(kind, project_of(own))}/{key}"
-        return sibling
+        book, (kind, _, key) = self.cell.locator.addresses, target.partition("/")
+        try:
+            if address := book.resolve(target, self.agent, is_stored=is_stored):
+                return address
+        except AmbiguousAddress as error:
+            if self.is_explicit:
+                raise
+            _log.warning("%s, so %s is none of them: %s", error.message, target, error.hint)
+        if self.run and "@" in self.agent and kind != WORKSPACE and kind.partition(".")[0] not in SERVERS:
+            with contextlib.suppress(NotFound, UsageError):  # Then delivery reports the unknown type.
+                kind = type_of(await self.cell.services.named(self.run, kind))
+            if "@" in kind:
+                return book.standing(kind, key)
+        return f"{self.of_own_code(kind)}/{key}"
 
     def check_may_act(self, name: str, key: str) -> None:
         """Raise `StepsDiverged` if the current call must not perform the effect `name`.
@@ -548,7 +556,7 @@ class CellTurn:
         if target is None:
             return await self.cell.services.resolve(capability, person_of(self.envelope.credential))
         if "/" in target:
-            return self.with_digest(target)
+            return await self.completed(target)
         address = await self.cell.services.named(self.run, target)
         if target == WORKSPACE and not capability.startswith("aip."):
             return f"{type_of(address)}/{self._workspace_key()}"

@@ -1,0 +1,21 @@
+"""Describes the running services for the resolver of addresses (`aip/runtime/delivery/addresses.py`)."""
+
+from __future__ import annotations
+
+from aip.runtime.delivery.addresses import Service
+from aip.storage.settings import DEFAULT_LIMITS
+
+from .pool import service_pool_name
+from .run_spec import Addresses, RunSpec
+
+
+def service_of(spec: RunSpec) -> Service:
+    types = {name: spec.types[name] for name in spec.serves}
+    keyed = [name for name, kind in spec.types.items() if name not in types and kind in types.values()]
+    addresses: tuple[str, ...] = ()
+    if keyed:
+        from aip.orchestration.parse import parse  # Imported late: the import is slow and rarely needed.
+
+        plan = parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS)
+        addresses = tuple(map(Addresses(spec, plan).of, keyed))
+    return Service(spec.plan, types, spec.run, service_pool_name(spec.project, spec.plan), addresses)
