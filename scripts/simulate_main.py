@@ -1,21 +1,25 @@
 """`scripts/simulate NAME --seeds N [--first S] [--json] [--verbose SEED]`: exit 1 where a promise was broken.
 
 `programs` also takes `--family NAME`, `--api-version aip/v2`, and `--against COMMIT` for a comparison with a release.
+`plans` takes `--host NAME`, `--keep FOLDER`, and `--against COMMIT` to run on that release instead.
 """
 
 from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
+from typing import Any, NoReturn
 
 import click
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 import simulate_programs
+from simulate_plans import generate, hosts
 from simulate_programs import releases, spelling, tools
 from simulation import consensus, council, replication, simulate
 
@@ -42,14 +46,16 @@ SIMULATIONS: dict[str, Callable[..., simulate.Result]] = {
 }
 """`road` is the former name of `platform`."""
 
+LISTINGS_MAX = 3  # The files of so many failed jobs are printed. The others get only their differences.
+
 
 @click.command(
     help="The runtime under faults or under acts of users, a model's loop under crashes, "
-    "generated programs or tool calls against an outside ledger, "
+    "generated programs, plans or tool calls against an outside ledger, "
     "a group that agrees by Raft, or a council with liars: "
     "on a virtual clock, with events drawn from seeds."
 )
-@click.argument("name", type=click.Choice(SIMULATIONS))
+@click.argument("name", type=click.Choice([*SIMULATIONS, "plans"]))
 @click.option("--seeds", default=300, show_default=True, type=click.IntRange(1), help="How many seeds.")
 @click.option("--first", default=0, show_default=True, type=click.IntRange(0), help="The first seed.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON object on stdout, nothing else.")
@@ -70,7 +76,8 @@ SIMULATIONS: dict[str, Callable[..., simulate.Result]] = {
 @click.option(
     "--against",
     metavar="COMMIT",
-    help="programs: run them on this release too. What it has finished rightly must finish here.",
+    help="programs: run them on this release too. What it has finished rightly must finish here. "
+    "plans: run them on this release instead.",
 )
 @click.option(
     "--api-version",
@@ -78,6 +85,16 @@ SIMULATIONS: dict[str, Callable[..., simulate.Result]] = {
     default=spelling.V1,
     show_default=True,
     help="programs: write them for these rules.",
+)
+@click.option(
+    "--host",
+    type=click.Choice(hosts.CHOICES),
+    help="plans: where they run. The default, bulk, runs all on aip.testing and each tenth on the embedded host too.",
+)
+@click.option(
+    "--keep",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="plans: leave their files, ledgers and data directories in this new folder.",
 )
 def main(
     name: str,
@@ -89,7 +106,17 @@ def main(
     family: str | None,
     against: str | None,
     api_version: str,
+    host: str | None,
+    keep: Path | None,
 ) -> None:
+    if name == "plans":
+        if family or replicas != "1":
+            raise click.UsageError("--family and --replicas are not for the simulation `plans`")
+        chosen = range(first, first + seeds) if verbose_seed is None else [verbose_seed]
+        row = plans(hosts.seeds_by_host(host or "bulk", chosen), against, keep, verbose_seed)
+        report(name, row, as_json)
+    if host or keep:
+        raise click.UsageError("--host and --keep are for the simulation `plans`")
     run: Callable[..., simulate.Result] = SIMULATIONS[name]
     if family or against:
         if name != "programs":
@@ -121,12 +148,35 @@ def main(
         raise click.ClickException(str(error)) from None
     for result in failed:
         show(result)
+    report(name, row, as_json)
+
+
+def plans(
+    seeds: dict[str, Sequence[int]], against: str | None, keep: Path | None, verbose_seed: int | None
+) -> dict[str, Any]:
+    """Run generated plans, show their faults on stderr, and return their row."""
+    if keep and keep.exists():
+        raise click.UsageError(f"{keep} exists already: give --keep a new folder")
+    if verbose_seed is not None:
+        shown = hosts.listing(generate.generate(verbose_seed), generate.service_of(verbose_seed))
+        click.echo("\n".join(shown), err=True)
+    try:
+        with releases.checkout_of(against) if against else nullcontext(hosts.ROOT) as checkout:
+            row, wrong = hosts.simulate(seeds, checkout, keep)
+    except (releases.Unavailable, hosts.WorkerFailed) as error:
+        raise click.ClickException(str(error)) from None
+    for number, job in enumerate(wrong):
+        click.echo("\n".join([*(job.listing() if number < LISTINGS_MAX else ()), *job.summary()]), err=True)
+    return row
+
+
+def report(name: str, row: dict[str, Any], as_json: bool) -> NoReturn:
     click.echo(
         json.dumps(row)
         if as_json
         else f"{name}: " + ", ".join(f"{key} {value}" for key, value in row.items())
     )
-    sys.exit(bool(failed))
+    sys.exit(bool(row["violations"]))
 
 
 def show(result: simulate.Result) -> None:

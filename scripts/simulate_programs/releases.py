@@ -18,7 +18,8 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -52,8 +53,9 @@ def _git(*arguments: str) -> subprocess.CompletedProcess[bytes]:
     return subprocess.run(["git", "-C", ROOT, *arguments], capture_output=True, check=False)
 
 
-def run_on(commit: str, seeds: Sequence[int], family: str = "", shrinks: bool = False) -> list[Result]:
-    """The results on a commit. Unless they are shrunk, their only event is the program."""
+@contextmanager
+def checkout_of(commit: str) -> Iterator[Path]:
+    """Unpack a commit into a temporary folder. Raises `Unavailable` if it cannot run durable programs."""
     if not has_commit(commit):
         raise Unavailable(
             f"git does not have the commit {commit}: a shallow clone needs `git fetch --unshallow`"
@@ -64,6 +66,12 @@ def run_on(commit: str, seeds: Sequence[int], family: str = "", shrinks: bool = 
         )
     with TemporaryDirectory(prefix="aip-release-") as folder:
         subprocess.run(["tar", "-x", "-C", folder], input=_git("archive", commit).stdout, check=True)
+        yield Path(folder)
+
+
+def run_on(commit: str, seeds: Sequence[int], family: str = "", shrinks: bool = False) -> list[Result]:
+    """The results on a commit. Unless they are shrunk, their only event is the program."""
+    with checkout_of(commit) as folder:
         done = subprocess.run(
             [sys.executable, "-P", Path(__file__).with_name("on_release.py"), folder],
             input=msgspec.json.encode({"seeds": list(seeds), "family": family, "shrinks": shrinks}),
