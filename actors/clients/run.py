@@ -77,6 +77,20 @@ class RunClient(Client):
         """
 
     @idempotent
+    async def resume_child(self, attempt: str, budget: dict[str, int], is_automatic: bool) -> bool:
+        """Let this child run go on for its parent's `attempt`, and spend up to `budget` in all. Return False while it is ending.
+
+        An automatic retry does not resume a run whose error is never retried. Raises `UsageError` if an effect would repeat.
+        """
+
+    @idempotent
+    async def follow_child(self, child: str, key: str) -> bool:
+        """Let the task that has failed under the idempotency key `key` wait for `child` again. Return False if it is too early.
+
+        Raises `UsageError` if an effect would repeat.
+        """
+
+    @idempotent
     async def update(self) -> None:
         """Switch to the specification on disk if it has changed. Raises `UsageError` if the run is ending."""
 

@@ -120,6 +120,11 @@ class RunSpec(msgspec.Struct, frozen=True):
     # The runs, messages and schedule firings that caused this run, the most direct cause first.
     causes: tuple[str, ...] = ()
 
+    @property
+    def parent(self) -> str:
+        """The run whose task has started this run, or ""."""
+        return self.submitted_by.removeprefix("run/") if self.submitted_by.startswith("run/") else ""
+
     def manifests(self) -> dict[str, dict[str, Any]]:
         """Return each agent's manifest, by the agent's name in the plan."""
         by_type = {kind: manifest for pool in self.pools for kind, manifest in pool.manifests.items()}
@@ -296,3 +301,16 @@ def child_id(parent: str, key: str) -> str:
     number = int.from_bytes(hashlib.sha256(f"{parent}\0{key}".encode()).digest()[:8], "big")
     digits = "".join(alphabet[number >> 5 * place & 31] for place in range(8))
     return parent[:12] + digits
+
+
+def child_numbers(home: Home, parent: str, key: str, attempts: int) -> list[int]:
+    """Return the numbers of the stored child runs under a task's idempotency key, ascending. A child's key is `KEY#NUMBER`.
+
+    A child has the number of the attempt that began it, of which the task has `attempts`, or the number after its predecessor.
+    """
+    numbers, number = list[int](), 1
+    while number <= attempts or number - 1 in numbers:
+        if folder(home, child_id(parent, f"{key}#{number}")).is_dir():
+            numbers.append(number)
+        number += 1
+    return numbers

@@ -5,27 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import random
 import time
 from dataclasses import replace
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
 from aip.errors import AIPError, Cancelled, ErrorRecord, InputNeeded, from_record, plain, to_record
-from aip.governance.audit.feed import AuditFeed
-from aip.governance.kill import KillOrder
-from aip.governance.kill.fence import Lineage
 from aip.governance.policy.approval import refuse_unanswerable
 from aip.orchestration import run_messages as msg
 from aip.orchestration.added_tasks import added_specs, not_yet_added
 from aip.orchestration.decision import grants_for
-from aip.orchestration.parse import check, parse
+from aip.orchestration.parse import check
 from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.parse.problem import invalid
-from aip.orchestration.plan import Plan
-from aip.orchestration.run import RunMachine
-from aip.orchestration.run_driver import RunDriver
 from aip.orchestration.run_state import Run
 from aip.orchestration.run_tasks import MESSAGES_CLEAN_UP
 from aip.runtime import codec
@@ -33,68 +26,19 @@ from aip.runtime.delivery.calls import Listener
 from aip.runtime.delivery.router import Overtaken
 from aip.runtime.envelope import WAITED_S_MAX, causes_label
 from aip.runtime.guard.question import encode_answers, questions_in
-from aip.runtime.guard.sessions import PLAN_SETTING
-from aip.runtime.hosting.cell import Cell
-from aip.runtime.journal.disk_space import with_room
 from aip.runtime.waits import CANCEL
-from aip.storage.settings import DEFAULT_LIMITS
 
 from ..clients.resolver import RegistryResolver
 from ..clients.run import RunClient
-from ..guard.local_policy import LocalPolicy
-from ..ipc.paths import NodePaths
-from ..ipc.peers import Peers
 from ..ipc.request import handles
-from ..records.run_spec import Addresses, RunSpec, child_id
-from .accounts import RunAccounts
-from .budget import RunLedger
+from ..records.run_spec import RunSpec
+from .attempted_run import AttemptedRun
+from .child_runs import ChildRuns
 from .full_disk import across_full_disk
-from .people import RunPeople
 from .service_end import end_messages
 from .shared import Shared
-from .sub_run import LentBudgets, child_spec, outcome, outputs_of
-from .values import RunValues
 
 INPUT_CHARS_MAX = 2_000  # The maximum number of characters of an attempt's input that its error includes.
-
-
-class AttemptedRun(Protocol):
-    """The part of `ActiveRun` that attempts use.
-
-    Attempts must not cache `plan` or `agents`, because a service update replaces both.
-    """
-
-    run: str
-    name: str
-    site: NodePaths
-    peers: Peers
-    feed: AuditFeed
-    rng: random.Random
-    policy: LocalPolicy
-    spec: RunSpec
-    plan: Plan
-    agents: Addresses
-    people: RunPeople
-    driver: RunDriver
-    machine: RunMachine
-    accounts: RunAccounts
-    ledger: RunLedger
-    values: RunValues
-    cell: Cell
-
-    @property
-    def needs_cells(self) -> bool: ...
-
-    @property
-    def calls_vendors(self) -> bool: ...
-
-    async def until_cells(self) -> None: ...
-
-    def next_sequence(self) -> int: ...
-
-    def kill_order(self) -> KillOrder | None: ...
-
-    def check_kill_order(self) -> None: ...
 
 
 class RunAttempts:
@@ -103,12 +47,12 @@ class RunAttempts:
     def __init__(self, active: AttemptedRun, shared: Shared) -> None:
         self._active = active
         self._shared = shared
-        self._lent = LentBudgets()
+        self._children = ChildRuns(active, shared)
         self._resolver = RegistryResolver(active.peers, active.rng)
 
     async def perform(self, command: msg.Dispatch | msg.StartRun) -> None:
         if isinstance(command, msg.StartRun):
-            await self._sub_run(command)
+            await self._run_child(command)
         elif command.task == MESSAGES_CLEAN_UP and command.cancels is None:
             await self._end_messages(command)
         else:
@@ -155,64 +99,20 @@ class RunAttempts:
         else:
             active.driver.submit(msg.Succeeded(name, lease, value, active.accounts.spent_by(dispatch)))
 
-    async def _sub_run(self, start: msg.StartRun) -> None:
-        """Start a child run of another plan, or reattach to it after a restart, and wait for its end."""
+    async def _run_child(self, start: msg.StartRun) -> None:
         active = self._active
-        lease, name, account = start.lease, start.attempt, start.budget_account
-        key = f"{start.idempotency_key}#{start.number}"
-        child = child_id(active.run, key)
+        lease, name = start.lease, start.attempt
         spent: dict[str, int] = {}
         try:
-            lent: dict[str, int] = {}
-            if active.accounts.has_budget:
-                active.ledger.begin(account, active.machine.run.tasks[start.task].generation, start.budget)
-            if start.budget:
-                template = active.spec.plans[start.plan]
-                wanted = parse(template.plan_source, template.plan_file, DEFAULT_LIMITS).limits.budget
-                lent = self._lent.lend(account, child, start.budget, wanted)
-            spec = child_spec(active.spec, start.plan, key, start.arguments, lent)
-            spec = msgspec.structs.replace(spec, untrusted=active.plan.labels.get(PLAN_SETTING, ""))
-            active.policy.labels.pass_on(active.run, child)
-
-            async def submit() -> None:
-                await self._shared.gate.until_open()
-                # Record the parent of the child run, so that a kill order on this run also stops the child.
-                with contextlib.closing(Lineage(active.site.fence / "lineage", active.name)) as lineage:
-                    lineage.record_spawn(f"run/{active.run}", f"run/{child}")
-                await self._shared.orchestrator.submit(spec)
-
-            await with_room(submit)
-            active.driver.submit(msg.Progress(name, lease, f"run {child}", None))
-
-            def on_waiting(is_waiting: bool, reason: str) -> None:
-                text = f"run {child}: {reason}" if is_waiting and reason else f"run {child}"
-                active.driver.submit(msg.Progress(name, lease, text, None))
-                active.driver.submit(msg.Waiting(name, lease, is_waiting))
-
-            view = await outcome(active.peers, active.site.home, child, on_waiting)
-            active.policy.labels.pass_on(child, active.run)
-            spent = {unit: amount for unit, amount in view["spend"]["spent"].items() if amount}
-            if active.accounts.has_budget:
-                active.ledger.charge(account, child, spent)
-                spent = active.ledger.newly_spent(account)
-            value = await active.values.stored(codec.encode(outputs_of(view, child)))
+            value = await active.values.stored(await self._children.run(start, spent))
         except asyncio.CancelledError:
-            # Cancel the child run, with two exceptions. If this process is exiting, the run's next process continues to wait
-            # for the child. If a kill order covers this run, the order already stops the child.
-            if not active.driver.closed and active.kill_order() is None:
-                act = RunClient(active.peers, child, timeout_s=1.0).act
-                with contextlib.suppress(AIPError):  # The child has already ended.
-                    await act("cancel", f"run/{active.run}", reason=f"{name} was cancelled")
-            active.driver.submit(
-                msg.Failed(name, lease, to_record(Cancelled(f"attempt {name} was cancelled")), {})
-            )
+            error = to_record(Cancelled(f"attempt {name} was cancelled"))
+            active.driver.submit(msg.Failed(name, lease, error, {}))
         except AIPError as failed:
             active.check_kill_order()
             active.driver.submit(msg.Failed(name, lease, _with_input(failed, start), spent))
         else:
             active.driver.submit(msg.Succeeded(name, lease, value, spent))
-        finally:
-            self._lent.give_back(account, child)
 
     async def _send(self, dispatch: msg.Dispatch) -> bytes:
         active = self._active

@@ -74,6 +74,7 @@ from .attempts import RunAttempts
 from .budget import PARTS_KEPT_MAX
 from .council_gates import CouncilGates
 from .evidence import evidence_of
+from .family import Family
 from .people import RunPeople
 from .service import NoCheckpoints, is_clean_up, passed_labels, refuse_begun_before, service_types
 from .service_end import has_open_messages
@@ -86,6 +87,7 @@ from .values import RunValues
 REPORT_S = 10.0  # How long a run's end waits to report evidence to a registry that may be restarting.
 LINGER_S = 1.0  # How long an ended run stays in its process, so that clients can read its final status.
 START_AGAIN_S = 0.5
+PARENT_S = 10.0  # How long a person's retry of a child run waits for the parent to follow.
 # Building a run's status view is slow for a large run, since the view lists all tasks. So after each view, watching clients
 # wait this multiple of the time that it took to build.
 VIEW_PAUSE_TIMES = 20
@@ -121,6 +123,7 @@ class ActiveRun:
         self._updating = asyncio.Lock()
         self.values = RunValues(run, shared)
         self._attempts = RunAttempts(self, shared)
+        self._family = Family(self, shared, self._obey)
         self._busy_at_s = time.monotonic()  # When the run last did anything but wait.
         self._sequence = generation << 32
         self._changed = asyncio.Event()
@@ -150,7 +153,7 @@ class ActiveRun:
         await self._succeed(self.spec)
         if weighs_reputation(self.plan):
             await self._read_reputation()
-        self.methods = handlers_of(self, self._attempts, self.accounts, self._council_gates)
+        self.methods = handlers_of(self, self._attempts, self._family, self.accounts, self._council_gates)
         self.methods |= CellClient.deliver.by(self.cell.receive)
 
     def _open_files(self) -> Mapping[str, str]:
@@ -478,18 +481,24 @@ class ActiveRun:
 
     async def _finish(self, command: msg.Finish) -> None:
         """Report the end of the run, after outputs, journal and last view are on disk."""
+        finished_at_s = self.machine.run.finished_at_s
         if isinstance(command.value, ArtifactRef):
             refs = [command.value]
             await with_room(lambda: asyncio.to_thread(self._store.put, command.data))
             await with_room(lambda: asyncio.to_thread(self._store.hold, self.run, refs))
-        self.driver.cancel_attempts()
+        if self.driver.over:  # Otherwise the attempts belong to a retry.
+            self.driver.cancel_attempts()
         await self.driver.durable()
         await with_room(lambda: asyncio.to_thread(self._write_view))
+        if not self.driver.over:
+            remove_file(self._view_path())
         self.feed.note("run.ended", self.run, {"state": str(command.state)})
         await self.feed.flush()
         await asyncio.gather(asyncio.sleep(LINGER_S), self._report_evidence())
-        if not self.driver.over:
-            return  # A person has resumed the run meanwhile.
+        if command.state is RunState.SUCCEEDED:
+            await self._family.tell_parent(until_done=True)
+        if not self.driver.over or self.machine.run.finished_at_s != finished_at_s:
+            return  # The run was retried meanwhile. If it has ended again, that end is reported by its own call.
         await self._report_end(str(command.state), self.machine.next_expiry_s() or 0.0)
 
     async def _report_end(self, state: str, wake_at: float) -> None:
@@ -773,12 +782,7 @@ class ActiveRun:
             and self.kill_order() is None
             and await has_open_messages(self.peers, self.site.home, self.spec)
         )
-        if self._is_leaving:  # The orchestrator considers the run ended, and would never resume it for this.
-            raise NotOpen(
-                f"run {self.run} cannot take commands while it is leaving its process", hint="try again"
-            )
-        if self.driver.is_ahead:
-            raise DiskFull(f"the disk has no room for the journal of run {self.run}")
+        self._refuse_if_away()
         input: msg.Input
         if verb == "decide":
             asked = self.machine.run.asked_by(task)
@@ -837,11 +841,7 @@ class ActiveRun:
         if isinstance(input, msg.Resume) and input.budget and not step.refusals:
             self.ledger.set_limits(input.budget)
             self.accounts.changed.set()
-        state = self.machine.run.state
-        if state is not None and not state.terminal:
-            self.driver.over = False
-            remove_file(self._view_path())
-        self.driver.apply(step)
+        self._apply_command(step)
         # Leave out `answer`: it may be personal, and the audit log is permanent.
         details = {"reason": reason, "budget": budget, "task": task, "all": all, "fresh": fresh}
         details |= {"keep": keep, "approve": verb == "decide" and approve, "comment": comment}
@@ -858,7 +858,35 @@ class ActiveRun:
             "cancel",
         ):
             await asyncio.wait([self.task(self.feed.flush(durable=True))], timeout=1.0)
+        if verb == "retry":
+            await asyncio.wait([self.task(self._family.tell_parent())], timeout=PARENT_S)
         return self._current_view()
+
+    def _refuse_if_away(self) -> None:
+        if self._is_leaving:  # The orchestrator considers the run ended, and would never resume it for this.
+            raise NotOpen(
+                f"run {self.run} cannot take commands while it is leaving its process", hint="try again"
+            )
+        if self.driver.is_ahead:
+            raise DiskFull(f"the disk has no room for the journal of run {self.run}")
+
+    def _apply_command(self, step: msg.Step) -> None:
+        if step.events or not self.machine.run.has_ended:
+            self.driver.over = False
+            remove_file(self._view_path())
+        self.driver.apply(step)
+
+    async def _obey(self, input: msg.Input) -> None:
+        """Carry out the command of a parent or child run durably, or raise its refusal."""
+        self._refuse_if_away()
+        step = self.machine.handle(input, time.time())
+        if isinstance(input, msg.ResumeChild) and input.limits:
+            self.ledger.replace_limits(self.machine.run.ledger.statement(self.run).limits)
+            self.accounts.changed.set()
+        self._apply_command(step)
+        if step.refusals:
+            raise from_record(step.refusals[0].error)
+        await self.driver.durable()
 
     async def drain(self, step: Step) -> Work:
         self.driver.hold()

@@ -1,11 +1,4 @@
-"""Starts child runs. A run starts a child run for each task that names another plan (`plan: ./other.yaml`).
-
-A child is an ordinary run: the orchestrator accepts it, and it has its own journal. The child's id is derived from the parent's
-id and the attempt's key and number. So after a crash the parent finds the same child again, but a retry starts a new child.
-
-The parent's task pays for the child. The child may spend the task's remaining budget, minus the amounts lent to the task's
-other children. Cancelling the task's attempt cancels the child. A kill order on the parent also stops the child.
-"""
+"""The specification, the budget and the outcome of a child run (`child_runs.py`)."""
 
 from __future__ import annotations
 
@@ -35,6 +28,7 @@ from aip.governance.projects.quota import USD
 from aip.governance.projects.slot_market import most
 from aip.orchestration.parse import parse, resolve_inputs
 from aip.orchestration.plan import OnExceeded, Plan
+from aip.orchestration.run_children import CHILD_STARTED, ENDED_CHILD
 from aip.orchestration.run_lifecycle import ENDED
 from aip.orchestration.stored_runs import last_view
 from aip.results.runs import RunView
@@ -52,7 +46,7 @@ AWAY_S = 0.5  # The polling interval for a child without a process, which is res
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def child_spec(parent: RunSpec, path: str, key: str, arguments: Any, budget: Mapping[str, int]) -> RunSpec:
+def child_spec(parent: RunSpec, path: str, key: str, arguments: Any) -> RunSpec:
     """Return the specification for a child run of the plan at `path`. The child's id is derived from `key`.
 
     Raises `UsageError` if `arguments` do not match the plan's inputs.
@@ -70,7 +64,6 @@ def child_spec(parent: RunSpec, path: str, key: str, arguments: Any, budget: Map
         submitted_by=f"run/{parent.run}",
         submitted_at=time.time(),
         idempotency_key=f"{parent.run}\0{key}",
-        budget=dict(budget),
         causes=(parent.run, *parent.causes),
         project=parent.project,
         submitter=parent.submitter,
@@ -83,8 +76,8 @@ def within_budget(plan: Plan, spec: RunSpec) -> Plan:
 
     If the run pays for its slots, the maximum cost of the slots is subtracted from its budget.
 
-    A child run may spend at most what its parent lent it. When that is spent, the child fails, and cannot be resumed with a
-    larger budget. The parent decides what follows.
+    A child run may spend at most what its parent lent it. When that is spent, the child fails, and the parent decides what
+    follows.
 
     A child's plan also inherits the parent's `untrusted` setting. If the run has policy rules of its own, its plan gets a label
     that identifies them.
@@ -110,7 +103,7 @@ class LentBudgets:
     """Tracks the shares of each task's budget that are lent to its child runs."""
 
     def __init__(self) -> None:
-        self._held: dict[str, dict[str, dict[str, int]]] = {}  # account -> child -> amounts
+        self._held: dict[str, dict[str, dict[str, int]]] = {}  # account -> child's key -> amounts
 
     def lend(
         self, account: str, child: str, left: Mapping[str, int], asked: Mapping[str, int]
@@ -159,7 +152,8 @@ async def views(peers: Peers, home: Home, run: str) -> AsyncIterator[RunView]:
             view = await RunClient(peers, run).view.once(version, LOOK_S)
         except (NotSent, CellLost, AIPError):
             view = await asyncio.to_thread(_stored, home, run)
-            await asyncio.sleep(AWAY_S)
+            if view is None or view["state"] not in ENDED:
+                await asyncio.sleep(AWAY_S)
         if view is not None:
             if view["version"] != version or view["state"] in ENDED:
                 yield view
@@ -184,7 +178,8 @@ def outputs_of(view: RunView, child: str) -> Any:
             key: value for key, value in stored.items() if key in ErrorRecord.__struct_fields__
         }
         error = from_record(ErrorRecord(**fields))
-        error.details["run"] = child
+        error.details.pop(CHILD_STARTED, None)  # This detail was about a child of the child.
+        error.details[ENDED_CHILD] = child
         raise error
     kinds: dict[str, type[AIPError]] = {"cancelled": Cancelled, "killed": Killed}
     raise kinds.get(view["state"], AgentFailed)(

@@ -7,8 +7,8 @@
 Each step emits events (`run_events`) and applies them to the state (`run_state`). It then derives every consequence of the new
 state. For example, dependants start or are skipped, gates (tasks that wait for a person) open, and votes are counted.
 Consequences follow from the state alone, so a crash between two events is harmless. `recover` applies the journaled events and
-derives the rest again. `run_step.py` holds the current step, which this module shares with `run_starts.py`, `run_gates.py` and
-`run_end.py`.
+derives the rest again. `run_step.py` holds the current step, which this module shares with `run_starts.py`, `run_gates.py`,
+`run_retries.py` and `run_end.py`.
 
 A *unit* is one piece of a task's work: a plain task, one item of a `for_each`, or one voter's answer. A *lease* is the number
 that identifies an attempt in flight. A task begins a new *generation* each time a person retries it.
@@ -45,6 +45,8 @@ Limits
     Charge                the cost of a task's calls, or of outside calls, is charged to the plan's budget
     RetryFrom             the task, all compensated tasks, and all their dependants begin a new generation; with
                           `only_failed` finished items of the task keep their results
+    ResumeChild           a child run goes on for a further attempt of its parent (`run_retries.py`)
+    FollowChild           a failed task waits again for its child run, which a person has retried
 
     what is due           consequence
     an attempt's timeout  it fails with undelivered.deadline
@@ -72,7 +74,7 @@ Clean-ups. A cancellation, the plan's deadline or an exhausted budget can interr
 interrupted unit then gets a task `TASK.clean-up`, which runs before the compensations. That task sends the unit's message again
 with the label `aip.cancel`, so that the agent's `finally` blocks run. The task succeeds when the agent raises `Cancelled`. It
 may have to wait for people, for a sleep to end, or for a kill order to be lifted. A cancelled service gets the task
-`messages.clean-up` for its pending messages.
+`messages.clean-up` for its pending messages. A child run that may still be at work gets a clean-up task too, which cancels it.
 """
 
 from __future__ import annotations
@@ -105,7 +107,7 @@ from ..runtime import codec
 from ..runtime.guard.restore_record import NO_RESTORE, Restore
 from ..runtime.guard.transitions import is_over
 from ..storage.settings import DEFAULT_LIMITS, Limits
-from . import run_end, run_gates, run_starts, vote
+from . import run_end, run_gates, run_retries, run_starts, vote
 from . import run_events as ev
 from . import run_messages as msg
 from .added_tasks import not_yet_added
@@ -153,7 +155,6 @@ class RunMachine:
         """
         self.plan = plan
         self.run = Run(plan)
-        self.progress: dict[str, msg.Progress] = {}  # Each task's latest progress report, for display only.
         self.stale_reports = 0
         self.is_draining = False  # True during shutdown, when no further attempt may start.
         self.restore = restore
@@ -161,6 +162,7 @@ class RunMachine:
         self._rng = rng
         self._reputation = reputation
         self._step = RunStep(self.run, load, limits, weights, is_durable)
+        self.progress = self._step.progress
 
     # The interface for the driver
 
@@ -297,6 +299,10 @@ class RunMachine:
         """Return the task's output, or None if it has none."""
         return self._step.scopes.output(self.run.tasks[task])
 
+    def key_of(self, task: TaskRun, unit: int) -> str:
+        """Return the idempotency key of the task's unit of work `unit`. Raises `AIPError`."""
+        return self._step.scopes.idempotency_key(task, unit, self._step.scopes.unit(task, unit, 1))
+
     def files(self) -> dict[str, str]:
         """Return the files in the tasks' results (`output.files`). If names collide, the task that succeeded last wins."""
         files: dict[str, str] = {}
@@ -416,7 +422,7 @@ class RunMachine:
     def _on_failed(self, report: msg.Failed) -> None:
         if (attempt := self._attempt_of(report)) is None:
             return
-        if attempt.task.cleans is not None and report.error.code == Cancelled.code:
+        if attempt.task.cleans and not attempt.task.spec.plan and report.error.code == Cancelled.code:
             self._on_succeeded(msg.Succeeded(report.attempt, report.lease, codec.encode(None), report.spent))
         else:
             self._fail(attempt, report.error, report.spent)
@@ -568,46 +574,6 @@ class RunMachine:
         ):
             why = Killed(f"killed by {act.by}" + (f": {act.reason}" if act.reason else ""))
             run_end.end_run(self._step, RunState.KILLED, why, act.by, reach_running=True, grace_s=0.0)
-
-    def _on_retry_from(self, act: msg.RetryFrom) -> None:
-        task = self._task(act.task)
-        if task.spec.role is not Role.WORK:
-            raise UsageError(
-                f"cannot retry from {act.task}: it is an auxiliary task, such as an approval or a compensation",
-                hint="retry from the task under `tasks:` that it belongs to",
-            )
-        if not task.state.terminal:
-            raise UsageError(
-                f"{act.task} has not ended; it is {task.state}", hint="wait for it, or cancel the run first"
-            )
-        if (self.run.ending is not None or self.run.phase is not Role.WORK) and not self.run.has_ended:
-            raise UsageError(f"run {self.run.id} is ending", hint="retry when it has ended")
-        only_failed = act.only_failed and self.run.can_keep_items(act.task)
-        if act.keep and (reason := self.run.why_not_continued(act.task, only_failed)):
-            raise UsageError(
-                f"the retry cannot keep the records of completed steps and effects, so it would repeat them: {reason}"
-            )
-        again = self.run.again_from(act.task)
-        numbers = {other.number for other in again}
-        for attempt in self.run.in_flight.values():
-            if attempt.task.number in numbers:
-                self._step.command(msg.CancelAttempt(attempt.id, attempt.lease, "retried by a person"))
-        held = set(self.run.refs)
-        # Remove these tasks' entries from `self.progress` before emitting `RunRetried`. The entries are keyed by task name, and
-        # that event renames tasks that agents have added.
-        for other in again:
-            self.progress.pop(other.name, None)
-        continued = () if act.fresh else self.run.diverged_from(act.task)
-        if act.keep and act.task not in continued:
-            continued = (act.task, *continued)
-        self._step.emit(ev.RunRetried(self._step.now_s, act.task, act.by, only_failed, continued))
-        self._step.queue.remove_gone()
-        self._step.unneeded.update(held)
-        for other in again:
-            self._step.scopes.forget(other)
-            self._step.queue.forget(other)
-        self._step.changed.extend(again)
-        self._step.alarms.want(self.run.deadline_at_s)
 
     def _task(self, name: str) -> TaskRun:
         task = self.run.tasks.get(name)
@@ -878,7 +844,9 @@ _HANDLERS: dict[type, Any] = {
     msg.Resume: RunMachine._on_resume,
     msg.Cancel: RunMachine._on_cancel,
     msg.Kill: RunMachine._on_kill,
-    msg.RetryFrom: RunMachine._on_retry_from,
+    msg.RetryFrom: lambda machine, act: run_retries.retry_from(machine._step, machine._task(act.task), act),
+    msg.ResumeChild: lambda machine, act: run_retries.resume_child(machine._step, act),
+    msg.FollowChild: lambda machine, act: run_retries.follow_child(machine._step, act),
     msg.AddTasks: RunMachine._on_add_tasks,
     msg.Reserve: RunMachine._on_reserve,
     msg.Charge: lambda machine, act: machine._step.charge(act),

@@ -87,16 +87,18 @@ def end_phase(step: RunStep) -> None:
 
 
 def _clean_ups(step: RunStep) -> tuple[tuple[str, int], ...]:
-    """Return the calls of durable capabilities that were interrupted when the run began to end.
+    """Return the child runs that may still be at work, and the durable calls that the end of the run has interrupted.
 
-    Each call is given as (task name, index of its item or voter).
+    Each is given as (task name, index of its item or voter).
     """
     run, is_durable = step.run, step.is_durable
-    if is_durable is None or run.ending is None:
+    if is_durable is None:
         return ()
     cut = ((run.order[number], unit) for number, unit in sorted(run.unfinished))
     return tuple(
-        (task.name, unit) for task, unit in cut if is_durable(task.agent_of(unit), task.spec.capability or "")
+        (task.name, unit)
+        for task, unit in cut
+        if task.spec.plan or (run.ending and is_durable(task.agent_of(unit), task.spec.capability or ""))
     )
 
 

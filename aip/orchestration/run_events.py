@@ -6,8 +6,8 @@ the time of a retry, the expiry of a gate, and the number of items.
 
     subject     events
     the start   RunAccepted (has the plan's text, so that the journal can be read without any other file)
-    the run     RunMoved RunEnding CompensationBegan ClosingBegan RunFinished RunRetried RunReleased BudgetRaised
-                BudgetReserved CallsCharged ServiceUpdated
+    the run     RunMoved RunEnding CompensationBegan ClosingBegan RunFinished RunRetried RunResumed RunReleased
+                BudgetRaised BudgetReserved CallsCharged ServiceUpdated
     a task      TaskReady MapExpanded TaskSkipped GateOpened GateDecided VoteTallied TaskEnded OutputExpired TasksAdded
     a unit      UnitFailed (no attempt could be made, for example because the arguments could not be evaluated)
                 ApprovalAsked (an attempt needs a person's approval, or an answer to its agent's question)
@@ -122,6 +122,29 @@ class RunRetried(Event, frozen=True, array_like=True, tag="run_retried"):
     # The retried tasks that keep their idempotency keys, approvals and answers. A task is listed if the person requested this.
     # It is also listed if it failed because its agent's replay diverged from the recorded steps.
     continued: tuple[str, ...] = ()
+    # A parent resumes its child from all unfinished tasks at once, which are `task` and these. `task` is "" if there is none,
+    # so that only `finally` and the outputs are tried again.
+    others: tuple[str, ...] = ()
+    others_only_failed: tuple[str, ...] = ()  # Those of `others` whose finished items keep their results.
+    follows: bool = (
+        False  # True if a person has retried a child run of `task`. Its other children are not resumed.
+    )
+
+    @property
+    def tasks(self) -> tuple[str, ...]:
+        return (self.task, *self.others) if self.task else ()
+
+    @property
+    def keeping_items(self) -> set[str]:
+        return {*self.others_only_failed, *([self.task] if self.only_failed else [])}
+
+
+class RunResumed(Event, frozen=True, array_like=True, tag="run_resumed"):
+    """The further attempt `attempt` of the parent's task has taken over this child run, and lends it a budget up to `limits`."""
+
+    by: str
+    attempt: str
+    limits: dict[str, int]
 
 
 class RunReleased(Event, frozen=True, array_like=True, tag="run_released"):
@@ -310,6 +333,7 @@ AnyEvent = (
     | ClosingBegan
     | RunFinished
     | RunRetried
+    | RunResumed
     | RunReleased
     | BudgetRaised
     | ServiceUpdated
@@ -332,10 +356,10 @@ AnyEvent = (
     | AttemptFenced
 )
 
-# The journal format has seven versions. Each adds something that an earlier AIP cannot read. Version 2: `CallsCharged`. 3:
+# The journal format has eight versions. Each adds something that an earlier AIP cannot read. Version 2: `CallsCharged`. 3:
 # `BudgetReserved`. 4: `ServiceUpdated`. 5: work that waits for several approvals at once. 6: tasks that clean up cancelled
-# work. 7: `RunReleased`, and the policy totals (such as daily spending) shown to an approver.
-FORM = Form((Lift(),) * 6)
+# work. 7: `RunReleased`, and the policy totals (such as daily spending) shown to an approver. 8: child runs that are resumed.
+FORM = Form((Lift(),) * 7)
 RECORD = 1  # The journal record kind that holds an event.
 DAY_S = 86_400.0  # Days are counted in UTC.
 

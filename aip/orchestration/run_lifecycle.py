@@ -8,7 +8,7 @@ This module is separate so that clients and the command line can import the stat
     PAUSED          a person, its budget or a kill order paused it     RUNNING, COMPENSATING, CLOSING, or an end
     HELD            it waits only for people's decisions               RUNNING, PAUSED, COMPENSATING, CLOSING, or an end
     SERVING         a plan without tasks waits for outside calls       PAUSED, COMPENSATING, CLOSING, or an end
-    COMPENSATING    a failed or cancelled run undoes its work          CLOSING, FAILED, CANCELLED, KILLED
+    COMPENSATING    a failed or cancelled run undoes its work          CLOSING, or an end
     CLOSING         the tasks of `finally` run                         SUCCEEDED, FAILED, CANCELLED, KILLED
     SUCCEEDED, FAILED, CANCELLED, KILLED                               terminal
 
@@ -20,7 +20,9 @@ This module is separate so that clients and the command line can import the stat
     SUCCEEDED, FAILED, SKIPPED, CANCELLED                              terminal
 
 "An end" means a terminal state. A paused run ends if its attempts in flight finish its last tasks, since nothing is left to
-resume. Only a person's retry can leave a terminal state. The retried tasks are reset, and begin a new *generation*.
+resume. A run that succeeds passes COMPENSATING only to cancel a child run whose failure `allow_failures` has tolerated.
+Only a retry by a person or by the parent run can leave a terminal state. The retried tasks are reset, and begin a new
+*generation*.
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ RUN_TRANSITIONS: dict[RunState, frozenset[RunState]] = {
     _S.PAUSED: frozenset({_S.RUNNING}) | _LAST_PHASES | ENDED,
     _S.HELD: frozenset({_S.RUNNING, _S.PAUSED}) | _LAST_PHASES | ENDED,
     _S.SERVING: frozenset({_S.PAUSED}) | _LAST_PHASES | ENDED,
-    _S.COMPENSATING: frozenset({_S.CLOSING, _S.FAILED, _S.CANCELLED, _S.KILLED}),
+    _S.COMPENSATING: frozenset({_S.CLOSING}) | ENDED,
     _S.CLOSING: ENDED,
     _S.SUCCEEDED: frozenset(),
     _S.FAILED: frozenset(),

@@ -140,6 +140,21 @@ class RetryFrom(msgspec.Struct, frozen=True):
     keep: bool = False
 
 
+class ResumeChild(msgspec.Struct, frozen=True):
+    """The attempt `attempt` of the parent's task takes over this child run, and lends it a budget up to `limits`."""
+
+    by: str
+    attempt: str
+    limits: dict[str, int] = {}
+
+
+class FollowChild(msgspec.Struct, frozen=True):
+    """A person has retried the child run for which `task` has failed."""
+
+    task: str
+    by: str
+
+
 class AddTasks(msgspec.Struct, frozen=True):
     """A running attempt adds tasks to the run.
 
@@ -185,6 +200,8 @@ Input = (
     | Pause
     | Resume
     | RetryFrom
+    | ResumeChild
+    | FollowChild
     | AddTasks
     | Reserve
     | Charge
@@ -222,7 +239,8 @@ class StartRun(msgspec.Struct, frozen=True):
     """Run another plan, with `arguments` as its inputs. The end of that run is the end of this attempt.
 
     It is reported like any other attempt: as Succeeded with the run's outputs, or as Failed with its error. `CancelAttempt`
-    cancels the run. A run that was started under the same `idempotency_key` before is continued, not started again.
+    cancels the run, unless another attempt follows. A run that was started under the same `idempotency_key` before is
+    continued, not started again.
     """
 
     attempt: str
@@ -239,6 +257,10 @@ class StartRun(msgspec.Struct, frozen=True):
     budget_account: str
     budget: dict[str, int]
     labels: Mapping[str, str] = {}
+    round: int = 0  # `round` and `may_be_removed` are those of `run_children.Child`.
+    may_be_removed: bool = False
+    resumes: bool = False  # Whether this attempt resumes the run that an earlier attempt has begun.
+    cancels: str = ""  # For a clean-up, the task whose run it cancels.
 
 
 class CancelAttempt(msgspec.Struct, frozen=True):

@@ -12,6 +12,7 @@ from . import run_messages as msg
 from .budget import account_of
 from .decision import answers_for, grants_for
 from .plan import CREDITS, Role
+from .run_children import Child
 from .run_lifecycle import RunState
 from .run_state import Run
 from .run_step import RunStep
@@ -142,6 +143,7 @@ def _start_command(
     account = account_of(run.id, task.name)
     labels = {**run.plan.labels, **spec.labels} if spec.labels else run.plan.labels
     if spec.plan is not None:
+        child = Child() if task.cleans else run.children.of(task, attempt.unit)
         return msg.StartRun(
             attempt=attempt.id,
             lease=attempt.lease,
@@ -155,6 +157,10 @@ def _start_command(
             budget_account=account,
             budget=task.budget_left(),
             labels=labels,
+            round=child.round,
+            may_be_removed=child.may_be_removed,
+            resumes=child.resumes or attempt.number > 1,
+            cancels=task.cleans.task if task.cleans else "",
         )
     return msg.Dispatch(
         attempt=attempt.id,

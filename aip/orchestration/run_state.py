@@ -39,6 +39,7 @@ from .budget import AMOUNT_MAX, UNITS_MAX, Ledger, account_of, add, positive
 from .parse.plan_file import added_entries
 from .plan import Plan, Role, TaskSpec
 from .replica_loads import ReplicaLoads
+from .run_children import Children
 from .run_lifecycle import RUN_TRANSITIONS, TASK_TRANSITIONS, RunState, TaskState
 from .run_tasks import (
     BIDS_SUFFIX,
@@ -131,6 +132,9 @@ class Run:
         # The work that has begun and not ended, by (task number, unit number). While the run is ending, entries are kept so
         # that their work can be cleaned up.
         self.unfinished: dict[tuple[int, int], Unfinished] = {}
+        self.children = Children()
+        self.resumed_for = ""  # The attempt of the parent's task that has last resumed this run.
+        self.is_retried_by_hand = False  # Whether the last retry was a person's, of this run or of a child.
         self.approvals: dict[int, Approval] = {}  # The requests, by the task number of their gate.
         # Maps (task number, unit number), or `RUN_WIDE`, to the task numbers of the gates opened for that work.
         self.unit_gates: dict[tuple[int, int], list[int]] = {}
@@ -395,12 +399,12 @@ class Run:
 
     # Retries that a person requests
 
-    def again_from(self, name: str) -> list[TaskRun]:
-        """Return the tasks that must run again if a person retries the task `name`.
+    def again_from(self, *names: str) -> list[TaskRun]:
+        """Return the tasks that must run again if a person retries the tasks in `names`.
 
-        These are that task, every task that a compensation has undone, and all their dependants.
+        These are those tasks, every task that a compensation has undone, and all their dependants.
         """
-        return _downstream_with_added([self.tasks[name], *self._undone()])
+        return _downstream_with_added([*(self.tasks[name] for name in names), *self._undone()])
 
     def can_keep_items(self, name: str) -> bool:
         """Return whether a retry can keep the task's finished items. It cannot if the task or a dependency was compensated."""
@@ -422,9 +426,7 @@ class Run:
         task = self.tasks[name]
         if task in _downstream_with_added(self._undone()):
             return f"a compensation has undone {name}, or a task that it depends on"
-        if task.spec.plan is not None:
-            return f"{name} runs another plan, whose own tasks have the records"
-        if task.spec.agent is None:
+        if task.spec.agent is None and task.spec.plan is None:
             return f"{name} names no single agent, so the retry may go to an agent without its records"
         if task.units and task.units.done > (len(task.finished_units()) if only_failed else 0):
             return f"work of {name} that has succeeded would run again"
@@ -444,27 +446,33 @@ class Run:
             for gate in self.tasks[name].added
             if gate.spec.role is Role.APPROVAL
         }
-        again = [task for task in self.again_from(event.task) if task.number not in kept]
+        again = [task for task in self.again_from(*event.tasks) if task.number not in kept]
+        keeping, continued, has_ended = event.keeping_items, set(event.continued), self.has_ended
+        names = {*(task.name for task in again), *self.plan.closing}
+        self.children.start_over(names, resumes=not event.follows, has_ended=has_ended)
         self._remove_last_phases()
-        self.generation += 1
+        self.generation += bool(again)
+        self.is_retried_by_hand = True
         numbers = {task.number for task in again}
-        # Forget the unfinished work of tasks that start over, and of ended tasks, for which nothing is left to cancel.
+        # Forget the unfinished work of tasks that start over, and of ended tasks, for which nothing is left to cancel. A
+        # child run stays listed until a clean-up has cancelled it.
         self.unfinished = {
             key: work
             for key, work in self.unfinished.items()
-            if key[0] not in numbers and not self.order[key[0]].state.terminal
+            if key[0] not in numbers
+            and not (has_ended if self.order[key[0]].spec.plan else self.order[key[0]].state.terminal)
         }
         for attempt in [other for other in self.in_flight.values() if other.task.number in numbers]:
             self._remove_attempt(attempt)
         for task in again:
             self._reset(task)
-            if event.only_failed and task.name == event.task:
+            if task.name in keeping:
                 task.begin_generation_of_failed()
                 for value in task.units.values if task.units else ():
                     self._hold_ref(value)
             else:
                 task.begin_generation()
-            task.generation -= task.name in event.continued
+            task.generation -= task.name in continued
         for task in [other for other in again if other.adder is not None and other.adder.number in numbers]:
             self._withdraw(task)
         self.successes = [number for number in self.successes if number not in numbers]
@@ -477,6 +485,13 @@ class Run:
         self.finished_at_s = None
         self.counted_from_s = self.released_at_s = event.at_s
         self.state = RunState.PAUSED if self.state is RunState.PAUSED else RunState.RUNNING
+
+    def _run_resumed(self, event: ev.RunResumed) -> None:
+        if not self.is_retried_by_hand:
+            at_work = {attempt.task.name for attempt in self.in_flight.values()}
+            self.children.start_over(at_work, resumes=True, has_ended=False)
+        self.resumed_for, self.is_retried_by_hand = event.attempt, False
+        self.ledger.replace_limits(self.id, {**self.ledger.statement(self.id).limits, **event.limits})
 
     def _remove_last_phases(self) -> None:
         """Remove the run's compensation and `finally` tasks, and the approval gates that they have opened."""
@@ -713,7 +728,7 @@ class Run:
     # Units and attempts
 
     def _work_ended(self, task: TaskRun, unit: int) -> None:
-        if self.ending is None:
+        if self.ending is None and task.spec.plan is None:
             self.unfinished.pop((task.number, unit), None)
 
     def _unit_failed(self, event: ev.UnitFailed) -> None:
@@ -744,7 +759,9 @@ class Run:
         units.start(event.unit)
         self.lease_last = event.lease
         attempt = self.in_flight[event.lease] = Attempt(self.id, task, event, self.expiry_s(task, event.at_s))
-        if task.spec.role is Role.WORK and task.spec.plan is None:
+        if task.spec.plan is not None and task.cleans is None:
+            self.children.of(task, event.unit)
+        if task.spec.role is Role.WORK:
             last = self.unfinished.get((task.number, event.unit))
             self.unfinished[task.number, event.unit] = Unfinished(
                 task.name, event.unit, attempt.id, event.attempt, event.replica, event.arguments_sha256,
@@ -771,6 +788,8 @@ class Run:
         units = attempt.task.units
         assert units is not None
         self.unfinished.pop((attempt.task.number, attempt.unit), None)
+        if (work := attempt.task.cleans) and attempt.task.spec.plan:
+            self.children.cleaned_up(self.tasks[work.task], work.unit, event)
         units.finish(attempt.unit, event.value)
         attempt.task.unit_ended(attempt.unit)
         self._hold_ref(event.value)
@@ -782,6 +801,8 @@ class Run:
         assert units is not None
         if event.agent and (last := self.unfinished.get((attempt.task.number, attempt.unit))) is not None:
             self.unfinished[attempt.task.number, attempt.unit] = last._replace(found=event.agent)
+        if attempt.task.spec.plan and self.children.attempt_failed(attempt, event.error, event.spent):
+            self.unfinished.pop((attempt.task.number, attempt.unit), None)
         if event.again_at_s is None:
             self._work_ended(attempt.task, attempt.unit)
             units.fail(attempt.unit, event.error)
@@ -894,6 +915,7 @@ _APPLY: dict[type, Any] = {
     ev.ClosingBegan: Run._closing_began,
     ev.RunFinished: Run._run_finished,
     ev.RunRetried: Run._run_retried,
+    ev.RunResumed: Run._run_resumed,
     ev.RunReleased: Run._run_released,
     ev.BudgetRaised: Run._budget_raised,
     ev.ServiceUpdated: Run._service_updated,

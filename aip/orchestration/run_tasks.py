@@ -610,7 +610,8 @@ def compensation_task(task: TaskSpec, after: tuple[str, ...]) -> TaskSpec:
 def clean_up_task(task: TaskRun, unit: int) -> TaskSpec:
     """Build a task that cleans up after an interrupted call of a durable capability.
 
-    The call belongs to item or voter number `unit` of `task`. The new task resends the call's message, marked as cancelled.
+    The call belongs to item or voter number `unit` of `task`. The new task resends the call's message, marked as cancelled. If
+    `task` runs another plan, the new task cancels that run and waits for its end, which the run's own time-outs bound.
     """
     spec, is_one = task.spec, task.spec.for_each is None and task.spec.vote is None
     return TaskSpec(
@@ -620,7 +621,8 @@ def clean_up_task(task: TaskRun, unit: int) -> TaskSpec:
         arguments=Template({}),
         when=When.ALWAYS,
         retry=CLEAN_UP_RETRY,
-        timeout_s=spec.timeout_s,
+        timeout_s=None if spec.plan else spec.timeout_s,
+        plan=spec.plan,
         position=spec.position,
         role=Role.UNDO,
         priority=spec.priority,

@@ -188,9 +188,10 @@ class Tracer:
         self._note(root, "run_retried", event)
         # A retry may cover just the failed items of a task. No `task_ready` event follows then, so create the task's new node
         # here.
-        if event.get("only_failed"):
-            units = self._generations[event["task"]][-1].facts.get("units")
-            self._begin_task(event).facts["units"] = units
+        first = [event["task"]] if event.get("only_failed") else []
+        for name in (*first, *event.get("others_only_failed", ())):
+            units = self._generations[name][-1].facts.get("units")
+            self._begin_task({**event, "task": name}).facts["units"] = units
 
     def _ready(self, event: Json) -> None:
         task = self._begin_task(event)

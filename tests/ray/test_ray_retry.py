@@ -174,7 +174,7 @@ def test_a_script_repeats_the_effects_and_gets_a_warning(till: Till) -> None:
     assert till.ledger_after(run) == ["order fine", "order fine mail", "order A", "order A", "order A mail"]
 
 
-@pytest.mark.parametrize("plan", ["pay", "plain"])
+@pytest.mark.parametrize("plan", ["pay", "plain", "child"])
 def test_edited_code_goes_on_from_the_records(till: Till, plan: str) -> None:
     run = till.failed(plan)
     till.edit()
@@ -186,7 +186,6 @@ def test_edited_code_goes_on_from_the_records(till: Till, plan: str) -> None:
 @pytest.mark.parametrize(
     ("plan", "effect", "reason"),
     [
-        ("child", ("pay", 0, "charge"), "runs another plan"),
         ("keyless", ("pay", None, "mail"), "without an idempotency key"),
         ("dependent", ("tell", 0, "mail"), "tell has made effects"),
     ],

@@ -146,11 +146,14 @@ def fold(run_id: str, events: Iterable[Json]) -> RunRecord:
             case "task_ready" | "map_expanded":
                 # After a retry, this replaces the old record.
                 record.tasks[event["task"]] = TaskRecord("ready")
-            case "run_retried" if event.get("only_failed"):
+            case "run_retried":
                 # Keep the results of finished items. The results of the other items are overwritten.
-                old = record.tasks[event["task"]]
-                new = TaskRecord("ready", arguments=old.arguments, values=old.values, tallies=old.tallies)
-                record.tasks[event["task"]] = new
+                first = [event["task"]] if event.get("only_failed") else []
+                for name in (*first, *event.get("others_only_failed", ())):
+                    old = record.tasks[name]
+                    record.tasks[name] = TaskRecord(
+                        "ready", arguments=old.arguments, values=old.values, tallies=old.tallies
+                    )
             case "attempt_started":
                 task = record.tasks.setdefault(event["task"], TaskRecord())
                 running[event["lease"]] = (event["task"], event["unit"])

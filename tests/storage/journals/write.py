@@ -141,6 +141,7 @@ def run(journal: Journal) -> None:
     world.succeed("send", "sent")
     world.run_through()
     world.tell(inp.RetryFrom("send", "user:ada"))
+    world.tell(inp.ResumeChild("run/r-01jd5x0000parent00", "r-01jd5x0000parent00/letters/0/1.2#0"))
     world.tell(inp.Reserve("cell-0#1+1", "r-01jd5x0000abcdefgh/send", {"tokens": 9}))
     world.tell(inp.Charge({"tokens": 5}, "send", "cell-0#1+1"))
     world.tell(inp.Cancel("user:ada", "enough"))

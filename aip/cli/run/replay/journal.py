@@ -112,8 +112,8 @@ def replay_run(stored: StoredRun) -> JournalReplay:
         ]
         step["then"] = _consequence(run, event, task)
         result.steps.append(step)
-        if task is not None and step["event"] == "run_retried":
-            for again in task.downstream():
+        if step["event"] == "run_retried":
+            for again in run.order:
                 scopes.forget(again)
         if isinstance(event, AttemptStarted):
             _check_arguments(result, index, scopes, run.tasks[event.task], event)
@@ -159,6 +159,8 @@ def _released(run: Run, event: Any, task: TaskRun) -> str:
 
 def _asked(run: Run, event: Any, task: TaskRun) -> str:
     attempt = run.in_flight[event.lease]
+    if task.spec.plan:
+        return f"{'cancels its run of' if task.cleans else 'runs'} {task.spec.plan}"
     agent = f"{attempt.agent}.{event.replica}" if attempt.agent else "an agent that has the capability"
     return f"calls {task.spec.capability} of {agent}"
 
@@ -191,6 +193,7 @@ _CONSEQUENCES: dict[str, Callable[[Run, Any, Any], str]] = {
         f"{event.by} runs it and its dependent tasks again"
         + (f", except {text.count(task.units.kept, 'finished unit')}" if event.only_failed else "")
     ),
+    "run_resumed": lambda run, event, task: f"a further attempt of {event.by} takes this run over",
     "compensation_began": lambda run, event, task: (
         f"tasks are undone in this order: {', '.join(event.tasks)}"
     ),

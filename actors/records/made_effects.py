@@ -1,0 +1,139 @@
+"""Finds the effects that a run's tasks have made, in its journal and the audit log. An effect is logged before it begins.
+
+An effect's idempotency key usually names the effect's task and item. If the key names no task, the effect is attributed by
+time. It is listed if it began during one of the tasks to be retried. Such an effect may be repeated, because the retry may
+compute a different key. If a task runs another plan, the effects of its child runs are listed.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Any
+
+from aip.errors import AIPError
+from aip.governance.audit.lookup import about_run
+from aip.governance.audit.segments import log_path
+from aip.orchestration import run_events as ev
+from aip.orchestration.run_lifecycle import TaskState
+from aip.orchestration.run_state import Run
+from aip.orchestration.run_tasks import COMPENSATION_SUFFIX, DONE
+from aip.orchestration.run_values import Scopes, default_key
+from aip.orchestration.stored_journal import events_in, journaled_run, loader
+from aip.orchestration.stored_runs import has_begun
+from aip.results.runs import MadeEffect
+from aip.storage.settings import DEFAULT_LIMITS, Home
+
+from .run_spec import child_id, child_numbers, folder
+
+# Matches a message id (`Cell.new_id`). If a call has no idempotency key, its message id serves as the key. That id differs in
+# each attempt.
+_MESSAGE_ID = re.compile(r"\.[0-9]+\.[0-9a-f]{10}\.[0-9a-f]+")
+
+
+def is_keyless(effect: MadeEffect) -> bool:
+    """Return whether work that is not durable has called the effect without a key, so that each attempt makes it again."""
+    return bool(_MESSAGE_ID.search(effect["key"]))
+
+
+def has_made_effects(home: Home, run_id: str) -> bool:
+    """Return whether a run or one of its children has made an effect, or may have."""
+    return next(effects_of(home, *read_journal(home, run_id)), None) is not None
+
+
+def repeated_effect(home: Home, run_id: str, retry: ev.RunRetried) -> MadeEffect | None:
+    """Return an effect that the run would make again after `retry`, and that no compensation has undone."""
+    run, starts = read_journal(home, run_id)
+    again, keeping = {task.name for task in run.again_from(*retry.tasks)}, retry.keeping_items
+    starts = [start for start in starts if start.task in again]
+    for effect in effects_of(home, run, starts):
+        task, unit = run.tasks[effect["task"]], effect["unit"]
+        undo = run.tasks.get(task.name + COMPENSATION_SUFFIX)
+        if undo is not None and undo.state is TaskState.SUCCEEDED:
+            continue
+        phases = task.units.phases if task.units else bytearray()
+        is_done = DONE in (phases if unit is None else phases[unit : unit + 1])
+        if task.name not in retry.continued:
+            return effect
+        if (task.name not in keeping) if is_done else (task.spec.plan is None and is_keyless(effect)):
+            return effect
+    return None
+
+
+def read_journal(home: Home, run_id: str) -> tuple[Run, list[ev.AttemptStarted]]:
+    events = events_in(path := folder(home, run_id))
+    starts = [event for event in events if isinstance(event, ev.AttemptStarted)]
+    return journaled_run(path, home.artifacts, events), starts
+
+
+def effects_of(home: Home, run: Run, starts: list[ev.AttemptStarted]) -> Iterator[MadeEffect]:
+    """Yield the effects of the tasks to which the attempts in `starts` belong."""
+    began_s = {start.task: start.at_s for start in reversed(starts)}
+    work_key = re.compile(rf"{re.escape(run.id)}/([^/]+)/([0-9]+)")
+    for entry, state in _made(about_run(log_path(home.audit), run.id) if starts else (), run.id):
+        detail, at_s = entry["detail"], entry["at"]
+        if named := work_key.search(detail["key"]):
+            task, unit = named[1], int(named[2])
+        else:
+            at_work = (name for name in began_s if began_s[name] <= at_s <= _ended_s(run, name))
+            task, unit = max(at_work, key=began_s.__getitem__, default=""), None
+        if task in began_s:
+            yield {
+                "task": task,
+                "unit": unit,
+                "effect": detail["effect"],
+                "agent": entry["subject"],
+                "key": detail["key"],
+                "at_s": at_s,
+                "state": state,
+            }
+    for start, child in _children(home, run, starts):
+        for effect in effects_of(home, *read_journal(home, child)):
+            yield {**effect, "task": start.task, "unit": start.unit}
+
+
+def _ended_s(run: Run, name: str) -> float:
+    return (name in run.tasks and run.tasks[name].finished_at_s) or math.inf
+
+
+def _made(entries: Iterable[dict[str, Any]], run_id: str) -> Iterable[tuple[dict[str, Any], str]]:
+    """Return a pair (first audit entry, outcome) for each effect of the run. Omit effects that are known to have failed."""
+    effects: dict[tuple[str, str], tuple[dict[str, Any], str]] = {}
+    for entry in entries:
+        kind, detail = entry["kind"], entry["detail"]
+        if not kind.startswith("effect.") or detail.get("run") != run_id or "key" not in detail:
+            continue
+        first, state = effects.get(effect := (entry["subject"], detail["key"]), (entry, "unknown"))
+        if kind == "effect.begun":
+            effects[effect] = first, "unknown"
+        elif kind in ("effect.done", "effect.kept"):
+            effects[effect] = first, kind.removeprefix("effect.")
+        elif detail.get("may_have_acted"):
+            effects[effect] = first, "raised"
+        elif kind in ("effect.failed", "effect.refused") and state == "unknown":
+            effects.pop(effect, None)
+    return effects.values()
+
+
+def _children(
+    home: Home, run: Run, starts: list[ev.AttemptStarted]
+) -> Iterator[tuple[ev.AttemptStarted, str]]:
+    """Yield each child run that the attempts in `starts` have launched, with an attempt of its task and item."""
+    units = {
+        (start.task, start.unit): start
+        for start in starts
+        if (task := run.tasks.get(start.task)) and task.spec.plan is not None and not task.is_clean_up
+    }
+    for start in units.values():
+        task = run.tasks[start.task]
+        keys = [default_key(run.id, task.name, start.unit, number + 1) for number in range(task.generation)]
+        if task.spec.idempotency_key is not None:
+            scopes, keys = Scopes(run, loader(home.artifacts), DEFAULT_LIMITS), []
+            with suppress(AIPError):  # A task whose key cannot be evaluated has started no child.
+                keys = [scopes.idempotency_key(task, start.unit, scopes.unit(task, start.unit, 1))]
+        for key in keys:
+            for number in child_numbers(home, run.id, key, task.spec.retry.attempts):
+                if has_begun(home, child := child_id(run.id, f"{key}#{number}")):
+                    yield start, child

@@ -1,0 +1,104 @@
+"""Plans that run other plans on the embedded host, with a ledger outside the platform."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import aip
+from aip.actors.base.host import EMBEDDED
+from aip.orchestration.run_lifecycle import ENDED
+
+ORDER = {"order": "${{ inputs.order }}"}
+CLERK = {"clerk": {"use": "shop_of_children:Clerk"}}
+ONCE = {"attempts": 1}
+THRICE = {"attempts": 3, "on": ["any"], "backoff": {"initial": "50ms"}}
+_numbers = count()
+
+
+def call(capability: str, *needs: str, **more: Any) -> dict[str, Any]:
+    return {"agent": "clerk", "capability": capability, "with": ORDER, "needs": needs, "retry": ONCE, **more}
+
+
+def runs(plan: Path, *needs: str, **more: Any) -> dict[str, Any]:
+    return {"plan": f"./{plan.name}", "with": ORDER, "needs": needs, **more}
+
+
+def until(condition: Callable[[], Any]) -> Any:
+    deadline = time.monotonic() + 60
+    while not (value := condition()):
+        assert time.monotonic() < deadline, "the condition has not come true"
+        time.sleep(0.05)
+    return value
+
+
+class Shop:
+    platform: Any
+
+    def __init__(self, root: Path) -> None:
+        self.folder, self.data, self.home = root / "app", root / "data", root / "home"
+        self.data.mkdir()
+        shutil.copytree(Path(__file__).parent / "child_shop", self.folder)
+
+    def plan(self, tasks: dict[str, Any] | None = None, *, name: str = "", **more: Any) -> Path:
+        name = name or f"plan-{next(_numbers)}"
+        plan = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": name}, "agents": CLERK}
+        if tasks:
+            plan |= {"inputs": {"order": {"type": "string"}}, "tasks": tasks}
+        (path := self.folder / f"{name}.yaml").write_text(json.dumps(plan | more, indent=1))
+        return path
+
+    def order(self, *, fails: int = 0, hangs: int = 0) -> str:
+        order = f"order-{next(_numbers)}"
+        self.set_faults(order, fails=fails, hangs=hangs)
+        return order
+
+    def set_faults(self, order: str, **faults: int) -> None:
+        for fault, times in faults.items():
+            (self.data / f"{order}.{fault}").write_text(str(times))
+
+    def ledger(self, order: str) -> list[str]:
+        path = self.data / f"{order}.ledger"
+        return path.read_text().split() if path.exists() else []
+
+    def submit(self, plan: Path, order: str) -> str:
+        return self.platform.submit(plan, {"order": order})
+
+    def ended(self, run: str) -> Any:
+        return until(lambda: (view := self.platform.run(run))["state"] in ENDED and view)
+
+    def reaches(self, run: str, state: str) -> None:
+        until(lambda: self.platform.run(run)["state"] == state)
+
+    def children(self, run: str) -> list[str]:
+        from aip.actors.records.run_spec import ownership
+
+        places = (path.parent.name for path in (self.home / "runs").glob("*/spec.msgpack"))
+        return [
+            child for child in places if ownership(self.platform.home, child).submitted_by == f"run/{run}"
+        ]
+
+    def kill_process(self, name: str) -> bool:
+        return EMBEDDED[self.platform.record.platform_id].kill_unadopted(name)
+
+
+@contextmanager
+def opened(root: Path) -> Iterator[Shop]:
+    shop = Shop(root)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("SHOP_DATA", str(shop.data))
+        patch.setattr("aip.client.embedded.application.EARLIER_TOOLS", [])
+        try:
+            with aip.embed(shop.plan({"look": call("look")}), home=shop.home) as shop.platform:
+                yield shop
+        finally:
+            sys.modules.pop("shop_of_children", None)
