@@ -1,6 +1,6 @@
 """`scripts/simulate NAME --seeds N [--first S] [--json] [--verbose SEED]`: exit 1 where a promise was broken.
 
-`programs` also takes `--family NAME`, `--api-version aip/v2`, and `--against COMMIT` for a comparison with a release.
+`programs` also takes `--family NAME`, `--api-version VERSION`, and `--against COMMIT` for a comparison with a release.
 `plans` takes `--host NAME`, `--keep FOLDER`, and `--against COMMIT` to run on that release instead.
 """
 
@@ -34,12 +34,18 @@ def raft(seed: int, *, verbose: bool = False) -> simulate.Result:
     return result
 
 
+def programs(seed: int, *, api_version: str = "", **options: Any) -> simulate.Result:
+    """Run a generated program under the version that is named, or else under the one of its seed."""
+    version = api_version or spelling.version_of(seed, len(simulate_programs.FAMILIES))
+    return simulate_programs.simulate(seed, api_version=version, **options)
+
+
 SIMULATIONS: dict[str, Callable[..., simulate.Result]] = {
     "platform": simulate.simulate,
     "road": simulate.simulate,
     "lifecycle": partial(simulate.simulate, lifecycle=True),
     "durable": partial(simulate.simulate, durable=True),
-    "programs": simulate_programs.simulate,
+    "programs": programs,
     "tools": tools.simulate,
     "consensus": raft,
     "council": council.simulate,
@@ -82,9 +88,7 @@ LISTINGS_MAX = 3  # The files of so many failed jobs are printed. The others get
 @click.option(
     "--api-version",
     type=click.Choice([spelling.V1, spelling.V2]),
-    default=spelling.V1,
-    show_default=True,
-    help="programs: write them for these rules.",
+    help="programs, tools: write them for these rules. By default the seeds take turns between both.",
 )
 @click.option(
     "--host",
@@ -105,13 +109,15 @@ def main(
     replicas: str,
     family: str | None,
     against: str | None,
-    api_version: str,
+    api_version: str | None,
     host: str | None,
     keep: Path | None,
 ) -> None:
     if name == "plans":
-        if family or replicas != "1":
-            raise click.UsageError("--family and --replicas are not for the simulation `plans`")
+        if family or api_version or replicas != "1":
+            raise click.UsageError(
+                "--family, --api-version and --replicas are not for the simulation `plans`"
+            )
         chosen = range(first, first + seeds) if verbose_seed is None else [verbose_seed]
         row = plans(hosts.seeds_by_host(host or "bulk", chosen), against, keep, verbose_seed)
         report(name, row, as_json)
@@ -122,10 +128,10 @@ def main(
         if name != "programs":
             raise click.UsageError("--family and --against are for the simulation `programs`")
         run = partial(run, family=family or "")
-    if api_version != spelling.V1:
-        if name != "programs" or against:
-            raise click.UsageError("--api-version is for the simulation `programs`, without --against")
-        run = partial(run, api_version=api_version)
+    if api_version and (name not in ("programs", "tools") or (against and api_version != spelling.V1)):
+        raise click.UsageError("--api-version is for `programs` and `tools`, and --against runs only aip/v1")
+    if api_version or against:
+        run = partial(run, api_version=api_version or spelling.V1)
     if replicas != "1":
         if run is not simulate.simulate:
             raise click.UsageError("--replicas is for the simulation `platform`")

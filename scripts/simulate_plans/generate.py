@@ -22,10 +22,8 @@ SERVICE_NAMES = ("bank", "my-bank", "bank_2", "bank.eu")
 JOB_KINDS = {"calls": 7, "messages": 4, "workflow": 3, "key": 1, "cancel": 1, "race": 1, "careless": 1}
 BY_CALL = (("call",), ("call",), ("call", "call"))
 BY_SEND = (("send",), ("send",), ("send", "send"), ("call", "send"), ("send", "call"))
-OPERATIONS = {
-    **{"pay": 8, "transfer": 6, "ask": 2, "stumble": 3, "spend": 2, "spawn": 1},
-    **{"forbidden": 1, "tips": 1, "sleep": 2, "denied": 1},
-}
+OPERATIONS = {"pay": 8, "transfer": 6, "ask": 2, "stumble": 3, "spend": 2, "spawn": 1}
+OPERATIONS |= {"forbidden": 1, "tips": 1, "sleep": 2, "denied": 1}
 ONLY_DURABLE = ("sleep", "denied")
 PAYMENTS = ("effect", "keyed effect", "own", "approved", "approved", "bank", "keyed bank")
 EFFECT_FAULTS = ("declined", "lost request", "lost answer")

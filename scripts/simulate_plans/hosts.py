@@ -106,7 +106,7 @@ def simulate(
                 line[2] if line[0] == "fault" else line[0] for line in lines if _is_fault(line)
             )
             seen, service = observed(lines), service_of(programs[0].seed)
-            for program, job in ((program, job) for program in programs for job in program.jobs):
+            for seed, job in [(program.seed, job) for program in programs for job in program.jobs]:
                 if host == "testing" and job.needs_platform:
                     count.jobs_not_run += 1
                     continue
@@ -116,7 +116,7 @@ def simulate(
                     *faults_of(job, seen[job.id]),
                     *filter(None, [disagreement(job, earlier[job.id])]),
                 ]:
-                    wrong.append(Wrong(program.seed, host, service, job, faults, seen[job.id].lines))
+                    wrong.append(Wrong(seed, host, service, job, faults, seen[job.id].lines))
                     count.wrong_jobs[f"{job.kind} {faults[0][0]}"] += 1
         count.seconds = round(time.monotonic() - began_s, 1)
         count.wrong_seeds = len({job.seed for job in wrong if job.host == host})

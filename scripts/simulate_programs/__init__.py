@@ -10,8 +10,8 @@ The seeds take turns among the families. A program that fails is shrunk, and sho
                  it with its uninterrupted executions. A careful program must finish rightly; a careless one may also stop
                  before a wrong act.
 
-With `--api-version aip/v2` the same families are written for the explicit rules, and `spelling.py` makes some of them careless.
-Each tenth program then also runs without its source, and must have the same events.
+The seeds also take turns between `aip/v1` and `aip/v2`, unless `--api-version` names one. Under `aip/v2`, `spelling.py` makes
+some programs careless, and some also run without their source and must have the same events.
 
 `releases.py` runs the same programs on released commits.
 """

@@ -14,6 +14,11 @@ SLOPPY_SHARE = 0.35  # Of the programs for `aip/v2`.
 SLIP_SHARE = 0.4  # Of the places in such a program.
 
 
+def version_of(seed: int, kinds: int = 1) -> str:
+    """Return the version for a seed that names none. Seeds take turns among so many kinds, and each kind gets both."""
+    return V1 if seed // kinds % 2 else V2
+
+
 @dataclass(slots=True)
 class Spelling:
     """Under `aip/v2` a sloppy author *slips*: some places have the spelling of `aip/v1`, which may be refused or stop."""

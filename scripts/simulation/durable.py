@@ -5,7 +5,8 @@
 
 The model never words anything the same way twice. A refund of more than 50 dollars waits for a person, who approves or denies
 it. At any stage, or a moment later, a cell, the shard or the caller may crash, or the power may fail. The caller keeps its
-message and its approvals, as a run or the broker does in its journal, and sends it again until it has an answer.
+message and its approvals, as a run or the broker does in its journal, and sends it again until it has an answer. Even seeds run
+under `aip/v2`, and odd ones under `aip/v1`.
 
     W1    no request builds on another answer than the one before it did; a stage is repeated only for a crash at that stage
     W2    a tool that is called again has the same arguments and the same idempotency key
@@ -200,6 +201,9 @@ class DurableWorld(World):
         self._disks["steps"] = SimulatedDisk(self._stream("disk steps"))
         self._crashes_left = self.rng.randint(1, CRASHES.faults_max)
         self._caller: CellProcess | None = None
+
+    def _options(self) -> dict[str, Any]:
+        return super()._options() | {"is_explicit": self.seed % 2 == 0}
 
     def start(self, name: str, generation: int) -> Process:
         if name == "checkpoint-0":

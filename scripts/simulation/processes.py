@@ -180,6 +180,7 @@ class CellProcess(Process):
         clock: Clock,
         rng: random.Random,
         limits: Limits,
+        is_explicit: bool = False,
     ) -> None:
         super().__init__(name, generation)
         self.hosts = hosts
@@ -191,7 +192,11 @@ class CellProcess(Process):
         self.cell = WatchedCell(
             name,
             generation,
-            types={kind: AgentType(kind, "", cls=cls) for kind, cls in types.items() if hosts},
+            types={
+                kind: AgentType(kind, "", cls=cls, is_explicit=is_explicit)
+                for kind, cls in types.items()
+                if hosts
+            },
             locator=self.placement,
             transport=SimulatedTransport(self, network, find),
             checkpoints=ShardCheckpoints(self, network, lambda: find("checkpoint-0")),

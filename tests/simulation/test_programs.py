@@ -1,4 +1,7 @@
-"""E2, W1, W7, W8, W14 to W16: generated programs and tool calls against the ledger of their world."""
+"""E2, W1, W7, W8, W14 to W16: generated programs and tool calls against the ledger of their world.
+
+The programs here run under aip/v1, and those of `test_explicit_programs.py` under aip/v2. The tool calls run under both.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "scripts"))
 from simulate_programs import FAMILIES, simulate, tools
 
 
-@pytest.mark.parametrize("seeds", [60, pytest.param(200, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("seeds", [30, pytest.param(200, marks=pytest.mark.nightly)])
 def test_no_program_acts_wrongly_and_the_unchanged_ones_finish(seeds: int) -> None:
     results = [
         simulate(seed, family="branches", shrinks=False)
@@ -45,7 +48,7 @@ def test_careful_programs_finish_rightly_and_careless_ones_never_act_wrongly(fam
 
 def test_a_seed_repeats_its_events() -> None:
     def digests() -> list[str]:
-        return [simulate(seed, shrinks=False, closures_only=True).digest for seed in range(5 * len(FAMILIES))]
+        return [simulate(seed, shrinks=False, closures_only=True).digest for seed in range(2 * len(FAMILIES))]
 
     assert digests() == digests()
 
@@ -55,7 +58,7 @@ def test_no_tool_call_is_repeated_or_cut_off(seed: int) -> None:
     assert tools.simulate(seed).violations == []
 
 
-@pytest.mark.parametrize("fault", ["types", "failures"])
+@pytest.mark.parametrize("fault", ["types", pytest.param("failures", marks=pytest.mark.nightly)])
 def test_a_planted_fault_is_found_and_shrunk(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     add = replay.Records.add
 

@@ -48,7 +48,7 @@ def test_the_lost_events_of_c647e968_are_found() -> None:
 
 
 @pytest.mark.parametrize("commit", releases.RELEASES)
-@pytest.mark.parametrize("seeds", [45, pytest.param(90, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("seeds", [18, pytest.param(90, marks=pytest.mark.nightly)])
 def test_programs_that_finish_on_a_release_still_finish(commit: str, seeds: int) -> None:
     needs(commit)
     row, failed = releases.compare(commit, range(seeds))
