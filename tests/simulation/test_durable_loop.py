@@ -63,7 +63,7 @@ MUTANTS: list[tuple[Mutant, set[str], int]] = [
     (answers_of_the_model_are_not_recorded, {"W1", "W2"}, 0),
     (no_approval_is_demanded, {"W7"}, 0),
     (an_effect_in_doubt_is_repeated, {"E2"}, 0),
-    (an_effect_begins_before_its_steps_are_synced, {"E2"}, 143),
+    (an_effect_begins_before_its_steps_are_synced, {"E2"}, 76),
 ]
 
 
