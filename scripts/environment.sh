@@ -26,12 +26,24 @@ find_python() {
 
 has_uv() { command -v uv >/dev/null 2>&1; }
 
+# Shortens pip's report to a line for each tenth package of the lock file $1. Its warnings and errors go to stderr, and stay whole.
+show_progress() {
+  local line count=0 total
+  total=$(grep -c '^[[:alnum:]]' "$1")
+  while IFS= read -r line; do
+    case $line in
+      Collecting\ * | Processing\ *) if [ $((++count % 10)) = 0 ]; then echo "aip: fetching package $count of at most $total"; fi ;;
+      Installing\ collected*) echo "aip: installing and compiling the packages, which is the longer step" ;;
+    esac
+  done >&2
+}
+
 # install_with_uv|install_with_pip BASE PLACE LOCK: a new environment with exactly the locked wheels.
 install_with_uv() {
   # Not `uv venv`, whose start-up hook belongs to no package. Copies: an edit in the environment must not reach uv's cache.
   "$1" -m venv --clear --without-pip "$2" &&
-    uv pip install --quiet --directory "$root" --python "$(cd "$2" && pwd)/bin/python" --link-mode copy --compile-bytecode \
-      --require-hashes --no-deps --only-binary :all: -r "$3"
+    uv pip install --directory "$root" --python "$(cd "$2" && pwd)/bin/python" --link-mode copy --compile-bytecode \
+      --require-hashes --no-deps --only-binary :all: -r "$3" >&2
 }
 
 install_with_pip() {
@@ -39,7 +51,9 @@ install_with_pip() {
     echo "aip: this Python has no working 'venv' module (on Debian: apt install python3-venv)" >&2; exit 1
   fi
   # What the interpreter bundles differs between distributors, also under one version: the locked pip replaces that one.
-  "$2/bin/python" -m pip install --quiet --disable-pip-version-check --require-hashes --no-deps --only-binary :all: --force-reinstall -r "$3" || return
+  "$2/bin/python" -u -m pip install --progress-bar off --disable-pip-version-check --require-hashes --no-deps --only-binary :all: \
+    --force-reinstall -r "$3" | show_progress "$3"
+  [ "${PIPESTATUS[0]}" = 0 ] || return
   # Python 3.11 bundles setuptools as well.
   grep -q '^setuptools==' "$3" || "$2/bin/python" -m pip uninstall -qq --yes setuptools
 }
@@ -72,7 +86,7 @@ use_environment() {
     fi
     base=$(find_python) || exit 1
     echo ours >"$place.lock"
-    echo "aip: making the environment in ${place#"$PWD"/} (once; about a minute)" >&2
+    echo "aip: making the environment in ${place#"$PWD"/} (once; several minutes with pip, less with uv)" >&2
     if ! install_locked "$base" "$place" "$lock"; then
       echo "aip: the locked packages could not be installed (see above); nothing was changed outside $place" >&2
       echo "aip: they need Linux with glibc 2.34 or later (x86-64 or ARM), or macOS 15 or later on Apple silicon" >&2; exit 1

@@ -23,11 +23,12 @@ FILES = {
 }
 
 
-def make(place: Path, digest: str = "") -> subprocess.CompletedProcess[str]:
+def make(place: Path, digest: str = "", has_uv: bool = True) -> subprocess.CompletedProcess[str]:
     for folder in ("scripts", "configs/locks", "wheels", "bin"):
         (place / folder).mkdir(parents=True)
     shutil.copy(ROOT / "scripts" / "environment.sh", place / "scripts")
-    (place / "bin" / "uv").symlink_to(UV)
+    if has_uv:
+        (place / "bin" / "uv").symlink_to(UV)
     wheel = place / "wheels" / "tiny-1-py3-none-any.whl"
     with zipfile.ZipFile(wheel, "w") as archive:
         for name, text in FILES.items():
@@ -55,6 +56,14 @@ def test_uv_installs_the_lock_where_it_is_present(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     (installer,) = tmp_path.glob(".venv/lib/*/site-packages/tiny-1.dist-info/INSTALLER")
     assert installer.read_text().strip() == "uv"
+    assert (done.stdout, "tiny==1" in done.stderr) == ("", True), "progress belongs on stderr"
+
+
+@pytest.mark.nightly  # Making an environment with pip takes some ten seconds.
+def test_pip_installs_the_lock_and_shows_its_progress_on_stderr(tmp_path: Path) -> None:
+    done = make(tmp_path, has_uv=False)
+    assert (done.returncode, done.stdout) == (0, ""), done.stderr
+    assert "aip: installing" in done.stderr
 
 
 @pytest.mark.nightly  # Making an environment with pip takes some ten seconds.
