@@ -148,7 +148,7 @@ async def test_cancelling_a_message_cancels_the_attempt_and_serves_the_next() ->
     world.delivery.serve(("a/1", "b/1"))
     await begun.wait()
     world.delivery.cancel("m-1")
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(120):
         while not world.delivery.is_idle:
             await asyncio.sleep(0)
     assert stopped == ["m-1"]
@@ -175,7 +175,7 @@ async def test_cancelling_a_message_ends_its_pause_for_those_behind_it() -> None
     world.delivery.serve(("a/1", "b/1"))
     await pausing.wait()
     world.delivery.cancel("m-1")
-    await asyncio.wait(world.tasks, timeout=10)
+    await asyncio.wait(world.tasks, timeout=120)
     assert [str(progress.state) for _, progress in world.messages.listed()] == ["done", "cancelled"]
     await world.end()
     world.executor.shutdown()

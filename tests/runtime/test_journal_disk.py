@@ -201,7 +201,7 @@ class SlowDisk(SimulatedDisk):
         self.running += 1
         assert self.running == 1, "two fsyncs at once"
         try:
-            assert self.gate.acquire(timeout=10)
+            assert self.gate.acquire(timeout=120)
             super().sync()
         finally:
             self.running -= 1

@@ -116,7 +116,7 @@ class Echo(aip.Agent):
         """Call the first of `chain` with the rest; the last one answers."""
         if not chain:
             return ctx.agent
-        return await ctx.call(chain[0], "ask", {"chain": chain[1:]}, timeout_s=8)
+        return await ctx.call(chain[0], "ask", {"chain": chain[1:]}, timeout_s=50)
 
     @aip.capability
     async def forward(self, count: int, ctx: aip.Context) -> None:

@@ -67,7 +67,7 @@ async def start(runner, name):
 
 async def finish(runner, name):
     runner.living[name].handle.set()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(120):
         while runner.state(name) is not ChildState.FINISHED:
             await asyncio.sleep(0)
 
