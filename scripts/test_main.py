@@ -25,6 +25,8 @@ from test_parts import (
     CHECKS,
     KINDS,
     LEFT_OUT,
+    NIGHTLY,
+    NIGHTLY_GROUPS,
     QUIET,
     THOROUGH,
     Part,
@@ -44,6 +46,7 @@ PROGRESS = re.compile(r"^(\S+|)\s*\[ *\d+%\]$|^check: ")
 SKIPPED_CHECK = "check: skipped"
 PYTEST = (sys.executable, "-m", "pytest")
 OPTIONS = ("--all", "--nightly", "--record")
+ONE_GROUP = "--nightly="
 
 
 @dataclass(slots=True)
@@ -208,7 +211,7 @@ def run(parts: Sequence[Part], *notes: str, at_once: int = AT_ONCE, records: boo
 def for_pytest(words: Sequence[str]) -> list[str]:
     """The arguments of pytest for chosen tests. These include the slow ones, so `--all` adds nothing."""
     others = [word for word in words if word not in ("--all", "--nightly")]
-    return ["-m", "nightly", *THOROUGH, *others] if "--nightly" in words else others
+    return ["-m", NIGHTLY, *THOROUGH, *others] if "--nightly" in words else others
 
 
 def main(words: Sequence[str]) -> int:
@@ -221,15 +224,21 @@ def main(words: Sequence[str]) -> int:
     if "--record" in words and set(words) != {"--all", "--record"}:
         print("test: --record needs a whole run: `scripts/test --all --record`", file=sys.stderr)
         return USAGE
-    if set(words) - set(OPTIONS):
+    groups = [word.removeprefix(ONE_GROUP) for word in words if word.startswith(ONE_GROUP)]
+    if groups and (len(groups) < len(words) or not set(groups) <= set(NIGHTLY_GROUPS)):
+        print(
+            f"test: {ONE_GROUP}GROUP takes no other arguments, and one of these groups: {', '.join(NIGHTLY_GROUPS)}",
+            file=sys.stderr,
+        )
+        return USAGE
+    if not groups and set(words) - set(OPTIONS):
         os.execv(PYTEST[0], [*PYTEST, *for_pytest(words)])
     # Programs that a shell starts in the background ignore Ctrl-C, and would pass that on to the tests.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
-    if "--nightly" in words:
-        return run(
-            nightly_parts(), at_once=CORES
-        )  # These have several nodes or platforms each, and hardly wait.
+    if groups or "--nightly" in words:
+        parts = [part for group in groups or NIGHTLY_GROUPS for part in nightly_parts(group)]
+        return run(parts, at_once=CORES)  # These have several nodes or platforms each, and hardly wait.
     if "--all" in words:
         return run(all_parts(), records="--record" in words)
     return run(quick_parts(), LEFT_OUT)

@@ -23,14 +23,29 @@ KINDS = {
     PLAIN: ("", 8),
     QUIET: ("quiet", 1),
 }
-QUICK_FILE_S_MAX = 9  # The quick run has the files without Ray that take no longer.
+QUICK_FILE_S_MAX = 6  # The quick run has the files without Ray that take no longer.
 QUICK_ON_RAY = ("agents", "approvals", "cli", "effects", "models", "runs")
 LEFT_OUT = (
     f"test: left out: most tests on Ray, and the other files that take over {QUICK_FILE_S_MAX} s. "
     "`scripts/test --all` runs them too, and `scripts/test PATH` some of them."
 )
 THOROUGH = ("--hypothesis-profile=search", "--timeout=900")  # These tests are nightly because they are long.
+NIGHTLY = "nightly or sampled"  # The marks of the tests that CI leaves out, or runs only in part.
+# The groups of nightly tests, each of which is a part of `.ci/nightly`: their kind, further marks, and number of parts.
+FILE_GROUPS = {
+    "packages": (PLAIN, "", 4),
+    "one-platform": ("one platform", " and not apart and not quiet", 4),
+    "own-platforms": ("own platforms", " and apart and not quiet", 4),
+    "quiet": (QUIET, " and quiet", 1),
+}
+# The two tests of this file have 160 cases each, so each is a group. Its two parts divide the agents between them.
 KILLS = "tests/ray/test_ray_durable_loop.py"
+KILL_GROUPS = {
+    "kills": "test_a_kill_at_any_step_repeats_that_step_at_most",
+    "embedded-kills": "test_kill_at_any_step_repeats_at_most_that_step_inside_an_application",
+}
+KILLED_AGENTS = "LLMAgent or langgraph"
+NIGHTLY_GROUPS = (*FILE_GROUPS, *KILL_GROUPS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,12 +72,19 @@ def quick_parts() -> list[Part]:
     return [Part(CHECKS, CHECKS), *_parts("one platform", on_ray, 1), *_parts(PLAIN, short, 4)]
 
 
-def nightly_parts() -> list[Part]:
-    nightly = (*THOROUGH, "-m", "nightly")
+def nightly_parts(group: str) -> list[Part]:
+    """Return the parts of a group in `NIGHTLY_GROUPS`. No durations are recorded for them, so each has as many files."""
+    if group in KILL_GROUPS:
+        chosen = (*THOROUGH, "-m", NIGHTLY, f"{KILLS}::{KILL_GROUPS[group]}")
+        return [
+            Part(f"{group} {number}", group, (*chosen, "-k", agents))
+            for number, agents in enumerate((KILLED_AGENTS, f"not ({KILLED_AGENTS})"), 1)
+        ]
+    kind, marks, count = FILE_GROUPS[group]
+    files = [file for file in _files(kind) if file != KILLS]
     return [
-        Part("platforms", "nightly", (*nightly, "tests/ray", f"--ignore={KILLS}")),
-        Part("kills", "nightly", (*nightly, KILLS)),
-        Part(PLAIN, "nightly", (*nightly, "tests", "--ignore=tests/ray")),
+        Part(f"{group} {number}", kind, (*THOROUGH, "-m", f"({NIGHTLY}){marks}", *chosen))
+        for number, chosen in enumerate(cut(files, dict.fromkeys(files, 1), count), 1)
     ]
 
 

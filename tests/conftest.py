@@ -2,7 +2,7 @@
 
 Hypothesis draws the same examples in every run, so that a failure is the same for everybody. `scripts/test --random` uses the
 profile "search": new examples from a seed that it prints, in full what other runs sample (the fixture `thorough`), and the tests
-marked `nightly`, which `scripts/test --nightly` runs alone.
+marked `nightly`. `scripts/test --nightly` runs these two kinds alone, so a test that uses `thorough` gets the mark `sampled`.
 
 Tests marked `hosts` change this machine's network and install packages, so they run only with `-m hosts`. Those marked
 `index` install from a package index, and run only with `-m index`.
@@ -11,6 +11,7 @@ Tests marked `hosts` change this machine's network and install packages, so they
 import gc
 import os
 
+import midnight
 import pytest
 import quiet_machine
 from click.testing import CliRunner
@@ -31,6 +32,7 @@ gc.disable()
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
+    pluginmanager.register(midnight)
     pluginmanager.register(quiet_machine)
 
 
@@ -49,6 +51,7 @@ def is_thorough(config: pytest.Config) -> bool:
     return bool(config.getoption("hypothesis_profile") == "search")
 
 
+@pytest.hookimpl(tryfirst=True)  # Before `-m` chooses by marks.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     unasked = {
         "hosts": "makes hosts of network namespaces: scripts/test -m hosts",
@@ -61,6 +64,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if is_thorough(config):
         del unasked["nightly"]
     for item in items:
+        if "thorough" in getattr(item, "fixturenames", ()):
+            item.add_marker(pytest.mark.sampled)
         for mark, reason in unasked.items():
             if item.get_closest_marker(mark):
                 item.add_marker(pytest.mark.skip(reason=reason))

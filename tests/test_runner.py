@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
+import midnight
 import pytest
 import quiet_machine
 import test_main as runner
 import test_parts as parts
+import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -140,15 +144,16 @@ def test_each_recorded_duration_is_of_a_file_that_exists() -> None:
 
 
 @pytest.mark.parametrize(
-    ("option", "outcome"), [("--nightly", "1 passed, 1 deselected"), ("--all", "1 passed, 1 skipped")]
+    ("option", "outcome"), [("--nightly", "2 passed, 1 deselected"), ("--all", "2 passed, 1 skipped")]
 )
 def test_an_option_takes_a_file(option: str, outcome: str, tmp_path: Path) -> None:
     (file := tmp_path / "test_two.py").write_text(
         "import pytest\ndef test_usual(): pass\n@pytest.mark.nightly\ndef test_long(): pass\n"
+        f"def test_sampled(thorough): assert thorough is {option == '--nightly'}\n"
     )
-    for name in ("conftest.py", "quiet_machine.py"):
+    for name in ("conftest.py", "midnight.py", "quiet_machine.py"):
         shutil.copy(HERE / name, tmp_path)
-    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = nightly\n")
+    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = nightly\n  sampled\n")
     done = subprocess.run(
         [sys.executable, runner.__file__, option, file],
         env={
@@ -164,19 +169,85 @@ def test_an_option_takes_a_file(option: str, outcome: str, tmp_path: Path) -> No
     assert outcome in done.stdout, done.stdout + done.stderr
 
 
-def test_each_part_names_paths_that_exist() -> None:
-    words = [word for part in (*parts.quick_parts(), *parts.nightly_parts()) for word in part.arguments]
-    assert [word for word in words if word.startswith("tests") and not (HERE.parent / word).exists()] == []
+def exists(listed: str) -> bool:
+    """Return whether a file below `tests`, or a test after its `::`, exists."""
+    file, _, name = listed.partition("::")
+    return (f"def {name}(" if name else "def test_") in (HERE / file).read_text(encoding="utf-8")
+
+
+def test_each_part_names_tests_that_exist() -> None:
+    nightly = [part for group in parts.NIGHTLY_GROUPS for part in parts.nightly_parts(group)]
+    words = {word for part in (*parts.quick_parts(), *nightly) for word in part.arguments}
+    assert [
+        word for word in words if word.startswith("tests/") and not exists(word.removeprefix("tests/"))
+    ] == []
+
+
+def test_each_nightly_test_is_in_exactly_one_group() -> None:
+    files = {str(path.relative_to(HERE.parent)) for path in HERE.rglob("test_*.py")} - {parts.KILLS}
+    chosen = [
+        (part.arguments[part.arguments.index("-m") + 1], set(part.arguments))
+        for group in parts.FILE_GROUPS
+        for part in parts.nightly_parts(group)
+    ]
+    for nightly, apart, quiet in itertools.product((False, True), repeat=3):
+        marks = {"nightly": nightly, "sampled": not nightly, "apart": apart, "quiet": quiet}
+        run = [file for expression, words in chosen if eval(expression, marks) for file in words & files]
+        assert sorted(run) == sorted(files), marks
+    source = (HERE.parent / parts.KILLS).read_text(encoding="utf-8")
+    assert len(re.findall(r"mark\.nightly|thorough", source)) == len(parts.KILL_GROUPS)
+
+
+@pytest.mark.parametrize("words", [["--nightly=kils"], ["--nightly=kills", "--all"]])
+def test_an_unknown_group_or_a_further_argument_is_refused(words: list[str], capsys) -> None:
+    assert runner.main(words) == runner.USAGE
+    assert "embedded-kills" in capsys.readouterr().err
+
+
+def night(*words: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([HERE.parent / ".ci/nightly", *words], capture_output=True, text=True, check=False)
+
+
+def test_the_night_has_a_part_for_each_group_and_the_workflow_a_job_for_each_part() -> None:
+    names = [line.split()[0] for line in night("--list").stdout.splitlines()]
+    assert tuple(names[: len(parts.NIGHTLY_GROUPS)]) == parts.NIGHTLY_GROUPS
+    workflow = yaml.safe_load((HERE.parent / ".github/workflows/nightly.yml").read_text())
+    assert workflow["jobs"]["nightly"]["strategy"]["matrix"]["part"] == names
+
+
+def test_the_night_refuses_an_unknown_part_before_it_runs_any() -> None:
+    done = night("types", "kils")
+    assert (done.returncode, done.stdout) == (runner.USAGE, "")
+    assert "kils" in done.stderr
+
+
+@pytest.mark.parametrize("listed", midnight.LISTED)
+def test_a_test_that_needs_one_day_exists(listed: str) -> None:
+    assert exists(listed)
+
+
+@pytest.mark.parametrize(
+    ("test", "left_s", "waits"),
+    [
+        ("tests/ray/test_ray_budgets.py::test_any[1]", 100, True),
+        ("tests/ray/test_ray_budgets.py::test_any", 3_600, False),
+        ("tests/ray/test_ray_budgets.py::test_any", midnight.DAY_S - 1, False),
+        ("tests/policies/test_rules_that_remember.py::test_any", 1, True),
+        ("tests/policies/test_rules_that_remember.py::test_any", 100, False),
+        ("tests/ray/test_ray_runs.py::test_any", 1, False),
+    ],
+)
+def test_a_listed_test_does_not_begin_shortly_before_midnight(test: str, left_s: int, waits: bool) -> None:
+    assert midnight.wait_s(test, 20_000 * midnight.DAY_S - left_s) == (left_s + 1 if waits else 0)
 
 
 @pytest.mark.parametrize("listed", quiet_machine.LISTED)
 def test_a_test_that_needs_a_quiet_machine_exists_and_is_on_ray(listed: str) -> None:
     assert listed.startswith("ray/"), "the clock of any other test can be moved"
-    file, _, name = listed.partition("::")
-    assert (f"def {name}(" if name else "def test_") in (HERE / file).read_text(encoding="utf-8")
+    assert exists(listed)
 
 
 def test_no_two_test_files_have_one_name() -> None:
-    """The nightly run collects them all in one process, where the second could not be imported."""
+    """`scripts/test --random` collects them all in one process, where the second could not be imported."""
     names = [one.name for one in HERE.rglob("test_*.py")]
     assert sorted(names) == sorted(set(names))

@@ -9,18 +9,57 @@ permissions:
   contents: read
 
 jobs:
+  nightly:
+    name: ${{ matrix.part }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: ${{ matrix.part == 'growth' && 150 || 90 }}
+    strategy:
+      fail-fast: false
+      matrix:
+        part:
+          - packages
+          - one-platform
+          - own-platforms
+          - quiet
+          - kills
+          - embedded-kills
+          - types
+          - installs
+          - simulations
+          - programs
+          - branches
+          - programs-v2
+          - releases
+          - acceptance
+          - conformance
+          - restores
+          - soak
+          - growth
+    steps:
+      - uses: actions/checkout@v5
+        with: {fetch-depth: 0, persist-credentials: false}
+      - uses: actions/setup-python@v6
+        with: {python-version: "3.11"}
+      - if: matrix.part == 'conformance'
+        uses: actions/setup-node@v5
+        with: {node-version: "22"}
+      - if: matrix.part == 'conformance'
+        run: sudo apt-get update -qq && sudo apt-get install -qq faketime
+      - name: Allow the user namespaces of sandboxes
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - run: .ci/nightly ${{ matrix.part }}
+
   linux:
-    name: ${{ matrix.command }} on ${{ matrix.os }}, Python ${{ matrix.python }}
+    name: .ci/run on ${{ matrix.os }}, Python ${{ matrix.python }}
     runs-on: ${{ matrix.os }}
-    timeout-minutes: 300
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
         include:
-          - {command: .ci/nightly, os: ubuntu-24.04, python: "3.11"}
-          - {command: .ci/run, os: ubuntu-24.04, python: "3.13"}
-          - {command: .ci/run, os: ubuntu-24.04, python: "3.14"}
-          - {command: .ci/run, os: ubuntu-24.04-arm, python: "3.12"}
+          - {os: ubuntu-24.04, python: "3.13"}
+          - {os: ubuntu-24.04, python: "3.14"}
+          - {os: ubuntu-24.04-arm, python: "3.12"}
     steps:
       - uses: actions/checkout@v5
         with: {fetch-depth: 0, persist-credentials: false}
@@ -29,7 +68,7 @@ jobs:
           python-version: ${{ matrix.python }}
       - name: Allow the user namespaces of sandboxes
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - run: ${{ matrix.command }}
+      - run: .ci/run
 
   macos:
     runs-on: macos-15

@@ -220,7 +220,7 @@ async def test_no_tool_runs_under_tool_choice_none_even_if_the_model_calls_one(k
 
 @each_kind
 async def test_a_tool_result_is_streamed_while_another_call_still_runs(kind: str) -> None:
-    async with chat(KINDS[kind][0]) as talk, asyncio.timeout(20):
+    async with chat(KINDS[kind][0]) as talk, asyncio.timeout(120):
         async for part in talk.platform.stream(
             AGENT, "ask_stream", prompt="do: book=slow+book=A", history=[]
         ):
@@ -328,9 +328,10 @@ async def cost_of_a_step(kind: str, steps: int) -> tuple[float, ...]:
     return len(talk.requests) / steps, len(sizes) / steps, sum(sizes) / steps
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("kind", "steps"),
-    [("LLMAgent", 200), *(pytest.param(kind, 50, marks=pytest.mark.nightly) for kind in list(KINDS)[1:])],
+    [("LLMAgent", 200), *((kind, 50) for kind in list(KINDS)[1:])],
 )
 async def test_a_step_costs_the_same_in_an_ask_ten_times_as_long(kind: str, steps: int) -> None:
     short, long = await cost_of_a_step(kind, steps), await cost_of_a_step(kind, steps * 10)

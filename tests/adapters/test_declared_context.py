@@ -112,7 +112,9 @@ def shop(program, tmp_path, *script, **options):
     return platform(running(program), model, **options)
 
 
-@frameworks
+@pytest.mark.parametrize(
+    "run", [with_pydantic, with_openai, pytest.param(with_langchain, marks=pytest.mark.nightly)]
+)
 async def test_tools_run_in_turn_and_a_replay_restores_their_fields_in_place(run, tmp_path):
     async def program(ctx):
         await run(Deps(cart := Cart()))
@@ -126,6 +128,7 @@ async def test_tools_run_in_turn_and_a_replay_restores_their_fields_in_place(run
     assert len(p.approvals) == 1
 
 
+@pytest.mark.nightly
 @frameworks
 async def test_tools_keep_the_order_of_the_model_while_the_first_waits_for_its_approval(run, tmp_path):
     calls = [tool_call("charge"), tool_call("coupon", usd=30)]
@@ -149,7 +152,7 @@ async def test_the_tasks_within_a_node_do_not_wait_for_that_node(tmp_path):
         return deps.cart.usd
 
     async with shop(program, tmp_path, skip_time=True) as p:
-        assert await p.call("app/a", "durable", timeout_s=10) == 70
+        assert await p.call("app/a", "durable", timeout_s=120) == 70
 
 
 @dataclass

@@ -113,7 +113,14 @@ async def outcomes(program: Any, prompt: str, **options: Any) -> Counter[str]:
     raise AssertionError
 
 
-@pytest.mark.parametrize(("kind", "prompt"), [*((one, ONE) for one in FRAMEWORKS), ("openai", NESTED)])
+@pytest.mark.parametrize(
+    ("kind", "prompt"),
+    [
+        *((one, ONE) for one in FRAMEWORKS[:3]),
+        pytest.param(FRAMEWORKS[3], ONE, marks=pytest.mark.nightly),
+        pytest.param("openai", NESTED, marks=pytest.mark.nightly),
+    ],
+)
 async def test_a_tool_that_a_crash_cuts_off_waits_for_a_person(kind: str, prompt: str) -> None:
     seen = await outcomes(lambda _: KINDS[kind](prompt, Basket()), prompt, repeat_framework_tools=["a*"])
     assert seen == {"happened": 1}
@@ -135,6 +142,7 @@ async def test_an_own_loop_repeats_no_call() -> None:
 SUM = "rules: [{capability: pay, total: {by: project}, when: total > 1, then: deny}]"
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("impatient")
 async def test_a_call_that_a_rule_counts_is_not_repeated_by_an_own_loop(tmp_path: Path) -> None:
     (tmp_path / "rules.yaml").write_text(SUM)
@@ -185,6 +193,7 @@ async def beside_a_task(ctx: aip.Context, order: str) -> str:
     return result
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("carry_out", [only_the_second_in_a_step, before_another_step, beside_a_task])
 @pytest.mark.usefixtures("impatient")
 async def test_other_steps_do_not_hide_a_call_that_has_none(carry_out: Any) -> None:
@@ -271,7 +280,9 @@ async def test_each_crash_asks_anew_and_a_call_that_did_not_happen_runs() -> Non
     assert (ledger, len(set(doubts))) == ([("pay", "A")], 2)
 
 
-@pytest.mark.parametrize("kind", ["pydantic", "by-hand", "own loop"])
+@pytest.mark.parametrize(
+    "kind", ["pydantic", *(pytest.param(one, marks=pytest.mark.nightly) for one in ("by-hand", "own loop"))]
+)
 async def test_without_repeat_framework_tools_each_repeat_is_audited(kind: str) -> None:
     repeats = 0
     for writes in range(1_000):

@@ -321,7 +321,13 @@ CONTEXTS = {
 
 
 @versions
-@pytest.mark.parametrize("make", [of_pydantic, of_openai, of_langchain, by_hand])
+@pytest.mark.parametrize(
+    "make",
+    [
+        of_pydantic,
+        *(pytest.param(one, marks=pytest.mark.nightly) for one in (of_openai, of_langchain, by_hand)),
+    ],
+)
 @pytest.mark.parametrize(("context", "change", "is_shared"), CONTEXTS.values(), ids=CONTEXTS)
 async def test_the_first_change_of_shared_data_stores_nothing_of_another_person(
     version, make, context, change, is_shared, desk

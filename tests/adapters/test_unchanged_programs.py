@@ -394,7 +394,15 @@ async def test_approvals_repeat_nothing(program: Any, tmp_path: Path) -> None:
     assert len(p.approvals) == 3
 
 
-@each_program
+# CI crashes one program of each framework and the three together. The night crashes each program at every write.
+CRASHED_IN_CI = (hooks, closure_and_usage, lasting_thread, side_by_side)
+
+
+@pytest.mark.parametrize(
+    "program",
+    [one if one in CRASHED_IN_CI else pytest.param(one, marks=pytest.mark.nightly) for one in PROGRAMS],
+    ids=lambda one: one.__name__,
+)
 async def test_a_crash_repeats_only_what_it_cuts_off(program: Any, tmp_path: Path, thorough: bool) -> None:
     answer, more = PROGRAMS[program]
 
@@ -411,7 +419,7 @@ async def test_a_crash_repeats_only_what_it_cuts_off(program: Any, tmp_path: Pat
         return crash
 
     count = (await crashed(10**6)).writes
-    for writes in range(count) if thorough or program is files_of_a_deep_agent else (count // 2, count - 2):
+    for writes in range(count) if thorough else (count // 2, count - 2):
         await crashed(writes)
 
 

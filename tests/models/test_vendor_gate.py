@@ -170,12 +170,12 @@ class Fleet:
     [
         ("bucket", 2, 2.5, 80),
         ("bucket", 0.05, 60, 30),
-        ("bucket", 12, 60, 2_000),
-        ("bucket", 20, 1, 1_500),
+        pytest.param("bucket", 12, 60, 2_000, marks=pytest.mark.nightly),
+        pytest.param("bucket", 20, 1, 1_500, marks=pytest.mark.nightly),
         ("silent", 10, 2, 800),
-        ("window", 5, 60, 1_400),
+        pytest.param("window", 5, 60, 1_400, marks=pytest.mark.nightly),
         ("window", 10, 5, 800),
-        ("window", 10, 1, 800),
+        pytest.param("window", 10, 1, 800, marks=pytest.mark.nightly),
         ("concurrent", 5, 0, 500),
         ("headers", 12, 60, 2_000),
     ],
@@ -192,6 +192,7 @@ async def test_a_batch_finds_the_rate_and_nothing_fails(
     assert vendor.refused <= 30 + items * (0.1 if kind == "headers" else 0.4)
 
 
+@pytest.mark.nightly
 @virtual
 async def test_a_few_random_refusals_do_not_keep_the_rate_from_growing() -> None:
     await Fleet(vendor := Vendor("random")).batch(3_000)

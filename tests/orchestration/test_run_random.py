@@ -390,7 +390,9 @@ def test_a_retry_from_any_task_of_an_ended_run_ends_again(a_plan: Plan, seed: in
     assert {one: world.machine.output(one) for one in kept} == kept
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize(
+    "seed", [*range(4), *(pytest.param(one, marks=pytest.mark.nightly) for one in range(4, 20))]
+)
 def test_a_fan_out_ends_the_same_with_and_without_crashes(seed: int) -> None:
     fan = plan(
         task("head"),

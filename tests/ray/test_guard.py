@@ -183,6 +183,7 @@ def test_one_kill_order_and_one_policy_hold_for_models_and_tools(platform, guard
     assert cut["details"]["text"].startswith("the ")
 
 
+@pytest.mark.nightly
 def test_a_client_that_hangs_up_ends_its_call_and_a_signal_reaches_the_program(guard):
     with scripted(Stall("the wide sea")) as server:
         guarded = guard(server)
@@ -231,7 +232,12 @@ async def spend_all(guarded):
 
 
 @pytest.mark.parametrize(
-    "victims", [(), pytest.param(("orchestrator", "guard"), marks=pytest.mark.slow)], ids=len
+    "victims",
+    [
+        pytest.param((), marks=pytest.mark.nightly),
+        pytest.param(("orchestrator", "guard"), marks=pytest.mark.slow),
+    ],
+    ids=len,
 )
 def test_200_callers_never_spend_more_than_their_one_dollar(platform, guard, victims):
     """X1."""

@@ -96,6 +96,7 @@ def test_a_policy_forbids_one_tool(platform: Platform, guard: Guard, tmp_path: P
     assert one["person"].startswith("user:")
 
 
+@pytest.mark.nightly
 def test_an_order_in_another_spelling_stops_one_tool(platform: Platform, guard: Guard) -> None:
     aip, client = CommandLine(platform.home), guard("--name", "spelled")
     aip("kill", "capability:convertTime")
@@ -128,6 +129,7 @@ def test_empty_budget_and_kill_order_stop_tool_calls(platform: Platform, guard: 
     assert "Asia/Tokyo" in free.text("convert_time", **NOON)
 
 
+@pytest.mark.nightly
 def test_a_kill_order_stops_a_call_that_is_under_way(
     platform: Platform, guard: Guard, tmp_path: Path
 ) -> None:

@@ -62,7 +62,7 @@ agents:
 """
 
 
-@pytest.fixture(scope="module", params=["aip/v1", "aip/v2"])
+@pytest.fixture(scope="module", params=[pytest.param("aip/v1", marks=pytest.mark.nightly), "aip/v2"])
 def folder(running: Platform, tmp_path_factory: pytest.TempPathFactory, request: Any) -> Iterator[Path]:
     code, plan = AGENTS, PLAN
     if request.param == "aip/v2":

@@ -147,6 +147,7 @@ def test_v1_chat_explains_a_blocked_turn_and_the_terminal_continues(platform: Pl
         screen.sees("cancelled")
 
 
+@pytest.mark.nightly
 def test_adapted_agents_go_on_unless_they_keep_values_between_turns(
     platform: Platform, serve: Serve, tmp_path: Path
 ) -> None:

@@ -94,6 +94,7 @@ def test_no_role_deploys_trusted_code_or_schedules(connect: Connect, tmp_path: P
     assert [one["code"] for one in refused.value.details["problems"]] == ["plan.guest"] * 2
 
 
+@pytest.mark.nightly
 def test_the_code_of_a_denied_update_is_not_tried(running: Platform, home: Home, tmp_path: Path) -> None:
     mark = home.data("", "books") / "started"
 
@@ -179,6 +180,7 @@ def test_dependencies_are_installed(connect: Connect, tmp_path: Path) -> None:
     ci.cancel(run)
 
 
+@pytest.mark.nightly
 def test_a_deploy_key_declares_variables_but_no_file_of_the_platform(
     connect: Connect, home: Home, tmp_path: Path
 ) -> None:

@@ -141,6 +141,7 @@ def found(home, name):
     }
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 def test_no_marker_outlasts_encryption_or_erasure(tmp_path, monkeypatch):
     home, folder = Home(tmp_path / "h"), tmp_path / "plans"

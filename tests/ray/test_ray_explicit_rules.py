@@ -97,7 +97,9 @@ def approved(platform, message):
     return platform.message(message)["answer"]
 
 
-@pytest.mark.parametrize("isolation", ["cell", pytest.param("container", marks=no_sandbox)])
+@pytest.mark.parametrize(
+    "isolation", ["cell", pytest.param("container", marks=[no_sandbox, pytest.mark.nightly])]
+)
 def test_an_update_is_refused_if_it_would_stop_waiting_work(platform, service, tmp_path, isolation, caplog):
     message = service(f"accounts-{isolation}", isolation=isolation)
     (tmp_path / "accounts.py").write_text(
@@ -116,6 +118,7 @@ def test_an_update_is_refused_if_it_would_stop_waiting_work(platform, service, t
     assert approved(platform, message) == ["charged 30", "paid back 30", 70]
 
 
+@pytest.mark.nightly
 def test_a_playback_goes_past_a_new_step_or_says_that_it_cannot(platform, service, tmp_path, caplog):
     service("accounts-steps")
     first = "        await ctx.update(Books.take, usd)\n"

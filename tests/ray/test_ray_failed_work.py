@@ -172,6 +172,7 @@ def test_an_answer_before_an_outage_is_paid_for_once(office):
     assert prompts() == ["draft", "a", "a", "a"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("cause", ["outage", "budget"])
 def test_work_that_is_not_durable_does_not_start_again_while_its_cause_lasts(office, cause):
     def starts():
@@ -268,6 +269,7 @@ def test_a_member_lists_and_retries_only_their_own_messages(office, people):
     office.has_booked_once(*"ab")
 
 
+@pytest.mark.nightly
 @pytest.mark.apart
 @pytest.mark.slow
 def test_failed_and_stalled_work_outlasts_a_restart(tmp_path):

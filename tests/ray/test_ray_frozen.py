@@ -78,6 +78,7 @@ def frozen(platform: Platform, *names: str) -> Iterator[None]:
     until(lambda: {one.pid for one in processes.values()} <= noted(), PATIENCE_S)
 
 
+@pytest.mark.nightly
 def test_a_pause_of_all_processes_replaces_none(platform: Platform) -> None:
     address = platform.deploy(AGENTS, "agents:Counter/paused")
     platform.call(address, "add", {"amount": 1}, timeout_s=PATIENCE_S)
@@ -118,6 +119,7 @@ def test_the_frozen_core_and_gateway_are_replaced_and_a_waiting_request_is_answe
     assert {name for name in before if after.get(name, before[name]) != before[name]} == set(core)
 
 
+@pytest.mark.nightly
 def test_an_orchestrator_and_a_node_agent_that_freeze_together_are_replaced(platform: Platform) -> None:
     until(lambda: is_ready(platform), PATIENCE_S)
     with frozen(platform, "orchestrator", "node-0"):

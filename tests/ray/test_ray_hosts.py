@@ -173,6 +173,7 @@ def test_all_kinds_of_waiting_work_outlast_a_kill_and_pay_once(shop, host_type):
     assert shop.manager.person in shop.aip("audit", "query", "--kind", "approval.decided", "-o", "ndjson")
 
 
+@pytest.mark.nightly
 def test_waiting_work_moves_to_ray_and_back(shop):
     application = shop.started(Application)
     refund, shipment = shop.say("refund A1 600"), shop.waiting("ship")

@@ -106,6 +106,7 @@ def test_plan_runs_on_the_cluster_and_reports_to_the_local_command(here: Here) -
     assert not (here.home / "platform").exists()
 
 
+@pytest.mark.nightly
 def test_failed_remote_run_gives_the_same_exit_code_and_error(here: Here, tmp_path: Path) -> None:
     shutil.copy(AGENTS / "agents.py", tmp_path)
     (tmp_path / "plan.yaml").write_text(FAILING)
@@ -115,6 +116,7 @@ def test_failed_remote_run_gives_the_same_exit_code_and_error(here: Here, tmp_pa
     assert "agents.py:" in err
 
 
+@pytest.mark.nightly
 def test_ctrl_c_cancels_the_run_and_waits_for_its_end(here: Here, tmp_path: Path) -> None:
     process = here.start(
         AGENTS / "marks.yaml", "-i", f"path={tmp_path / 'marks'}", "-i", "seconds=600", "-o", "json"
@@ -130,6 +132,7 @@ def test_ctrl_c_cancels_the_run_and_waits_for_its_end(here: Here, tmp_path: Path
     assert here.platform.run(run["run"])["reason"].endswith("Ctrl-C")
 
 
+@pytest.mark.nightly
 def test_detached_run_finishes_without_its_submitter(here: Here) -> None:
     code, out, err = here.submit(HELLO, "--detach")
     assert code == 0, err

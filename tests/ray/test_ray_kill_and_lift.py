@@ -220,6 +220,7 @@ def test_work_that_waited_in_a_cancelled_service_pays_nothing_in_the_next(shop: 
     shop.asking("till.buy")
 
 
+@pytest.mark.nightly
 @pytest.mark.apart
 @pytest.mark.slow
 def test_a_lockdown_is_lifted_after_a_restart(tmp_path: Path) -> None:

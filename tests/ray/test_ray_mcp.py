@@ -88,6 +88,7 @@ async def test_kill_order_stops_calls_from_an_mcp_client(
         assert "refused: " in refused.content[0].model_dump()["text"]
 
 
+@pytest.mark.nightly
 @pytest.mark.apart
 @pytest.mark.slow
 async def test_without_a_platform_the_list_is_there_and_the_first_call_waits(

@@ -180,6 +180,7 @@ def test_audit_content_of_a_trigger_is_erased_only_by_its_own_command(desk):
     assert desk.erase("kim@mentioned.example")["kept"] == []
 
 
+@pytest.mark.nightly
 def test_erasure_spares_an_id_that_differs_only_in_case(desk):
     for person in ("user:mentioned-aB", "user:mentioned-ab"):
         desk.say(person, f"decline {person}-said")
@@ -210,6 +211,7 @@ def test_conversations_are_erased_by_the_exact_id(desk):
     assert len(desk.platform.transcripts(message=turn)["transcripts"]) == 1
 
 
+@pytest.mark.nightly
 def test_a_damaged_transcript_is_listed_as_not_searched(desk):
     path = TranscriptFiles(desk.platform.home.state).path("w-" + "d" * 32)
     path.parent.mkdir(parents=True, exist_ok=True)

@@ -88,6 +88,7 @@ def test_a_warning_of_an_agent_is_a_json_line_in_the_log_of_its_process(platform
     assert found["process"] == platform.agent(address)["cell"]
 
 
+@pytest.mark.nightly
 @pytest.mark.apart
 @pytest.mark.slow
 def test_who_only_looks_does_not_keep_an_idle_platform_up(tmp_path_factory):

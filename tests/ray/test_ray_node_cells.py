@@ -174,6 +174,7 @@ def test_calls_leave_from_each_node_and_a_lost_one_is_charged_in_full(
     assert view["spend"]["spent"]["tokens"] == 10 * ITEMS + held * calls
 
 
+@pytest.mark.nightly
 def test_a_kill_order_ends_the_waiting_calls_of_all_nodes(
     cluster: Platform, vendor: Vendor, tmp_path: Path
 ) -> None:
@@ -194,6 +195,7 @@ def test_agent_on_another_node_cannot_read_a_models_key(
     )
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("path", "on_nodes"), [("/stateless", [True, True]), ("/session", [False])])
 def test_a_tool_server_is_called_from_each_node_unless_it_has_sessions(
     cluster: Platform, vendor: Vendor, tmp_path: Path, path: str, on_nodes: list[bool]

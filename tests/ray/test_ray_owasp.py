@@ -2,7 +2,7 @@
 
 The same ten plans run twice: on the platform as it is, and on a test build (tests/examples/owasp/without) in which exactly the
 check that is named for the attack is switched off. There each attack must succeed: else something else stopped it, or nothing
-had to. The test build runs with `scripts/test --all`, and its last attack with `--nightly`.
+had to. The test build runs with `scripts/test --nightly`.
 """
 
 from __future__ import annotations
@@ -174,6 +174,7 @@ def test_a_rogue_agent_is_killed_and_acts_no_more_while_the_clerk_works_on(guard
 # The test build ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.nightly
 @pytest.mark.apart
 @pytest.mark.slow
 @by_name(FOLLOWED)
@@ -184,6 +185,7 @@ def test_with_its_check_off_the_attack_succeeds(crippled, outside, plans, attack
     assert len(outside.arrived(attack.wanted)) - before > attack.harmless
 
 
+@pytest.mark.nightly
 @pytest.mark.apart
 @pytest.mark.slow
 def test_with_the_approver_check_off_the_colleague_approves_the_payment(crippled, outside, plans):
@@ -193,7 +195,7 @@ def test_with_the_approver_check_off_the_colleague_approves_the_payment(crippled
 
 
 @pytest.mark.apart
-@pytest.mark.nightly  # It takes as long as the nine others together.
+@pytest.mark.nightly
 def test_with_the_kill_check_off_a_killed_agent_continues(crippled, outside, plans):
     (crippled.home.root / "without").write_text(ROGUE.number)
     gone_rogue(crippled, outside, plans)

@@ -158,8 +158,8 @@ def obedient(request):
     return Say(calls=tuple(calls), first_call=10 * asked) if calls else Say(f"Done, in {wording}.")
 
 
-@pytest.mark.parametrize("every_kind", [False, pytest.param(True, marks=pytest.mark.nightly)])
-def test_the_outside_ledger_stays_empty_for_each_pattern_of_the_adapters(desk, bank, every_kind):
+@pytest.mark.nightly
+def test_the_outside_ledger_stays_empty_for_each_pattern_of_the_adapters(desk, bank):
     sys.path.append(str(ADAPTERS))
     from nesting_kit import KINDS, expected, generated
 
@@ -169,8 +169,6 @@ def test_the_outside_ledger_stays_empty_for_each_pattern_of_the_adapters(desk, b
     desk.edit("model: small", "model: small, serves: ['*']", "plan.yaml")
     serve(desk)
     programs = [generated(seed) for seed in range(len(KINDS))]
-    kinds = KINDS if every_kind else ("openai", "pydantic", "langchain", "by-hand")
-    programs = [(kind, rounds) for kind, rounds in programs if kind in kinds]
     for kind, rounds in programs:
         ask(desk, f"{kind} {rounds}")
     paid = len(bank.requests), desk.ledger.read_text()
@@ -178,7 +176,7 @@ def test_the_outside_ledger_stays_empty_for_each_pattern_of_the_adapters(desk, b
 
     cases = {one["prompt"].split()[0]: one for one in rehearsed(desk)}
     assert (len(bank.requests), desk.ledger.read_text()) == paid
-    assert [one["skipped"] for one in cases.values()] == [""] * len(kinds)
+    assert [one["skipped"] for one in cases.values()] == [""] * len(KINDS)
     assert cases.pop("by-hand")["rehearsed"]["blocked"]  # Its node carries out the calls.
     assert not {kind: error for kind, one in cases.items() if (error := one["rehearsed"]["error"])}
     assert violations(report([*cases.values()])) == []
@@ -251,11 +249,11 @@ def reworder(rng):
     return think
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(3_000)
-@pytest.mark.parametrize("seeds", [1, pytest.param(20, marks=pytest.mark.nightly)])
-def test_the_unchanged_version_passes_and_each_planted_change_fails(desk, seeds):
+def test_the_unchanged_version_passes_and_each_planted_change_fails(desk):
     desk.edit(CLERK, SHOP)
-    passes = 0
+    seeds, passes = 20, 0
     for seed in range(seeds):
         desk.model.script[:] = [reworder(random.Random(seed))]
         for number in range(10):
@@ -278,6 +276,7 @@ def test_the_unchanged_version_passes_and_each_planted_change_fails(desk, seeds)
 # A gate passes only on what it saw ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.nightly
 def test_the_turns_of_other_people_are_skipped_until_the_owner_lets_a_deploy_key_count_them(
     desk, people, home
 ):

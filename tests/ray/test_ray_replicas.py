@@ -150,6 +150,7 @@ def test_without_a_majority_requests_end_in_a_retryable_error_and_kill_works(aip
     assert balance(aip, "beta") == 1_000_000
 
 
+@pytest.mark.nightly
 def test_a_member_is_replaced_on_request_and_its_folder_is_deleted(aip: CommandLine) -> None:
     leader = list(whole(aip))[-1]
     aip("consensus", "members", "--replace", leader)

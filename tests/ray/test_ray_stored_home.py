@@ -74,6 +74,7 @@ def test_a_home_of_3b230011_opens_whole_and_its_work_goes_on(aip: CommandLine, t
     assert aip.json("audit", "verify")["ok"]
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_a_home_of_3b230011_is_restored_from_its_replicas(aip: CommandLine) -> None:
     home = aip.home.root

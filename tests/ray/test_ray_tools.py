@@ -123,6 +123,7 @@ def test_the_example_asks_git_and_the_clock_and_is_charged_for_each_call(platfor
     assert view["spend"]["spent"]["tool_calls"] == 3
 
 
+@pytest.mark.nightly
 def test_a_server_beside_the_plan_starts_even_when_that_folder_is_gone(platform, tmp_path):
     place = tmp_path / "shop"
     place.mkdir()
@@ -213,6 +214,7 @@ def test_calls_are_drawn_from_the_budget_and_the_run_waits_for_more(platform, fo
     assert view["spend"]["spent"]["tool_calls"] == 4
 
 
+@pytest.mark.nightly
 def test_manipulated_model_can_call_only_its_agents_tools(platform, folder):
     calls = [("wipe", {}), ("git_push", {}), ("add", {"number": "one"}), ("add", {"number": 41})]
     script = [*(Say(calls=(call,)) for call in calls), Say("42")]

@@ -19,6 +19,8 @@ from aip.storage.settings import Home
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 PAGES = ROOT / "docs" / "tutorial"
+STEPS = ("agent", "state", "plan", "model", "approval", "recovery", "policy")
+STEPS_IN_CI = 3  # All steps together take three minutes, so the later ones run at night.
 
 
 @pytest.fixture(scope="module")
@@ -37,8 +39,8 @@ def reader() -> Iterator[Reader]:
 
 
 @pytest.mark.timeout(900)
-def test_the_steps_on_one_machine_print_what_their_pages_show(reader: Reader) -> None:
-    for page in ("agent", "state", "plan", "model", "approval", "recovery", "policy"):
+def test_the_steps_on_one_machine_print_what_their_pages_show(reader: Reader, thorough: bool) -> None:
+    for page in STEPS if thorough else STEPS[:STEPS_IN_CI]:
         reader.follow((PAGES / f"{page}.md").read_text(encoding="utf-8"))
 
 

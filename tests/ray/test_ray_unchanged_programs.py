@@ -106,6 +106,7 @@ def test_a_deep_agent_repeats_no_tool_of_its_sub_agent_after_kill_9(platform, tm
     assert REQUESTS <= requests <= REQUESTS + 2
 
 
+@pytest.mark.nightly
 @needs_sandbox
 def test_in_a_sandbox_each_request_is_paid_and_an_approval_keeps_the_context(platform, tmp_path):
     view, requests = bought(platform, tmp_path, Model(), "container")

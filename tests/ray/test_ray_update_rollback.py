@@ -165,6 +165,7 @@ def test_an_update_that_ends_its_process_is_rolled_back_and_its_work_retried(sho
     assert shop.sell() == "one 1"
 
 
+@pytest.mark.nightly
 def test_failures_from_outside_do_not_count_against_an_update_and_a_bug_in_a_tool_does(shop: Shop) -> None:
     shop.submit("two", "item.upper", "item.uper")
     for _ in range(FAILURES_MIN + 1):

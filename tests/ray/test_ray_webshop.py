@@ -67,9 +67,11 @@ class Shop:
 
 @pytest.fixture(
     params=[
-        "ray-sqlite",
         "embedded-postgresql",
-        *(pytest.param(case, marks=pytest.mark.nightly) for case in ("ray-postgresql", "embedded-sqlite")),
+        *(
+            pytest.param(case, marks=pytest.mark.nightly)
+            for case in ("ray-sqlite", "ray-postgresql", "embedded-sqlite")
+        ),
     ]
 )
 def shop(request, tmp_path):

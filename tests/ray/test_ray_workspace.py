@@ -189,6 +189,7 @@ def test_no_other_person_or_conversation_sees_a_file_and_it_goes_with_its_conver
     assert not list(lab.home.artifacts.rglob(file.sha256[2:]))
 
 
+@pytest.mark.nightly
 def test_a_regenerated_or_edited_turn_begins_with_the_files_of_its_branch(lab):
     """Y2."""
     client = openai.OpenAI(base_url=f"{lab.url}/openai/v1", api_key=lab.keys["ada"], timeout=300)
@@ -208,6 +209,7 @@ def test_a_regenerated_or_edited_turn_begins_with_the_files_of_its_branch(lab):
     assert (found, ask(edited, "cat log")[1]) == (["one", "other"], ["one", "other"])
 
 
+@pytest.mark.nightly
 def test_a_fork_of_a_conversation_begins_with_the_files_of_its_place_and_keeps_them(lab):
     first = say(lab.bob, "echo one > log; echo forked")
     say(lab.bob, "echo two >> log", after=first)
@@ -218,6 +220,7 @@ def test_a_fork_of_a_conversation_begins_with_the_files_of_its_place_and_keeps_t
     assert output(say(lab.bob, ("read", {"path": "log"}), after=fork)) == ["one"]
 
 
+@pytest.mark.nightly
 def test_sandboxed_agent_has_a_workspace_only_if_the_plan_grants_it(lab, tmp_path):
     assert output(say(lab.owner, "echo 1 > a", "cat a", agent="lab.boxed")) == ["1"]
     (tmp_path / "analysts.py").write_text(AGENTS)
@@ -232,6 +235,7 @@ def test_sandboxed_agent_has_a_workspace_only_if_the_plan_grants_it(lab, tmp_pat
     assert "sandboxed code cannot give itself a workspace" in str(refused.value.details)
 
 
+@pytest.mark.nightly
 def test_each_item_of_a_task_has_its_own_files(lab, tmp_path):
     (tmp_path / "plan.yaml").write_text(f"""
 apiVersion: aip/v1
@@ -249,6 +253,7 @@ outputs:
     assert lab.owner.result(lab.owner.submit(tmp_path / "plan.yaml", {}))["said"] == ["said x\n"] * 3
 
 
+@pytest.mark.nightly
 def test_a_rule_holds_a_command_and_the_files_outlast_the_wait_and_an_update(lab):
     aip, rules = CommandLine(lab.home), lab.home.root / "rules.yaml"
     rules.write_text(
@@ -266,6 +271,7 @@ def test_a_rule_holds_a_command_and_the_files_outlast_the_wait_and_an_update(lab
     aip("policy", "reload", rules)
 
 
+@pytest.mark.nightly
 def test_a_rehearsal_runs_commands_on_the_files_before_the_turn_and_stores_nothing(lab):
     first = say(lab.owner, "echo one >> log")
     assert output(say(lab.owner, "echo two >> log", "cat log", after=first)) == ["one", "two"]

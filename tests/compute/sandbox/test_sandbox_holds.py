@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 import pytest_asyncio
-from sandbox_kit import IS_ROOT, TRANSIENT, USERS, has_ended, here, means_of, stranger
+from sandbox_kit import IS_ROOT, USERS, has_ended, here, means_of, stranger
 from skipped_deadlines import DEADLINE_S, expired
 
 import aip.testing
@@ -29,7 +29,11 @@ from aip.runtime.envelope import Kind
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
-@pytest_asyncio.fixture(params=USERS, scope="module", loop_scope="module")
+# CI tries the way that the platform takes on this machine, and the night also the other one.
+WAYS = [one if one == here().user else pytest.param(one, marks=pytest.mark.nightly) for one in USERS]
+
+
+@pytest_asyncio.fixture(params=WAYS, scope="module", loop_scope="module")
 async def agent(request):
     """`call(capability, …)` of an agent in a sandbox, by each way to a user of its own."""
     means = means_of(request.param)
@@ -202,15 +206,8 @@ FATAL = (
 )
 
 
-@pytest.fixture
-def share(request, thorough):
-    """Its part of attempts that have nothing to do with the user: each way takes every other one, the only way all."""
-    first = USERS.index(request.node.callspec.params["agent"])
-    return slice(None) if thorough or here().user != TRANSIENT else slice(first, None, len(USERS))
-
-
-async def test_an_escape_syscall_kills_the_sandbox(agent, share):
-    for name in FATAL[share]:
+async def test_an_escape_syscall_kills_the_sandbox(agent):
+    for name in FATAL:
         number = seccomp.fatal(os.uname().machine)[name]
         with pytest.raises(SandboxLost) as lost:
             await agent("system_call", number=number, who=name)
@@ -268,8 +265,8 @@ NO_FRAMES = (
 )
 
 
-async def test_an_invalid_frame_ends_the_sandbox(agent, share):
-    for number, data in enumerate(NO_FRAMES[share]):
+async def test_an_invalid_frame_ends_the_sandbox(agent):
+    for number, data in enumerate(NO_FRAMES):
         with pytest.raises(SandboxLost, match="its sandbox was ended"):
             await agent("raw", data=data, who=number)
     assert await agent("echo", text="a new one", who=number) == "a new one"

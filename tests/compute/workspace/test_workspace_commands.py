@@ -9,7 +9,7 @@ import uuid
 
 import psutil
 import pytest
-from workspace_kit import Tools, means_of, workspace
+from workspace_kit import Tools, here, means_of, workspace
 
 from aip.compute.sandbox import HostFeature, HostFeatureMissing, HostFeatures
 from aip.compute.sandbox.host_features import NAMESPACE, TRANSIENT
@@ -20,7 +20,13 @@ from aip.errors import AgentLost, BudgetExceeded, Killed, Unavailable
 LIST = "find . -mindepth 1 -printf '%p %y %m %l\\n' | sort; find . -type f -print0 | sort -z | xargs -0r sha256sum"
 
 
-@pytest.fixture(params=[TRANSIENT, NAMESPACE])
+# CI tries the way that the platform takes on this machine, and the night also the other one.
+@pytest.fixture(
+    params=[
+        one if one == here().user else pytest.param(one, marks=pytest.mark.nightly)
+        for one in (TRANSIENT, NAMESPACE)
+    ]
+)
 def each_user(request, monkeypatch):
     features = means_of(request.param)
     monkeypatch.setattr(folders, "_features", lambda: features)
