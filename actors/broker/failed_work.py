@@ -171,7 +171,7 @@ class FailedWork:
                 f"message {id} cannot start fresh: it cleans up after {again.cancels.id}, and needs its recorded steps",
                 hint="leave out --fresh",
             )
-        return msgspec.structs.replace(again, work="", key=f"{id}/{FRESH}") if fresh else again
+        return msgspec.structs.replace(again, work="", given_key="", key=f"{id}/{FRESH}") if fresh else again
 
     async def _continued(self, project: ProjectMessages, id: str, again: Message) -> Message:
         """Accept `again` as the retry of the message `id`, keeping the original's answers, approvals and chat history.

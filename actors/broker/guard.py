@@ -233,6 +233,7 @@ class BrokerGuard:
                     session=new.session,
                     untrusted=new.untrusted,
                     causes=new.causes[:CAUSES_MAX],
+                    given_key=new.given_key if kind else "",
                 )
                 if not cancels:
                     try:  # noqa: SIM105 - `suppress` costs a microsecond for each message

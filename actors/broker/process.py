@@ -55,6 +55,7 @@ from aip.runtime.guard.credential import person_of
 from aip.runtime.guard.sessions import PLAN_SETTING
 from aip.runtime.hosting.drain import Step, Work
 from aip.runtime.journal.disk_space import with_room
+from aip.runtime.new_message import GIVEN_KEY
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.transcripts.lifetime import FIRST_DUE
 from aip.runtime.waits import CANCEL
@@ -249,6 +250,8 @@ class Broker(Process):
                 labels.append(("person", person))
             if message.conversation:
                 labels.append(("conversation", message.conversation))
+            if message.given_key:
+                labels.append((GIVEN_KEY, message.given_key))
             if message.untrusted:
                 labels.append((PLAN_SETTING, message.untrusted))
             labels += self.store.guard.rules_labels(message)

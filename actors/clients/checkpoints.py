@@ -8,7 +8,7 @@ from typing import cast
 from aip.errors import AIPError, from_record
 from aip.runtime.batcher import Batcher
 from aip.runtime.journal.disk_space import with_room
-from aip.runtime.ports import Activated, EffectGrant
+from aip.runtime.ports import Act, Activated, Attempted, EffectGrant
 from aip.runtime.state.doubt import Doubt
 
 from ..ipc.peers import Peers
@@ -29,7 +29,11 @@ class ShardCheckpoints:
         shard = ShardClient(peers)
         self._soon = soon
         self._save, self._release, self._doubt = shard.save, shard.release, shard.doubt
-        self._count_tries = shard.count_tries
+        self._count_tries, self._read_acts, self._add_acts = (
+            shard.count_tries,
+            shard.read_acts,
+            shard.add_acts,
+        )
         self._begin, self._end = (shard.begin_soon, shard.end_soon) if soon else (shard.begin, shard.end)
         self._activations = Batcher(shard.activate, lambda item: len(item[0]))
         self._begins = Batcher(self._begin_all, lambda item: len(item[0]) + len(item[2]))
@@ -67,6 +71,14 @@ class ShardCheckpoints:
 
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
         return await self._count_tries(agent, incarnation, key, at_least)
+
+    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
+        return await self._read_acts(agent, incarnation, key)
+
+    async def add_acts(
+        self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
+    ) -> None:
+        await self._add_acts(agent, incarnation, to, acts, syncs)
 
     async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
         return await self._doubt(doubt, is_audited)

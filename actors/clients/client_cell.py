@@ -46,7 +46,7 @@ from aip.runtime.guard.credential import CALL, Claims, Credentials, condition, e
 from aip.runtime.guard.question import encode_answers
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.hosting.host import INNER_CLIENTS
-from aip.runtime.new_message import NewMessage
+from aip.runtime.new_message import NewMessage, given_key
 from aip.runtime.ports import CellLost, Checkpoints, NotSent
 from aip.runtime.state.version_routing import MOVES_MAX
 from aip.runtime.turns.caller_log import LogReader
@@ -309,8 +309,12 @@ class ClientCell:
         key: str = "",
         conversation: str = "",
         id: str = "",
+        shares_key: bool = False,
     ) -> NewMessage:
-        """Build a message from the person `by`, with the same rights as for `call`. Raises `InvalidPayload`."""
+        """Build a message from the person `by`, with the same rights as for `call`. Raises `InvalidPayload`.
+
+        With `shares_key`, the recipient handles the message under `key`, as it would a call.
+        """
         sender = sender_of(by)
         return NewMessage(
             sender,
@@ -323,6 +327,7 @@ class ClientCell:
             budget=budget,
             id=id,
             conversation=conversation,
+            given_key=given_key(key) if shares_key else "",
         )
 
     def _credential(self, person: Claims, may: Sequence[str], timeout_s: float) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import random
 import time
 from collections.abc import Mapping
@@ -46,6 +47,7 @@ class RegistryResolver:
         # (capability, person) -> (expiry time, candidate addresses grouped by their reputation evidence)
         self._known: dict[tuple[str, str], tuple[float, dict[Beta, list[str]]]] = {}
         self._plans: dict[str, Names] = {}  # By run.
+        self._names: dict[str, str] = {}  # The name of each run's plan.
         self._models: dict[str, asyncio.Task[list[Any] | AIPError]] = {}  # Fetches each run's models.
         self._asking: dict[
             str, asyncio.Task[Names | AIPError]
@@ -62,7 +64,7 @@ class RegistryResolver:
             cached = self._known[capability, person] = (time.monotonic() + RESOLVED_FOR_S, candidates)
         return self._rng.choice(choose(cached[1], self._rng))
 
-    async def named(self, run: str, name: str) -> str:
+    async def named(self, run: str, name: str, key: str = "") -> str:
         plan = self._plans.get(run)
         if plan is None or name not in plan:  # An update may have just added the agent.
             if run not in self._asking:
@@ -76,7 +78,22 @@ class RegistryResolver:
                 f"the plan of this run has no agent {name!r}", hint=f"it has: {', '.join(sorted(plan))}"
             )
         first, replicas = plan[name]
-        return first if replicas == 1 else f"{first.rpartition('.')[0]}.{self._rng.randrange(replicas)}"
+        if replicas == 1:
+            return first
+        number = (
+            int.from_bytes(hashlib.sha256(key.encode(errors="replace")).digest()[:8])
+            if key
+            else self._rng.getrandbits(64)
+        )
+        return f"{first.rpartition('.')[0]}.{number % replicas}"
+
+    async def plan_name(self, run: str) -> str:
+        if (name := self._names.get(run)) is None:
+            name = (await RunClient(self._peers, run, brings_back=True).short())["plan"]
+            while len(self._names) >= PLANS_MAX:
+                del self._names[next(iter(self._names))]
+            self._names[run] = name
+        return name
 
     async def _ask(self, run: str) -> Names | AIPError:
         """Fetch a run's agent addresses. An error is returned instead of raised, since all callers may have been cancelled."""

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from aip.errors import ErrorRecord
-from aip.runtime.ports import Activated, EffectGrant
+from aip.runtime.ports import Act, Activated, Attempted, EffectGrant
 
 from ..ipc.request import Client, at_most_once, idempotent
 
@@ -78,6 +78,15 @@ class ShardClient(Client):
     @idempotent
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
         """Count the attempts at an effect; see `Checkpoints.count_tries`."""
+
+    @idempotent
+    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]: ...
+
+    @idempotent
+    async def add_acts(
+        self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
+    ) -> None:
+        """Add entries to a log of acts; see `Checkpoints.add_acts`. An entry means the same if it is there twice."""
 
     @idempotent
     async def doubt(self, doubt: Doubt, is_audited: bool) -> str:

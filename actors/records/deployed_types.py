@@ -13,6 +13,7 @@ from aip.base.ids import base_type, plain_type, project_of
 from aip.runtime.journal.log import open_copy
 from aip.runtime.journal.records import Form, Lift, Record
 from aip.runtime.journal.state_journal import replay
+from aip.runtime.terms import V2
 
 from .name_resolution import unknown
 
@@ -81,10 +82,16 @@ def current_types(
     return {name: current[name] for name in names}
 
 
-def may_be_durable(manifest: Mapping[str, Any], capability: str) -> bool:
-    """Return whether `capability` may be durable, which means that its steps are recorded for replay.
+def may_be_durable(manifest: Mapping[str, Any], capability: str, is_explicit: bool = False) -> bool:
+    """Return whether `capability` may be durable work or, under `aip/v2`, may call some. Such work needs a clean-up.
 
-    An `open_ended` agent also accepts capabilities that are missing from its manifest. Those count as durable.
+    An `open_ended` agent also accepts capabilities that are missing from its manifest. Those count as durable. `is_explicit`
+    says that the agent's plan has `aip/v2`.
     """
     described = manifest.get("capabilities", {}).get(capability)
-    return bool(manifest.get("open_ended") if described is None else described.get("durable"))
+    if described is None:
+        return bool(manifest.get("open_ended"))
+    is_explicit = manifest.get("api_version", V2 if is_explicit else "") == V2
+    return bool(
+        described.get("durable") or (is_explicit and described.get("calls") and not described.get("effect"))
+    )

@@ -279,7 +279,7 @@ class ActiveRun:
         """
         manifests = self.spec.manifests()
         return not self.spec.rehearsal and (
-            agent not in manifests or may_be_durable(manifests[agent], capability)
+            agent not in manifests or may_be_durable(manifests[agent], capability, self.plan.is_explicit)
         )
 
     @property

@@ -42,7 +42,8 @@ from aip.runtime.envelope import Envelope, Progress, causes_label, work_ids
 from aip.runtime.guard.approval import APPROVED, Grants
 from aip.runtime.guard.sessions import PLAN_SETTING, RELAYED
 from aip.runtime.hosting.cell import Cell
-from aip.runtime.ports import Activated, EffectGrant
+from aip.runtime.ports import Act, Activated, Attempted, EffectGrant
+from aip.runtime.terms import V2
 from aip.runtime.transcripts.lifetime import FIRST_DUE, ServiceEnded
 from aip.runtime.turns.agent_type import AgentType
 from aip.runtime.turns.caller_log import LogReader
@@ -80,6 +81,9 @@ def service_pool(spec: RunSpec) -> PoolUse | None:
         }
     if WORKSPACE in spec.types:
         manifests = {name: {**manifest, "takes_any_file": True} for name, manifest in manifests.items()}
+    for name, manifest in manifests.items():  # The broker knows an agent's rules only from its manifest.
+        if any(use.spec.is_explicit and spec.types[name] in use.spec.types for use in spec.pools):
+            manifests[name] = {"api_version": V2, **manifest}
     pool_spec = PoolSpec(
         pool,
         dict.fromkeys(kinds.values(), SERVICE),
@@ -266,6 +270,14 @@ class NoCheckpoints:
         raise _stateless(agent)
 
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
+        raise _stateless(agent)
+
+    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
+        raise _stateless(agent)
+
+    async def add_acts(
+        self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
+    ) -> None:
         raise _stateless(agent)
 
 

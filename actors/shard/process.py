@@ -30,7 +30,7 @@ from aip.runtime.guard.conversations import is_of, owner_name
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import with_room
 from aip.runtime.journal.state_journal import StateJournal
-from aip.runtime.ports import Activated, CellLost, NotSent
+from aip.runtime.ports import Act, Activated, Attempted, CellLost, NotSent
 from aip.runtime.state.checkpoint import FORM, Record, ShardState, encode_record
 from aip.runtime.state.version_routing import ALL, Upgrade
 from aip.storage import stores
@@ -165,7 +165,7 @@ class CheckpointShard(Process):
                 answers.append((None, to_record(error)))
                 continue
             if record is not None:
-                pending[agent, key] = record
+                pending[record.agent, record.key] = record
                 self._doubts.recorded(key)
             answers.append((grant, None))
             answer_bytes += len(grant.result or b"")
@@ -178,7 +178,7 @@ class CheckpointShard(Process):
         for agent, key, result in outcomes:
             self._keep_before(agent, key, pending)
             if (record := self._table.decide_end(agent, key, result)) is not None:
-                pending[agent, key] = record
+                pending[record.agent, record.key] = record
                 self._doubts.recorded(key)
         self._keep(*pending.values())
 
@@ -187,7 +187,7 @@ class CheckpointShard(Process):
 
         The next request for that effect must see the result of the earlier request.
         """
-        if (agent, key) in pending:
+        if pending and self._table.place(agent, key) in pending:
             self._keep(*pending.values())
             pending.clear()
 
@@ -199,6 +199,22 @@ class CheckpointShard(Process):
         if at_least:
             await self._journal.durable()
         return count
+
+    @handles(ShardClient.read_acts)
+    async def _read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
+        acts = self._table.acts(agent, incarnation, key)
+        _only(agent, self._table.holder(agent))
+        return acts
+
+    @handles(ShardClient.add_acts)
+    async def _add_acts(
+        self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
+    ) -> None:
+        records = self._table.decide_acts(agent, incarnation, to, acts)
+        _only(agent, self._table.holder(agent))
+        self._keep(*records)
+        if syncs or (records and self.replicas is not None):
+            await self._journal.durable()
 
     @handles(ShardClient.forget)
     async def _forget(self, runs: Sequence[str] = (), conversations: Sequence[str] = ()) -> Forgotten:

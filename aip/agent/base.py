@@ -165,6 +165,7 @@ def manifest(kind: type[Agent]) -> dict[str, Any]:
                 **_outputs(spec),
                 **spec.offered_as,
                 **spec.terms.as_json(),
+                **({"calls": True} if spec.context_parameter and spec.kind != "sync" else {}),
             }
             for spec in kind.capabilities.values()
         },

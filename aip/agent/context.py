@@ -30,7 +30,7 @@ from typing import (
     overload,
 )
 
-from ..base.ids import event_queue, memory_address, type_name
+from ..base.ids import event_queue, is_channel, memory_address, type_name
 from ..errors import AIPError, EventTimeout, InvalidPayload, UsageError
 from ..message import MESSAGE_FIELD, Message, text_message
 from ..runtime.codec import validated
@@ -101,17 +101,23 @@ class Context:
         """
         return self._turn.idempotency_key
 
-    def key(self, *parts: str | int | UUID | date | Enum) -> str:
+    def key(self, *parts: str | int | UUID | date | Enum, across_runs: bool = False) -> str:
         """Build an idempotency key from `parts`, specific to the current message or task and equal in all its attempts.
 
             await ctx.effect("charge", pay, 10, key=ctx.key(month))
+            await ctx.effect("pay", pay, invoice, key=ctx.key(invoice.id, across_runs=True))
+
+        Args:
+            parts: The values that tell this effect or call from others.
+            across_runs: Whether the key holds in all messages, tasks and runs of this plan instead (docs/concepts/effects.md).
 
         Raises:
             UsageError: No part is given, or a part has a type whose string form may differ in the next attempt.
         """
-        from ..runtime.durable.keyless import key_within
+        from ..runtime.durable.keyless import key_text
+        from ..runtime.state.shared_keys import ACROSS_RUNS
 
-        return key_within(self._turn.idempotency_key, parts)
+        return (ACROSS_RUNS if across_runs else f"{self._turn.idempotency_key}:key:") + key_text(parts)
 
     @property
     def labels(self) -> Mapping[str, str]:
@@ -216,6 +222,7 @@ class Context:
         key: str = "",
         cron: str = "",
         timezone: str = "",
+        idempotency_key: str = "",
     ) -> str:
         """Send a durable message, and return its id once it is on disk (docs/reference/semantics.md, Q1).
 
@@ -240,16 +247,21 @@ class Context:
             key: Names the timer for `cancel_timer`. The new timer replaces any timer of this agent with the same key.
             cron: A schedule in place of `at`, `after` and `every`, such as `0 9 * * 1-5`.
             timezone: The time zone of `cron`, such as `Europe/Zurich`; by default UTC.
+            idempotency_key: Becomes the receiver's `ctx.idempotency_key`, as for `call`.
 
         Raises:
-            UsageError: A time is invalid, both `at` and `after` are given, or `key` is given without a time.
+            UsageError: A time is invalid, both `at` and `after` are given, or `key` is given without a time. Or
+                `idempotency_key` is given for a queue, a topic or a repeating timer.
             QueueFull: Too many messages or timers are waiting. Nothing was accepted.
         """
-        if at is None and after is None and every is None and not (key or cron or timezone):
-            return await _unbroken(self._turn).send(target, message, capability)
-        return await _unbroken(self._turn).send(
-            target, message, capability, timer_of(at, after, every, key, cron, timezone)
-        )
+        if idempotency_key and (is_channel(target) or every is not None or cron):
+            raise UsageError(
+                "send: a queue, a topic and a repeating timer take no idempotency_key",
+                hint="put an id into the message, and let its receiver pass that as the key of its effect",
+            )
+        is_now = at is None and after is None and every is None and not (key or cron or timezone)
+        timer = None if is_now else timer_of(at, after, every, key, cron, timezone)
+        return await _unbroken(self._turn).send(target, message, capability, timer, idempotency_key)
 
     async def cancel_timer(self, key: str) -> None:
         """Cancel this agent's timer with this key, if there is one. A message that is already due is still delivered."""
@@ -322,7 +334,8 @@ class Context:
             left = await ctx.update(Books.take, usd)
 
         `function` gets a copy of the current state, and changes that copy in place. If `function` raises, the state is
-        unchanged. In durable work an update is a recorded step, so it takes effect only once.
+        unchanged. An update takes effect once, however often its message or task starts again. Under `aip/v1` that holds only
+        in durable work.
 
         Args:
             function: A synchronous function of the state and the arguments, such as a method of the state's class.

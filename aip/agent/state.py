@@ -2,9 +2,10 @@
 
 It is stored as the agent's checkpoint.
 
-An update applies a function to a copy of the state, and saves the copy. In durable work an update is a step, and the process
-may crash after saving the state but before recording the step. So the checkpoint also holds the function's result under the
-step's key, and a retry returns that result without applying the function again.
+An update applies a function to a copy of the state, and saves the copy. It is recorded as a step of durable work, or in
+the log of other work (`runtime/turns/acts.py`), and the process may crash after saving the state but before recording that. So
+the checkpoint also holds the function's result under the update's key, and a retry returns that result without
+applying the function again.
 
 There is deliberately no setter. Other messages may change the state while a turn waits, and a turn that read the state, waited
 and then set it would overwrite their changes.
@@ -21,18 +22,22 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..errors import AIPError, UsageError
+from ..errors import AIPError, InvalidPayload, UsageError
 from ..runtime import codec
 from ..runtime.durable.arguments import with_arguments
 from ..runtime.durable.explicit_steps import refuse_hidden_values
 from ..runtime.durable.guesses import callers_line
 from ..runtime.durable.state_marks import Memory, marked, memory_of
 from ..runtime.transcripts import typed_values
+from ..runtime.transcripts.transcript import StepsDiverged
 
 if TYPE_CHECKING:
     from .turn import Turn
 
 NAME_CHARS_MAX = 100
+# The largest result of an update that work without `durable=True` records. It lies in the checkpoint for a moment.
+RESULT_BYTES_MAX = 2**16
+_NOT_LOGGED = {"aip.not_logged": True}
 
 
 async def read(turn: Turn) -> Any:
@@ -57,13 +62,14 @@ async def update(
     described = with_arguments(what, functools.partial(function, None), args, kwargs)
     key = turn.keys.numbered(f"aip.update.{name}.{described.digest.hex()[:16]}")
     branches = turn.keys.branches if turn.is_durable else None
-    mark = f"{branches.work}:{key}" if branches else ""
+    work = branches.work if branches else turn.work
+    mark, results = work and f"{work}:{key}", []
 
     async def apply() -> Any:
         async with lock:
             if mark in memory.updates:
                 await _save(turn, memory, memory.declared)
-                return typed_values.unpack(memory.updates[mark])
+                return typed_values.unpack(memory.updates[mark]) if branches else memory.updates[mark]
             state = _loaded(turn, memory.declared)
             result = function(state, *args, **kwargs)
             if result is not state and isinstance(result, type(state)):
@@ -72,20 +78,37 @@ async def update(
                     hint="change the state in place instead",
                 )
             changed = _encoded(turn, state)
-            await _save(turn, memory, changed, {mark: typed_values.pack(result)} if mark else {})
-            return result
+            packed = typed_values.pack(result) if branches else _logged(result) if turn.is_explicit else None
+            await _save(turn, memory, changed, {mark: packed} if mark else {})
+            results.append(result)
+            return result if branches else packed
 
-    if not mark:
-        return await apply()
     action = type(described)(apply)
     action.digest, action.shown, action.__module__ = described.digest, described.shown, __name__
-    result = await turn.update(name, key, action)
+    result = await turn.update(name, key, action if branches else apply)
     # The step is recorded by now, so the checkpoint no longer needs the function's result. Drop the result, but save the
     # checkpoint only at the end of the turn. Saving here would race with the turn's other asyncio tasks.
     if mark in memory.updates:
         del memory.updates[mark]
         turn.keys.at_end = functools.partial(_save_again, turn)
-    return result
+    if branches or results:
+        return result if branches else results[0]
+    if result == _NOT_LOGGED:
+        raise turn.keys.broken(
+            StepsDiverged(
+                f"{what} was made by an earlier attempt, which could not record its result",
+                hint=f"return plain data of at most {RESULT_BYTES_MAX >> 10} KiB, or give the capability `durable=True`",
+            )
+        )
+    return typed_values.unpack(result)
+
+
+def _logged(result: Any) -> Any:
+    """Return the recorded form of an update's result, for work that may return any object because it is not durable."""
+    with suppress(InvalidPayload):
+        if len(codec.encode(packed := typed_values.pack(result))) <= RESULT_BYTES_MAX:
+            return packed
+    return _NOT_LOGGED
 
 
 async def _save(turn: Turn, memory: Memory, state: bytes | None, results: Mapping[str, Any] = {}) -> None:
@@ -108,7 +131,7 @@ async def _save(turn: Turn, memory: Memory, state: bytes | None, results: Mappin
 async def _save_again(turn: Turn) -> None:
     """Save the checkpoint again, without the `ctx.update` results that are no longer needed.
 
-    The checkpoint holds an update's result only until that update has been recorded as a step.
+    The checkpoint holds an update's result only until that update has been recorded.
     """
     memory, lock = _memory(turn)
     async with lock:

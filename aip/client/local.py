@@ -37,6 +37,7 @@ from aip.actors.records.running import find
 from ..base.ids import is_channel
 from ..errors import AIPError, PlatformUnavailable, UsageError
 from ..runtime.failure_selection import Selection
+from ..runtime.new_message import MADE_UP
 from ..storage import stores
 from ..storage.settings import Home
 from .interface import Call, Json, KillSwitch, PlatformAPI, Sent, TranscriptSource, forwarded
@@ -634,7 +635,7 @@ class Platform(LocalConnection, PlatformAPI):
 
     def _send(self, sent: Sent) -> str:
         if self.home == Home.embedded and not sent.idempotency_key:
-            sent = msgspec.structs.replace(sent, idempotency_key=os.urandom(16).hex())
+            sent = msgspec.structs.replace(sent, idempotency_key=MADE_UP + os.urandom(16).hex())
 
         def send() -> str:
             (id,) = self._calls.send([sent])

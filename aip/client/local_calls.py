@@ -122,7 +122,13 @@ class Caller:
             address, rights = target_or_error
             try:
                 return cell.new_message(
-                    address, sent.message, sent.capability, by=by, key=sent.idempotency_key, **rights
+                    address,
+                    sent.message,
+                    sent.capability,
+                    by=by,
+                    key=sent.idempotency_key,
+                    shares_key=True,
+                    **rights,
                 )
             except AIPError as error:
                 return error

@@ -32,6 +32,7 @@ from ..file import File, links_in
 from ..governance.kill.reset import LIFE_DEFAULT_S, SignedReset
 from ..runtime import codec
 from ..runtime.batcher import REQUESTS_MAX
+from ..runtime.new_message import MADE_UP
 from . import retrying_http
 from .chat import ChatAPI
 from .deployment.build import read_plan
@@ -356,7 +357,7 @@ class RemotePlatform(PlatformAPI):
 
     def _send(self, sent: Sent) -> str:
         body = {"target": sent.target, "message": sent.message, "capability": sent.capability}
-        headers = {"Idempotency-Key": sent.idempotency_key or secrets.token_hex(16)}
+        headers = {"Idempotency-Key": sent.idempotency_key or MADE_UP + secrets.token_hex(16)}
         return str(self._post("/messages", body, again=True, headers=headers)["message"])
 
     def send_all(self, messages: Iterable[Mapping[str, Any]]) -> list[str | AIPError]:
@@ -708,7 +709,7 @@ def event_value(event: httpx2.ServerSentEvent) -> Any:
 def _encoded(sent: Sent) -> bytes | AIPError:
     """Encode a message for `/acp/messages`. If it cannot be encoded, return the error."""
     # Always set a key, because the request may be retried.
-    key = sent.idempotency_key or secrets.token_hex(16)
+    key = sent.idempotency_key or MADE_UP + secrets.token_hex(16)
     body = {"to": sent.target, "message": sent.message, "capability": sent.capability, "key": key}
     try:
         content, media_type = encode_body(body)

@@ -65,7 +65,15 @@ class CallersMessages:
             recipient = await self._service.resolved(self._tenant, recipient)
         by = self._caller.person
         return self._service.cell.new_message(
-            recipient, payload, capability, by=by, key=key, conversation=conversation, id=id, **self._rights
+            recipient,
+            payload,
+            capability,
+            by=by,
+            key=key,
+            conversation=conversation,
+            id=id,
+            shares_key=True,
+            **self._rights,
         )
 
     @cached_property

@@ -51,7 +51,7 @@ from ..runtime.guard.transitions import check_in_time
 from ..runtime.journal.pages import Pages
 from ..runtime.journal.records import Form, Lift, Record
 from ..runtime.outages import outside_cause
-from ..runtime.waits import approval_in
+from ..runtime.waits import OF_DURABLE_WORK, approval_in
 from ..storage import stores
 from ..storage.settings import Home
 from . import topics, webhooks
@@ -931,6 +931,8 @@ def _is_of_durable_work(wait: ErrorRecord) -> bool:
 
     The agent's manifest also says whether the agent is durable. It is not consulted, because an upgrade may have changed it.
     """
+    if OF_DURABLE_WORK in wait.details:
+        return True
     if asked := approval_in(wait):
         return asked.goes_on
     return wait.code == Sleeping.code and "order" not in wait.details

@@ -139,6 +139,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     causes: tuple[str, ...] = ()
     # How long the message was held, from a backup to its release. This time does not count towards its time limits.
     held_s: float = 0.0
+    given_key: str = ""  # The idempotency key that the sender has chosen, which calls may have too.
 
     @property
     def event_key(self) -> str:

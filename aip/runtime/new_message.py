@@ -9,6 +9,10 @@ from __future__ import annotations
 import msgspec
 
 IN_BACKGROUND = " in the background"  # Marks a background job's name among the effects of a chat turn.
+# The label that carries the idempotency key which a message's sender has chosen (`turns/effect_keys.py`).
+GIVEN_KEY = "aip:key"
+# The beginning of the keys that a client makes up, only so that it can repeat its request.
+MADE_UP = "aip.request."
 
 
 class Timer(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -65,3 +69,9 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
     untrusted: str = ""  # The `untrusted` setting of the sending agent's plan.
     # The ids of the messages and runs that led to this message (`envelope.work_ids`).
     causes: tuple[str, ...] = ()
+    given_key: str = ""  # The idempotency key as its sender has chosen it, if the sender has.
+
+
+def given_key(key: str) -> str:
+    """Return a client's idempotency key, or "" if the client has made it up."""
+    return "" if key.startswith(MADE_UP) else key

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import msgspec
 
@@ -50,6 +50,7 @@ class Activated(msgspec.Struct, frozen=True, array_like=True):
     successor: str = ""
     predecessor: str = ""
     written_by: str = ""
+    logging: tuple[str, ...] = ()  # The agent's capabilities that have logs of acts (`state/act_log.py`).
 
 
 class EffectGrant(msgspec.Struct, frozen=True, array_like=True):
@@ -59,11 +60,45 @@ class EffectGrant(msgspec.Struct, frozen=True, array_like=True):
     (the outcome is unknown).
 
     With `go`, `result` is None unless the effect was begun before an upgrade. It is then the address that the agent had at that
-    time.
+    time, or that of the replica which began it.
+
+    With `doubt`, `is_elsewhere` says that another instance has begun the effect, and is not known to have failed.
     """
 
     status: str
     result: bytes | None = None
+    is_elsewhere: bool = False
+
+
+class Act(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """One entry in the log of a piece of work (`state/act_log.py`). `id` is equal in all attempts that ask for the same thing.
+
+    status       meaning
+    made         The act is about to begin. `token` names this try of it.
+    undone       The try `token` has certainly changed nothing.
+    result       `data` is the act's result.
+    waits        An attempt has ended while this call, effect or question was open. `data` may hold an `OpenCall`.
+    adopted      The capability has become durable, and its steps now hold this act.
+    succeeded    An attempt has succeeded. `data` may hold its answer.
+    """
+
+    status: Literal["made", "undone", "result", "waits", "adopted", "succeeded"]
+    id: str = ""
+    data: bytes = b""
+    token: str = ""
+    what: str = ""  # The kind and name of the act, such as `call charge`.
+    # The order in which acts were asked for: the length of the log that the attempt has read, and a count within the attempt.
+    place: tuple[int, int] = (0, 0)
+    is_concurrent: bool = False  # True if another asyncio task than the capability's own has asked for it.
+
+
+class Attempted(msgspec.Struct, frozen=True, array_like=True):
+    """Names a log and the attempt that adds to it. `known` is the number of entries that the attempt has read."""
+
+    agent: str
+    key: str
+    attempt: str
+    known: int
 
 
 class Checkpoints(Protocol):
@@ -86,6 +121,14 @@ class Checkpoints(Protocol):
 
         If the stored count is below `at_least`, first increase it durably to `at_least`.
         """
+
+    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
+        """Return the entries of one of the agent's logs of acts."""
+
+    async def add_acts(
+        self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
+    ) -> None:
+        """Add entries to a log of `agent` or of one of its callers. Raises `Superseded` if another attempt has acted."""
 
 
 class RunningTurn(Protocol):
@@ -144,8 +187,13 @@ class Resolver(Protocol):
         Raises `NotFound`.
         """
 
-    async def named(self, run: str, name: str) -> str:
-        """Return the address of one replica of the agent that has this name in the run's plan. Raises `NotFound`."""
+    async def named(self, run: str, name: str, key: str = "") -> str:
+        """Return the address of one replica of the agent that has this name in the run's plan. Raises `NotFound`.
+
+        One idempotency `key` always gets the same replica.
+        """
+
+    async def plan_name(self, run: str) -> str: ...
 
     async def models(self, run: str) -> list[Any]:
         """Return the models of the run's plan as `aip.models.profiles.serving.Served`, or [] if the run has ended."""

@@ -35,6 +35,8 @@ RESTORED = "restored"  # The wait id of work that is on hold after a restore.
 # The error code of work that needs a code change. After the change, a manual retry continues the work.
 DIVERGED = "steps.diverged"
 CANCEL = "aip.cancel"  # The label of an attempt that cancels its work, so that the `finally` blocks run.
+# The key in the details of a wait that a called durable capability has ended in. Its callers' clean-ups must reach that work.
+OF_DURABLE_WORK = "of_durable_work"
 LOGIN_FIELD = "x-aip-login"  # The key in a question's schema that holds the id of the login that answers it.
 
 

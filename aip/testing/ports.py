@@ -197,8 +197,11 @@ class LocalResolver:
                 return f"{kind.name}/any"
         raise NotFound(f"no agent of this test has the capability {capability!r}")
 
-    async def named(self, run: str, name: str) -> str:
+    async def named(self, run: str, name: str, key: str = "") -> str:
         return self._addresses.get(name) or check_address(f"{name}/any")
+
+    async def plan_name(self, run: str) -> str:
+        return "test"
 
     async def models(self, run: str) -> list[Served]:
         return served((kind.name, kind.config) for kind in self._kinds)

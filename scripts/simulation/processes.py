@@ -33,7 +33,7 @@ from aip.runtime.hosting.drain import CellDrain, Step, Work
 from aip.runtime.journal.log import Journal
 from aip.runtime.journal.replicated import MajorityCommit, commit_of, open_journal
 from aip.runtime.journal.simulated_disk import SimulatedDisk
-from aip.runtime.ports import Activated, CellLost, Clock, EffectGrant, NotSent
+from aip.runtime.ports import Act, Activated, Attempted, CellLost, Clock, EffectGrant, NotSent
 from aip.runtime.state.checkpoint import (
     ActivationRecord,
     CheckpointTable,
@@ -356,6 +356,17 @@ class CheckpointShard(Process):
         await self._commit.durable()
         return count
 
+    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
+        return self.table.acts(agent, incarnation, key)
+
+    async def add_acts(
+        self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
+    ) -> None:
+        for record in self.table.decide_acts(agent, incarnation, to, acts):
+            self.keep(record)
+        if syncs:
+            await self._commit.durable()
+
 
 def states_of(records: dict[int, Record]) -> dict[str, bytes]:
     """The agents' last states by these records: folded, since a record may say only what differs from the one before."""
@@ -417,6 +428,14 @@ class ShardCheckpoints:
 
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
         return await self._ask(lambda shard: shard.count_tries(agent, incarnation, key, at_least))
+
+    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
+        return await self._ask(lambda shard: shard.read_acts(agent, incarnation, key))
+
+    async def add_acts(
+        self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
+    ) -> None:
+        await self._ask(lambda shard: shard.add_acts(agent, incarnation, to, acts, syncs))
 
 
 # Runs

@@ -297,7 +297,7 @@ class _Resolver(RegistryResolver):
     async def models(self, run: str) -> list[Served]:
         return self.served
 
-    async def named(self, run: str, name: str) -> str:
+    async def named(self, run: str, name: str, key: str = "") -> str:
         if name not in self.addresses:
             raise NotFound(f"the plan of this run has no agent {name!r}")
         return self.addresses[name]

@@ -563,7 +563,7 @@ class GuestTurn:
         self.run = about.run
         self.idempotency_key = about.idempotency_key
         self.keys = keys or TurnKeys(about.idempotency_key, None, about.is_explicit)
-        self.is_explicit, self.for_model = about.is_explicit, about.for_model
+        self.is_explicit, self.for_model, self.work = about.is_explicit, about.for_model, about.work
         self.is_durable, self.is_older = about.is_durable, about.is_older
         self.ran_methods_in_place = about.ran_methods_in_place
         self.is_lifecycle = begin.what in ("start", "stop")
@@ -761,10 +761,11 @@ class GuestTurn:
         message: str | Mapping[str, Any],
         capability: str,
         timer: Mapping[str, Any] | None = None,
+        given_key: str = "",
     ) -> str:
         content = message if isinstance(message, str) else dict(message)
         id: str = await self._guest.host_call(
-            self, "send", (target, content, capability, dict(timer or {})), request={"": content}
+            self, "send", (target, content, capability, dict(timer or {}), given_key), request={"": content}
         )
         return id
 

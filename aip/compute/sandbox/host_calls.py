@@ -223,6 +223,7 @@ class _Send(_Arguments, frozen=True):
     message: str | Values
     capability: Text
     timer: _Timer = _Timer()
+    given_key: Text = ""
 
 
 class _AddTasks(_Arguments, frozen=True):
@@ -567,6 +568,7 @@ class HostCalls:
             key=timer.key,
             cron=timer.cron,
             timezone=timer.timezone,
+            idempotency_key=args.given_key,
         )
 
     async def _add_tasks(self, ctx: Context, call: wire.HostCall) -> None:

@@ -384,6 +384,7 @@ def _about(ctx: Context, restored: Any) -> wire.About:
         getattr(turn_of(ctx), "ran_methods_in_place", False),
         turn_of(ctx).is_explicit,
         getattr(turn_of(ctx), "for_model", False),
+        getattr(turn_of(ctx), "work", ""),
     )
 
 
@@ -404,6 +405,7 @@ class _Capability(msgspec.Struct):
     durable: bool | msgspec.UnsetType = msgspec.UNSET
     effect: bool | msgspec.UnsetType = msgspec.UNSET
     approval: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
+    calls: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class _Manifest(msgspec.Struct):

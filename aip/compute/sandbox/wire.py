@@ -81,6 +81,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     ran_methods_in_place: bool = False
     is_explicit: bool = False  # True if the turn follows the rules of the plan format `aip/v2`.
     for_model: bool = False  # See `Envelope.for_model`.
+    work: str = ""  # See `Actions.work`.
 
 
 class Begin(Frame, frozen=True):

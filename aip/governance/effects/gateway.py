@@ -72,6 +72,7 @@ from ...runtime.envelope import Envelope, work_ids
 from ...runtime.guard.credential import person_of
 from ...runtime.ports import EffectGrant
 from ...runtime.state.doubt import SAYS_CHARS_MAX, WHY_CHARS_MAX, Doubt, doubt_id, report
+from ...runtime.state.shared_keys import unmarked
 from .connector import (
     Connector,
     ConnectorBusy,
@@ -726,7 +727,7 @@ class Gateway:
 
         It is an opaque hash, stable across attempts and distinct for each agent.
         """
-        named = f"{effect.begun_by or effect.stamp.agent}\x00{effect.ledger_key}".encode()
+        named = f"{effect.begun_by or effect.stamp.agent}\x00{unmarked(effect.ledger_key)}".encode()
         return request_digest(named).hex()
 
     def _detail(self, effect: _Effect) -> dict[str, Any]:

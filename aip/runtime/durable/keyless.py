@@ -67,6 +67,12 @@ class KeylessKeys:
         self._taken.pop(key, None)
 
 
+def is_derived(work_key: str, key: str) -> bool:
+    """Return whether the work with `work_key` has derived `key` for a call without one, or for an equal further call."""
+    own = key.removeprefix(f"{work_key}:")
+    return own != key and _KEYLESS.search(f":{own.partition(AGAIN)[0]}") is not None
+
+
 def equal_effect(name: str, place: str) -> StepsDiverged:
     return StepsDiverged(
         f"{place}{': ' if place else ''}effect {name[:200]!r} equals an earlier one of this work, and has no key=",
@@ -82,8 +88,8 @@ def at_line(stop: StepsDiverged, key: str, place: str) -> StepsDiverged:
     return StepsDiverged(f"{place}: {stop.message}", hint=stop.hint) if place and AGAIN in key else stop
 
 
-def key_within(work_key: str, parts: Sequence[object]) -> str:
-    """Build the idempotency key that `ctx.key` returns, by appending `parts` to `work_key`."""
+def key_text(parts: Sequence[object]) -> str:
+    """Return the text for `parts` with which a key from `ctx.key` ends."""
     if not parts or not all(isinstance(part, str | int | UUID | date | Decimal | Enum) for part in parts):
         types = ", ".join(type(part).__name__ for part in parts) or "nothing"
         raise UsageError(
@@ -93,4 +99,4 @@ def key_within(work_key: str, parts: Sequence[object]) -> str:
     text = "/".join(quote(str(part), safe="", errors="backslashreplace") for part in parts)
     # Hash a text that is too long, or that contains "aip" and so could imitate a reserved key suffix such as `KEYLESS`.
     is_plain = len(text) <= PARTS_CHARS_MAX and "aip" not in text
-    return f"{work_key}:key:{text if is_plain else '#' + hashlib.sha256(text.encode()).hexdigest()[:32]}"
+    return text if is_plain else "#" + hashlib.sha256(text.encode()).hexdigest()[:32]

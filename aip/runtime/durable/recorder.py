@@ -91,6 +91,7 @@ from .entry_writer import EntryWriter
 from .entry_writer import References as References
 from .event_claims import EventClaims, EventWait, Release
 from .keyless import KeylessKeys, equal_effect
+from .open_calls import CancelledCall, OpenCall, is_wait
 from .replay import Event, forgettable, lanes_of, state_records
 from .sequencer import Lane, RecordedTurn, Sequencer, Slot
 from .step_request import MODEL_CAPABILITIES as MODEL_CAPABILITIES
@@ -158,6 +159,9 @@ class Recorder:
         self._event_claims = EventClaims(release_events)
         # The steps that are waiting for an outside event, each with its request and its asyncio task.
         self._event_waits: dict[Slot, tuple[StepRequest, asyncio.Task[Any] | None]] = {}
+        # The calls of other capabilities that have no outcome yet, and those that the code has cancelled, by name and key.
+        self._open_calls: set[Slot] = set()
+        self._cancelled_calls: dict[tuple[str, str], CancelledCall] = {}
         self._sequencer = Sequencer(turn)
         self._catching_up = asyncio.Lock()
         self._is_effect = False
@@ -168,7 +172,7 @@ class Recorder:
         # True once the attempt has waited for all its tasks to block. It does so once, before a step function first runs.
         self._has_settled = False
         self._cancel_place = 0.0  # The journal position at which the work was cancelled; 0 if it was not.
-        self._has_cleaned_up = False  # True if a side effect has run since the work was cancelled.
+        self.has_cleaned_up = False  # True if a side effect has run since the work was cancelled.
         self.has_records = False
         # True if the work began in an older release, which did not record the handoffs, nodes and nested calls of frameworks.
         self.is_older = False
@@ -315,6 +319,22 @@ class Recorder:
         """Let the other tasks finish after the capability has raised. Interrupting an effect would leave its outcome unknown."""
         await self._sequencer.drain()
 
+    async def cancel_open_calls(self) -> None:
+        """Cancel the calls that still wait after the capability has returned, since nothing will continue them."""
+        if self._open_calls:
+            await self._code.settle()  # The code may have cancelled them without waiting for that.
+        if self._cancelled_calls or any(slot.state == "parked" for slot in self._open_calls):
+            self._sequencer.close(goes_on=True)
+            await self._code.settle()
+
+    def take_cancelled_calls(self) -> list[CancelledCall]:
+        calls, self._cancelled_calls = self._cancelled_calls, {}
+        return list(calls.values())
+
+    @property
+    def has_cancelled_calls(self) -> bool:
+        return bool(self._cancelled_calls)
+
     def abandon(self) -> None:
         """End all waits, and record nothing more."""
         self._writer.is_closed = True
@@ -337,7 +357,7 @@ class Recorder:
             self._cancel_event_waits()
         # If cancelled work had no side effect during its cleanup, a retry can safely continue the work. So let the retry
         # discard the cancellation and all later journal entries.
-        if self._cancel_place and not self._has_cleaned_up and state != "waiting":
+        if self._cancel_place and not self.has_cleaned_up and state != "waiting":
             again = (*again, self._cancel_place, *range(int(self._cancel_place), self._writer.count))
         self._has_succeeded = error is None
         is_recorded = False
@@ -425,8 +445,11 @@ class Recorder:
             make = functools.partial(self._event_claims.claim, asked.event, make)
         with self._slot(asked) as slot:
             self._unrecorded.note(slot.lane, asked)
+            if asked.kind == "call" and not asked.has_code and self._turn.keys.is_explicit:
+                self._open_calls.add(slot)
             try:
                 begun, ended = await self._begin(slot, asked, check)
+                self._cancelled_calls.pop((slot.asked.family, begun.key), None)
                 asked.number, asked.repeat = begun.number, self._unrecorded.repeat(asked, slot.record)
                 if ended is None and (unsettled := self._unsettled(slot)) is not None:
                     unsettled.keys.pop(begun.key, None)
@@ -445,6 +468,8 @@ class Recorder:
                 try:
                     result = await make(begun.target, begun.key)
                 except Exception as error:
+                    if not (isinstance(error, AIPError) and is_wait(error)):
+                        self._open_calls.discard(slot)
                     if asked.cancels and _has_unwound(error, slot.record):
                         await self._sequencer.doom(slot)
                     if refusal := self._unrecorded.cannot_wait(asked, error):
@@ -452,6 +477,7 @@ class Recorder:
                         raise refusal from None
                     await self._end(slot, asked, error=error)
                     raise
+                self._open_calls.discard(slot)
                 await self._end(slot, asked, result)
                 return result
             except asyncio.CancelledError:
@@ -634,6 +660,7 @@ class Recorder:
             self._sequencer.leave(slot)
             self._groups.leave(slot)
             self._event_waits.pop(slot, None)
+            self._open_calls.discard(slot)
             if slot.given and not self._writer.is_closed:
                 self._code.gives(asked.origin, slot.given)
                 self.trace.advance(asked.origin.parent, slot.given)
@@ -677,7 +704,7 @@ class Recorder:
         lane.has_steps = True
         self._write_timers(lane)
         lane.events.append(slot.start)
-        self._has_cleaned_up |= bool(self._cancel_place) and asked.kind in ACTS
+        self.has_cleaned_up |= bool(self._cancel_place) and asked.kind in ACTS
         record = slot.record = lane.records.exact(slot.asked)
         if record is None:
             await sequencer.hold(slot)
@@ -931,6 +958,7 @@ class Recorder:
             return
         lane, is_recorded = slot.lane, slot.cancelled_s is not None
         slot.cancelled_s = None
+        cancelled = self._note_cancelled(slot, asked)
         # If a write fails, the writer raises the error again at the next step.
         with contextlib.suppress(AIPError):
             begun = slot.begun or self._numbered(slot, asked)
@@ -948,8 +976,23 @@ class Recorder:
                     self._event_claims.abandon(EventWait(asked.event, begun.key), written)
                     self._turn.cell.tasks.start(self._event_claims.release_early())
             lane.events.append(Event(slot.asked, place=place, is_setback=True, is_cancellation=True))
+            if cancelled is not None:
+                cancelled.place = place
             if not is_recorded and not self._is_remote:
                 await self._sequencer.deliver(slot, None)
+
+    def _note_cancelled(self, slot: Slot, asked: StepRequest) -> CancelledCall | None:
+        """Remember a call that the code has cancelled after it was sent, and before it had an outcome."""
+        begun, record = slot.begun, slot.record
+        if slot not in self._open_calls or begun is None or asked.cancels or (record and record.is_replayed):
+            return None
+        target = "" if asked.target == self._turn.agent else _same_replica(asked.target, begun.target)
+        call = OpenCall(target, asked.capability, asked.payload, begun.key)
+        for ended in filter(None, (*record.earlier, record.ended) if record else ()):
+            call = call.after(ended.error)
+        cancelled = CancelledCall(call.after(slot.error), slot.asked, slot.lane.events, slot.place)
+        self._cancelled_calls[slot.asked.family, begun.key] = cancelled
+        return cancelled
 
     def _ends_attempt(self, error: AIPError) -> bool:
         # `DeadlineExceeded` ends the attempt if the attempt's own time is up. A called agent may notice the expired deadline

@@ -485,7 +485,7 @@ class Host:
             raise Upgraded(
                 f"{address} was upgraded, and now runs as {granted.successor}", address=granted.successor
             )
-        activation.incarnation = granted.incarnation
+        activation.incarnation, activation.logging = granted.incarnation, granted.logging
         activation.instance = instance = activation.kind.make()
         activation.reentrant = type(instance).reentrant
         cause = activation.mailbox.queue[0] if activation.mailbox.queue else None

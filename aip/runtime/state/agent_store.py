@@ -43,6 +43,7 @@ class StoredAgent(msgspec.Struct, array_like=True):
     before: tuple[bytes, str] | None = None
     # True if the running agent's saves are ignored, since a rollback or an erasure has replaced its state.
     forgets: bool = False
+    logging: tuple[str, ...] = ()  # The capabilities that have logs of acts among `effects` (`act_log.py`).
 
     @property
     def flags(self) -> int:

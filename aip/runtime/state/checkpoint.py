@@ -62,11 +62,13 @@ from ...base.ids import base_type, lineage, type_of
 from ...errors import Corrupt, Fenced, NotFound, UsageError
 from ..journal.records import Form, Lift
 from ..journal.records import Record as JournalRecord
-from ..ports import Activated, EffectGrant
+from ..ports import Act, Activated, Attempted, EffectGrant
+from . import act_log
 from .agent_store import AgentStore, StoredAgent
 from .doubt import DOUBTS_MAX, Doubt, not_in_doubt
 from .effect_archive import Contents, EffectArchive
 from .passivated_agents import BEFORE, HELD, STATE, Directory
+from .shared_keys import KEYS_OF_PLANS, SHARED, shared_address, unmarked
 from .version_routing import ALL, Succession, Upgrade, Watch
 
 if TYPE_CHECKING:
@@ -279,7 +281,9 @@ class CheckpointTable:
         if stored is None or predecessors:
             incarnation = max(incarnation, self._forgotten.incarnation(agent) + 1)
         state, written_by = (stored.state, stored.written_by) if stored else (None, "")
-        answer = Activated(incarnation, state, written_by=written_by)
+        answer = Activated(
+            incarnation, state, written_by=written_by, logging=stored.logging if stored else ()
+        )
         return answer, ActivationRecord(agent, incarnation, cell, epoch)
 
     def decide_save(self, agent: str, incarnation: int, state: bytes) -> StateRecord | EditRecord | None:
@@ -311,16 +315,50 @@ class CheckpointTable:
             raise Fenced(
                 f"cannot begin the effect: {agent} is not held by {cell}", current=stored.incarnation
             )
-        status, result = stored.effects.get(key) or self.archive.find(agent, key) or ("", None)
+        keeper, key = self.place(agent, key)
+        status, result = self._entry(keeper, key) or ("", None)
         if status == "done":
             return EffectGrant("done", result), None
+        begun_by = (result.decode() if result else keeper) if status in _OPEN else agent
+        is_elsewhere = begun_by.partition("/")[2] != agent.partition("/")[2]
         if status in _OPEN and not idempotent:
-            return EffectGrant("doubt"), None
-        return EffectGrant("go", result), EffectRecord(agent, key, "begun", result)
+            is_running = is_elsewhere and status != MADE and self.doubt_of(keeper, key) is None
+            return EffectGrant("doubt", is_elsewhere=is_running), None
+        # An outside system knows an unfinished effect by the address of the agent that began it.
+        stays = result or (None if begun_by == keeper else begun_by.encode())
+        return EffectGrant("go", None if begun_by == agent else begun_by.encode()), EffectRecord(
+            keeper, key, "begun", stays
+        )
+
+    def place(self, agent: str, key: str) -> tuple[str, str]:
+        """Return the address and the key under which an effect of `agent` is recorded (`shared_keys.py`)."""
+        keeper, own_key = self._keeper(agent), unmarked(key)
+        # An earlier release has recorded the effects of each replica at that replica.
+        if SHARED not in key or self._entry(keeper, own_key):
+            return keeper, own_key
+        first = self._succession.successor(shared := shared_address(agent, key)) or shared
+        versions = (first, *self._succession.predecessors(first))
+        return next((version for version in versions if self._entry(version, own_key)), first), own_key
+
+    def _entry(self, agent: str, key: str) -> tuple[str, bytes | None] | None:
+        stored = self._agents.get(agent)
+        return None if stored is None else stored.effects.get(key) or self.archive.find(agent, key)
+
+    def acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
+        self._check(agent, incarnation)
+        return act_log.read(lambda key: (self._entry(agent, key) or ("", None))[1], key)
+
+    def decide_acts(self, agent: str, incarnation: int, to: Attempted, acts: list[Act]) -> list[EffectRecord]:
+        """Return the records by which `agent` adds `acts` to a log of its own, or of one of its callers."""
+        self._check(agent, incarnation)
+        if (keeper := self._keeper(to.agent)) not in self._agents or not to.key.startswith(act_log.PREFIX):
+            return []
+        values = act_log.added(lambda key: (self._entry(keeper, key) or ("", None))[1], to, acts)
+        return [EffectRecord(keeper, key, "done", value) for key, value in values]
 
     def decide_end(self, agent: str, key: str, result: bytes | None) -> EffectRecord | None:
         """Return the record of an effect's outcome. A fenced incarnation may report it too, since its effect did happen."""
-        agent = self._keeper(agent)
+        agent, key = self.place(agent, key)
         stored = self._agents.get(agent)
         if stored is None or stored.effects.get(key, ("", None))[0] not in _OPEN:
             return None
@@ -331,9 +369,8 @@ class CheckpointTable:
 
         The audit log shows that the effect began after the backup was taken. `is_done` means that the effect also finished.
         """
-        agent, status = self._keeper(agent), MADE if is_done else "begun"
-        stored = self._agents.get(agent)
-        entry = stored and (stored.effects.get(key) or self.archive.find(agent, key))
+        (agent, key), status = self.place(agent, key), MADE if is_done else "begun"
+        entry = self._entry(agent, key)
         return None if entry and entry[0] in ("done", MADE, status) else EffectRecord(agent, key, status)
 
     def decide_count(
@@ -344,8 +381,8 @@ class CheckpointTable:
         Return the count and the record to journal. The record is None if the count was already high enough. The count is stored
         as if it were an effect's result, so it has the same retention period.
         """
-        current = self._check(agent, incarnation)
-        _, stored = current.effects.get(key) or self.archive.find(agent, key) or ("", None)
+        self._check(agent, incarnation)
+        _, stored = self._entry(agent, key) or ("", None)
         count = msgspec.msgpack.decode(stored, type=int) if stored else 0
         if at_least <= count:
             return count, None
@@ -393,19 +430,23 @@ class CheckpointTable:
 
         The status is "" if its record may have been dropped.
         """
-        stored = self._agents.get(agent := self._keeper(agent))
-        if stored is None:
+        agent, key = self.place(agent, key)
+        if (stored := self._agents.get(agent)) is None:
             return "", None
-        entry = stored.effects.get(key) or self.archive.find(agent, key)
-        return entry or ("failed" if len(stored.effects) < EFFECTS_KEPT_MAX - 1 else "", None)
+        return self._entry(agent, key) or (
+            "failed" if len(stored.effects) < EFFECTS_KEPT_MAX - 1 else "",
+            None,
+        )
 
     def _keeper(self, agent: str) -> str:
         """Return the address that holds this agent's effects: its own, or its successor's after an upgrade."""
         return agent if agent in self._agents else self._succession.successor(agent) or agent
 
     def doubt_of(self, agent: str, key: str) -> Doubt | None:
-        doubts = (self.doubts[id] for id in self._doubted.get(key, ()))
-        return next((doubt for doubt in doubts if self._keeper(doubt.agent) == self._keeper(agent)), None)
+        doubts = (self.doubts[id] for id in self._doubted.get(unmarked(key), ()))
+        return next(
+            (doubt for doubt in doubts if self.place(doubt.agent, doubt.key) == self.place(agent, key)), None
+        )
 
     def decide_doubt(self, doubt: Doubt) -> tuple[str, DoubtRecord | None]:
         """Implement `Doubts.doubt_effect`. A later report fills in the fields that the first report left empty."""
@@ -420,9 +461,9 @@ class CheckpointTable:
             doubt = msgspec.structs.replace(doubt, why=why)
         if len(self.doubts) >= DOUBTS_MAX:
             return "", None
-        return doubt.id, DoubtRecord(
-            msgspec.structs.replace(doubt, agent=begun_by.decode()) if begun_by else doubt
-        )
+        if begun_by and self.place(begun_by.decode(), doubt.key) == self.place(doubt.agent, doubt.key):
+            doubt = msgspec.structs.replace(doubt, agent=begun_by.decode())
+        return doubt.id, DoubtRecord(doubt)
 
     def decide_resolve(self, id: str, happened: bool, result: Any) -> EffectRecord | DoubtRecord:
         """Return the record of a person's verdict on an effect in doubt. Raises `NotFound`, `UsageError` and `InvalidPayload`."""
@@ -434,13 +475,13 @@ class CheckpointTable:
 
     def _list(self, doubt: Doubt) -> None:
         self.doubts[doubt.id] = doubt
-        self._doubted.setdefault(doubt.key, set()).add(doubt.id)
+        self._doubted.setdefault(unmarked(doubt.key), set()).add(doubt.id)
 
     def _unlist(self, doubt: Doubt) -> None:
         del self.doubts[doubt.id]
-        self._doubted[doubt.key].remove(doubt.id)
-        if not self._doubted[doubt.key]:
-            del self._doubted[doubt.key]
+        self._doubted[key := unmarked(doubt.key)].remove(doubt.id)
+        if not self._doubted[key]:
+            del self._doubted[key]
 
     def _blank_doubts(self, is_meant: Callable[[str], bool]) -> None:
         """Erase possibly personal data from the effects in doubt of each agent that satisfies `is_meant`. They stay listed."""
@@ -600,6 +641,7 @@ class CheckpointTable:
                 for key, (status, result) in stored.effects.items()
             }
         successor = StoredAgent(max(member.incarnation for member in family.values()), "", None, effects)
+        successor.logging = tuple({name: None for member in family.values() for name in member.logging})
         if last := self._last(predecessors):
             left = self._agents[last]
             author = left.written_by or type_of(last)
@@ -696,7 +738,11 @@ class CheckpointTable:
 
     def standing(self) -> dict[str, list[int]]:
         """Return, for each type, the number of its agents that belong to no run, and how many of those a cell holds."""
-        return self._agents.standing()
+        return {
+            kind: counts
+            for kind, counts in self._agents.standing().items()
+            if not kind.startswith(KEYS_OF_PLANS)
+        }
 
     # Apply ----------------------------------------------------------------------------------------------------------
 
@@ -749,6 +795,11 @@ class CheckpointTable:
                 stored.effects.pop(record.key, None)
             case EffectRecord():
                 stored.effects[record.key] = (record.status, record.result)
+                if (
+                    record.key.startswith(act_log.PREFIX)
+                    and (name := act_log.capability_in(record.key)) not in stored.logging
+                ):
+                    stored.logging += (name,)
                 if len(stored.effects) > EFFECTS_KEPT_MAX:
                     oldest = next((k for k, (status, _) in stored.effects.items() if status != "begun"), None)
                     if oldest is not None:
@@ -931,6 +982,15 @@ class MemoryCheckpoints:
         count, record = self.table.decide_count(agent, incarnation, key, at_least)
         self._apply(record)
         return count
+
+    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
+        return self.table.acts(agent, incarnation, key)
+
+    async def add_acts(
+        self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
+    ) -> None:
+        for record in self.table.decide_acts(agent, incarnation, to, acts):
+            self._apply(record)
 
     async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
         id, record = self.table.decide_doubt(doubt)

@@ -49,6 +49,7 @@ from ...errors import (
     from_record,
 )
 from .. import codec
+from ..envelope import Envelope
 from ..waits import WAITS
 
 # `model` and `memory` are calls to a model or a memory; `step` and `update` come from `ctx.step` and `ctx.update`; `call` is a
@@ -364,6 +365,15 @@ def party(address: str) -> str:
 
 def work_id(*about: str | bytes) -> str:
     return "w-" + hashlib.sha256(_encode(about)).hexdigest()[:ID_CHARS]
+
+
+def id_of_work(envelope: Envelope, person: str, run: str, agent: str, payload: bytes) -> str:
+    """Return the id that all attempts at a message share. `payload` is the original one, before any correction."""
+    # A plan may give the same idempotency key to all voters of a task, and to a manual retry. So the id also includes the label
+    # `attempt` without its trailing number. That text identifies the plan's task and item.
+    item = dict(envelope.labels).get("attempt", "").rpartition(".")[0]
+    key = envelope.idempotency_key or envelope.id
+    return work_id(envelope.tenant, person, run, item, party(agent), envelope.capability, key, payload)
 
 
 # Requests to models -----------------------------------------------------------------------------------------------------

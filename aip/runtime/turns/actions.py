@@ -22,12 +22,14 @@ from ...errors import (
     Fenced,
     InvalidPayload,
     Sleeping,
+    Undelivered,
     Upgraded,
     UsageError,
 )
 from .. import codec
 from ..agent_error import sendable
 from ..delivery.addresses import AmbiguousAddress
+from ..durable.step_request import kind_of
 from ..envelope import WAITED_S_MAX, Envelope, Kind, Progress, work_ids
 from ..guard import question
 from ..guard.credential import MAY, condition, end_after
@@ -38,9 +40,11 @@ from ..state.version_routing import MOVES_MAX
 from ..terms import Approval, Function
 from ..waits import WAITS
 from . import own_effect
+from .acts import acting, acts_of, plain_acts_of
 from .audit_note import PREFIX, audit_note
 from .call_order import in_order
 from .chat_charges import note_charge
+from .effect_keys import keyed_effect, sharing
 from .rules import judge_tell, label_untrusted
 from .turn import CURRENT, CellTurn, PartTurn, is_placed
 
@@ -69,6 +73,16 @@ def cell_turn(ctx: Context) -> CellTurn:
     """Return the `CellTurn` behind a context. Only for AIP's built-in agents, which never run in a sandbox."""
     turn: CellTurn = cast(Any, turn_of(ctx)).turn
     return turn
+
+
+def _unversioned(target: str) -> str:
+    """Return an address as it is written, but without a code digest, so that a key made from it survives an upgrade."""
+    return f"{base_type(target)}/{target.partition('/')[2]}"
+
+
+def _is_final(error: BaseException) -> bool:
+    """Return whether a request that raises `error` has certainly changed nothing, and has not merely lost its answer."""
+    return not isinstance(error, Undelivered)
 
 
 class Actions:
@@ -100,9 +114,12 @@ class Actions:
     ) -> Any:
         turn = self.turn
         if not is_placed(target):
-            target = await turn.find(target, capability)
+            target = await turn.find(target, capability, key)
         envelope = turn.new_envelope(Kind.CALL, target, capability, arguments, timeout_s, key)
         try:
+            if key and (acts := plain_acts_of(turn)):
+                answer = await acts.call(envelope, False, turn.cell.follow)
+                return codec.decode(answer or b"\xc0")
             return codec.decode(await turn.cell.follow(envelope) or b"\xc0")
         except AIPError as error:
             note_callee(error, target, capability)
@@ -126,6 +143,12 @@ class Actions:
         def call(act: Callable[[], Awaitable[Any]] | None) -> Awaitable[bytes]:
             return turn.cell.dispatch_own(turn, envelope, act, needs, function)
 
+        if action is None and (acts := plain_acts_of(turn)):
+            return codec.decode(
+                await acts.call(
+                    envelope, True, lambda sent: turn.cell.dispatch_own(turn, sent, None, needs, function)
+                )
+            )
         if action and function and function.group:
             return codec.decode(
                 await in_order(turn, function.group, action, call, holds_others=needs is None)
@@ -133,6 +156,17 @@ class Actions:
         return codec.decode(await call(action))
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None:
+        turn, id = self.turn, ""
+        turn.check_in_order()
+        if acts := plain_acts_of(turn):
+            id = acts.numbered(
+                "tell", _unversioned(target), capability, codec.encode(arguments, turn.cell.limits)
+            )
+        async with acting(turn, id, f"tell {capability}", has_failed=lambda _: True) as logged:
+            if logged is None:
+                await self._tell(target, capability, arguments)
+
+    async def _tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None:
         turn = self.turn
         if not is_placed(target):
             target = await turn.find(target, capability)
@@ -151,24 +185,58 @@ class Actions:
         message: str | Mapping[str, Any],
         capability: str,
         timer: Mapping[str, Any] | None = None,
+        given_key: str = "",
         counted: tuple[str, int] | None = None,
     ) -> str:
         turn = self.turn
         turn.check_running()
+        turn.check_in_order()
+        payload, id = codec.encode(message, turn.cell.limits), ""
+        # Each scope, such as a step, numbers its sends separately. A retry may skip a scope, which would shift a shared count.
+        counted = counted or turn.keys.count(SENT)
+        if (acts := plain_acts_of(turn)) and not acts.is_durable:
+            id = acts.numbered(
+                "send", _unversioned(target), capability, payload, timer and sendable(timer["key"]), given_key
+            )
+            # Concurrent sends may be numbered in another order than before.
+            if proposed := acts.proposals.get(id):
+                counted = msgspec.msgpack.decode(proposed, type=tuple[str, int])
+        data, what = (
+            msgspec.msgpack.encode(counted),
+            f"send {capability}".strip() if capability else "send of a message",
+        )
+        async with acting(turn, id, what, data=data, is_logged=bool(id), has_failed=_is_final) as logged:
+            if logged is not None:
+                return logged.decode()
+            sent = await self._send(target, payload, capability, timer, given_key, counted, given_key or id)
+        if acts and id:
+            await acts.keep(id, sent.encode())
+        return sent
+
+    async def _send(
+        self,
+        target: str,
+        payload: bytes,
+        capability: str,
+        timer: Mapping[str, Any] | None,
+        given_key: str,
+        counted: tuple[str, int],
+        replica_key: str,
+    ) -> str:
+        turn = self.turn
         services, cause = turn.cell.services, turn.envelope
         if "/" not in target:
-            target = await services.named(turn.run, target)
-        # Use the address as written, without a code digest, so that the message's idempotency key survives an upgrade.
-        to = f"{base_type(target)}/{target.partition('/')[2]}"
+            target = await services.named(
+                turn.run, target, replica_key or f"{turn.idempotency_key} {counted}"
+            )
+        to = _unversioned(target)
         if not is_channel(target):
             target = await turn.completed(target, is_stored=True)
-        payload = codec.encode(message, turn.cell.limits)
         # These values go into the new message's idempotency key, so they must be equal in every attempt and replica. The key
         # also covers the new message's payload. On a retry a model may write a different text, which must not be dropped as a
         # duplicate.
         work = (question.asker(turn.agent, turn.run), cause.capability, cause.payload, turn.idempotency_key)
-        # Each scope, such as a step, numbers its sends separately. A retry may skip a scope, which would shift a shared count.
-        name, number = counted or turn.keys.count(SENT)
+        name, number = counted
         about = (*work, number if name == SENT else (name, number), to, capability, payload)
         if timer is not None:
             name = sendable(timer["key"])
@@ -192,6 +260,7 @@ class Actions:
             session=turn.session(),
             untrusted=plan_setting(cause),
             causes=work_ids(cause.labels, turn.run),
+            given_key=sendable(given_key),
         )
         if not (new.timer and new.timer.cancels):
             await services.note_started(cause, new.capability or "an agent")
@@ -208,10 +277,22 @@ class Actions:
         falls_back: bool = True,
     ) -> AsyncGenerator[Any, None]:
         turn = self.turn
+        asked, acts = (
+            None,
+            None if key or kind_of(target or "", capability) != "call" else plain_acts_of(turn),
+        )
+        if acts is not None:
+            # The key lets the callee recognise the stream in a further attempt.
+            id = acts.numbered(
+                "stream", _unversioned(target or ""), capability, codec.encode(arguments, turn.cell.limits)
+            )
+            asked, key = acts.ask(id, f"call {capability}"), f"{turn.idempotency_key}:aip.stream.{id}"
         if not is_placed(target):
-            target = await turn.find(target, capability)
+            target = await turn.find(target, capability, key)
         for move in range(MOVES_MAX + 1):
             envelope = turn.new_envelope(Kind.STREAM, target, capability, arguments, timeout_s, key)
+            if acts and asked:
+                envelope = acts.labelled(envelope, asked)
             try:
                 async with aclosing(turn.cell.dispatch_stream(envelope)) as parts:
                     async for part in parts:
@@ -235,8 +316,29 @@ class Actions:
     async def step(self, name: str, action: Callable[[], Any]) -> Any:
         raise self._not_durable("ctx.step")
 
+    @property
+    def work(self) -> str:
+        """The id of the work whose updates must outlast a crash, or "" if no attempt would follow one."""
+        return acts.work if (acts := plain_acts_of(self.turn)) and acts.writes_ahead else ""
+
     async def update(self, name: str, key: str, action: Callable[[], Awaitable[Any]]) -> Any:
-        return await action()
+        """Apply a `ctx.update`, unless an earlier attempt has. `action` returns the result in its recorded form."""
+        turn = self.turn
+        turn.check_in_order()
+        async with acting(turn, key, f"update {name}", has_failed=_is_final) as logged:
+            if logged is not None:
+                return codec.decode(logged)
+            result = await action()
+        if acts := plain_acts_of(turn):
+            await acts.keep(key, codec.encode(result))
+        return result
+
+    async def ask_caller(self, asked: question.Question) -> Any:
+        turn = self.turn
+        if (acts := plain_acts_of(turn)) is None:
+            return await turn.ask_caller(asked)
+        with acts.waiting(acts.ask(acts.numbered("question", asked), "question")):
+            return await turn.ask_caller(asked)
 
     async def sleep(self, name: str, duration_s: float) -> None:
         raise self._not_durable("ctx.sleep")
@@ -293,14 +395,21 @@ class Actions:
         turn = self.turn
         activation = turn.activation
         name = kind if "@" in kind else self._spawned_type(kind)
-        if activation.spawned >= turn.cell.limits.spawn_per_agent_max:
+        acts = acts_of(turn)
+        id = turn.keys.numbered(f"aip.spawn.{base_type(kind)}/{key or ''}") if acts else ""
+        if acts and id in acts.results:
+            child = acts.results[id].decode()
+        elif activation.spawned >= turn.cell.limits.spawn_per_agent_max:
             raise UsageError(
                 f"{turn.agent} has spawned {activation.spawned} agents, the limit",
                 hint="spawn fewer and give each more work, or let the children spawn their own agents",
             )
-        activation.spawned += 1
-        own_key = turn.agent.partition("/")[2]
-        address = check_address(f"{name}/{key or f'{own_key}.{activation.incarnation}-{activation.spawned}'}")
+        else:
+            activation.spawned += 1
+            child = key or f"{turn.agent.partition('/')[2]}.{activation.incarnation}-{activation.spawned}"
+        address = check_address(f"{name}/{child}")
+        if acts and id not in acts.results:
+            await acts.keep(id, child.encode())
         if key and "@" not in kind:
             address = self._in_plan(f"{kind}/{key}") or address
         await turn.cell.services.note_started(turn.envelope, plain_type(name))
@@ -363,8 +472,13 @@ class Actions:
         """Perform an effect through the effect gateway, which handles kill orders, policy, the effect record and auditing."""
         turn = self.turn
         turn.check_running()
-        key = await own_effect.ledger_key(turn, connector, key)
-        turn.check_may_act(connector, key or turn.idempotency_key)
+        async with keyed_effect(turn, connector, key) as own_key:
+            return await self._ask_effect(connector, request, own_key, timeout_s)
+
+    async def _ask_effect(
+        self, connector: str, request: Any, key: str | None, timeout_s: float | None
+    ) -> Any:
+        turn = self.turn
         until = turn.cell.clock() + (turn.cell.limits.call_timeout_s if timeout_s is None else timeout_s)
         if turn.envelope.deadline:
             until = min(until, turn.envelope.deadline)
@@ -388,7 +502,7 @@ class Actions:
                 activation.incarnation,
                 connector,
                 request,
-                key or turn.idempotency_key,
+                (key or turn.idempotency_key) + await sharing(turn, key or turn.idempotency_key),
                 until,
             )
         except Fenced as error:
@@ -411,12 +525,21 @@ class Actions:
         timeout_s: float | None,
         arguments: bytes = b"",
     ) -> Any:
-        key = await own_effect.ledger_key(self.turn, name, key)
-        return await own_effect.perform(self.turn, name, action, key, idempotent, timeout_s, arguments)
+        async with keyed_effect(self.turn, name, key) as own_key:
+            return await own_effect.perform(
+                self.turn, name, action, own_key, idempotent, timeout_s, arguments
+            )
 
     async def spend(self, amounts: Mapping[str, int]) -> None:
-        await self.turn.cell.services.spend(self.turn.envelope, amounts)
-        await note_charge(self.turn, {"usd_micro": amounts.get("usd_micro", 0)})
+        turn, acts = self.turn, acts_of(self.turn)
+        # Other amounts are a new cost, since the code that causes it has run again.
+        id = turn.keys.numbered(f"aip.spend.{sorted(amounts.items())}") if acts else ""
+        if acts and id in acts.results:
+            return
+        await turn.cell.services.spend(turn.envelope, amounts)
+        await note_charge(turn, {"usd_micro": amounts.get("usd_micro", 0)})
+        if acts:
+            await acts.keep(id, b"")
 
     async def hold(self, amounts: Mapping[str, int]) -> None:
         await self.turn.cell.services.hold(self.turn.envelope, amounts)

@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...errors import AIPError, ApprovalNeeded, Sleeping
+from ...errors import AIPError, ApprovalNeeded, Cancelled, Killed, Sleeping
 from .. import codec
 from ..agent_error import agent_error
 from ..durable.branches import Branches
-from ..durable.keyless import at_line
+from ..durable.keyless import at_line, is_derived
+from ..durable.open_calls import HAS_CLEANED_UP
 from ..durable.recorder import Recorder, StepRequest, kind_of
 from ..durable.turn_keys import Action, Code, Scope
 from ..envelope import Kind
@@ -25,6 +26,7 @@ from ..guard import approval, question
 from ..guard.question import Question, decode_answers
 from ..terms import Approval, Function, Terms
 from ..transcripts.transcript import (
+    CUT_OFF,
     ENDS_THE_ATTEMPT,
     Origin,
     StateRecords,
@@ -33,8 +35,9 @@ from ..transcripts.transcript import (
     Values,
     party,
 )
-from ..waits import CANCEL, cancelled, stop_of
+from ..waits import CANCEL, OF_DURABLE_WORK, WAITS, cancelled, combined, stop_of
 from .actions import SENT, Actions
+from .clean_up import cancel_recorded_calls
 from .repeated_tools import result_on_record
 from .turn import DIVERGED, CellTurn, PartTurn
 
@@ -92,16 +95,41 @@ async def attempt(
         code.close()
         if turn.stopped is not None:  # The code has swallowed its cancellation.
             raise turn.stopped
+        if isinstance(recorder, Recorder) and recorder.has_cancelled_calls:
+            await cancel_recorded_calls(turn, recorder, is_failing=False)
     except BaseException as raised:
         if cell.tasks.ends(raised, turn.task):
             recorder.abandon()
-        else:
-            await recorder.close(None, turn.stopped or agent_error(raised, turn.activation.kind.code_root))
+            raise
+        if isinstance(recorder, Recorder):
+            await _end_calls(turn, recorder, raised)
+        await recorder.close(None, turn.stopped or agent_error(raised, turn.activation.kind.code_root))
         raise
     turn.recorder = None
     await recorder.close(None if envelope.kind == Kind.STREAM else answer, None)
     code.succeeded()
     return answer
+
+
+async def _end_calls(turn: CellTurn, recorder: Recorder, raised: BaseException) -> None:
+    """Run the clean-ups of the cancelled calls of an attempt that ends in an error, and tell its caller what it needs for one.
+
+    A clean-up that waits or fails replaces the attempt's error. The next attempt comes to that error again.
+    """
+    error = turn.stopped or raised
+    is_cut_off = not isinstance(error, WAITS) and (
+        turn.stopped is not None or isinstance(error, (*CUT_OFF, Killed))
+    )
+    if recorder.has_cancelled_calls and not is_cut_off:
+        try:
+            await cancel_recorded_calls(turn, recorder, is_failing=not isinstance(error, WAITS))
+        except AIPError as unfinished:
+            waits = [error] if isinstance(error, WAITS) and isinstance(unfinished, WAITS) else []
+            error = turn.stopped = combined([*waits, unfinished])
+    if turn.envelope.chain and isinstance(error, WAITS):
+        error.details[OF_DURABLE_WORK] = True
+    elif turn.envelope.chain and isinstance(error, Cancelled) and recorder.has_cleaned_up:
+        error.details[HAS_CLEANED_UP] = True
 
 
 async def _run(
@@ -142,6 +170,8 @@ async def _run(
         if recorder.answer is None:
             raise
         return recorder.answer
+    if turn.stopped is None:
+        await recorder.cancel_open_calls()
     if turn.keys.at_end is not None:
         await turn.keys.at_end()
     return answer
@@ -249,10 +279,11 @@ class DurableTurn:
         message: str | Mapping[str, Any],
         capability: str,
         timer: Mapping[str, Any] | None = None,
+        given_key: str = "",
     ) -> str:
         turn = self.turn
         if not self._recorder.takes_messages:
-            return await self._actions.send(target, message, capability, timer)
+            return await self._actions.send(target, message, capability, timer, given_key)
         payload, (name, number) = codec.encode(message, turn.cell.limits), turn.keys.count(SENT)
         whom = party(target) if "/" in target else target
         name, key = f"send {whom}.{capability}", f"{name}-{number}"
@@ -260,7 +291,7 @@ class DurableTurn:
         self._known_by(asked, hashlib.sha256(payload).digest(), timer and timer["key"], is_numbered=True)
 
         def make(_: str, key: str, __: None) -> Awaitable[str]:
-            return self._actions.send(target, _raw(asked), capability, timer, _counted(key))
+            return self._actions.send(target, _raw(asked), capability, timer, given_key, _counted(key))
 
         return str(await self._step(asked, make))
 
@@ -381,7 +412,9 @@ class DurableTurn:
         asked = StepRequest(
             "update", self.keys.scope(), f"update {name}", origin.arguments, "", name, key, False, origin
         )
-        return await self._step(asked, lambda _, __, function: function(), action)
+        return await self._step(
+            asked, lambda _, __, function: self._actions.update(name, key, function), action
+        )
 
     async def sleep(self, name: str, duration_s: float) -> None:
         turn, clock = self.turn, self.turn.cell.clock
@@ -442,9 +475,12 @@ class DurableTurn:
         address = target
         if address is None or not (address == turn.agent or ("@" in address and "/" in address)):
             finding = StepRequest("step", scope, capability, origin=origin)
+            # The record keeps a call without a key at its replica, so equal calls may be spread over all of them.
+            chosen = "" if is_derived(turn.idempotency_key, key) else key
             address = str(
                 await self._code.ask(
-                    origin, lambda *_: self._recorder.prepare(finding, lambda: turn.find(target, capability))
+                    origin,
+                    lambda *_: self._recorder.prepare(finding, lambda: turn.find(target, capability, chosen)),
                 )
             )
         # A short address names its step as it is written, whichever agent it resolves to.

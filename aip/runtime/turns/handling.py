@@ -18,18 +18,22 @@ from ..codec import all_parts
 from ..delivery.calls import receipt_check
 from ..delivery.frames import Outbox
 from ..delivery.live_text import PassageWriter, is_summary
+from ..durable.open_calls import HAS_CLEANED_UP, OpenCall
 from ..envelope import Kind, Part, Taken
 from ..guard import approval
+from ..new_message import GIVEN_KEY
 from ..outages import PROBE
 from ..terms import Terms
 from ..transcripts.transcript import AGAIN
 from ..waits import CANCEL, cancelled
 from .actions import Actions
+from .acts import acts_of
+from .effect_keys import under_given_key
 from .own_effect import of_capability
 from .review import Review
 from .rules import under_own_rules
 from .state_labels import StateLabels
-from .turn import CellTurn, note_refusal
+from .turn import DIVERGED, CellTurn, note_refusal
 
 # How often a blocked stream checks that its client is alive. A send to a dead client fails within this time.
 READER_LOOK_S = 1.5
@@ -91,10 +95,12 @@ async def _answer(turn: CellTurn) -> bytes:
         # Connect an MCP server first: its tool schemas may differ per person.
         await before(instance, context_of(turn))
     terms = instance.terms_of(envelope.capability) if spec is None else spec.terms
+    if envelope.labels and GIVEN_KEY in turn.labels and not hasattr(type(instance), "_passes_on"):
+        envelope = turn.envelope = await under_given_key(turn, spec)
     if envelope.labels and _cancels(turn) and not hasattr(type(instance), "_passes_on"):
         return await _cancel(turn, instance, spec, terms)
     # Refuse a duplicate of an earlier effect here, before a person is asked to approve it.
-    if terms.effect and AGAIN in envelope.idempotency_key:
+    if terms.effect and (AGAIN in envelope.idempotency_key or (envelope.chain and DIVERGED in turn.labels)):
         turn.check_may_act(envelope.capability, envelope.idempotency_key)
     if instance.keeps_conversation:
         cell.services.restore_labels(turn.as_call(turn.agent, ""))
@@ -111,7 +117,13 @@ def _cancels(turn: CellTurn) -> bool:
 async def _cancel(turn: CellTurn, instance: Agent, spec: Capability | None, terms: Terms) -> bytes:
     """Cancel the turn's work. If it is durable and has begun, replay it to run its `finally` blocks (semantics W20)."""
     if not terms.durable or terms.effect or turn.cell.steps is None:
-        raise cancelled(turn.agent)
+        error = cancelled(turn.agent)
+        if turn.envelope.capability in turn.activation.logging:  # The work may have called durable work.
+            turn.running = terms
+            if (acts := acts_of(turn)) is not None:
+                await acts.load()
+                error.details[HAS_CLEANED_UP] = await _cancel_calls(turn, [*acts.open_calls.values()])
+        raise error
     if instance.keeps_conversation:
         turn.cell.services.restore_labels(turn.as_call(turn.agent, ""))
     sent = turn.envelope.payload
@@ -123,7 +135,48 @@ async def _cancel(turn: CellTurn, instance: Agent, spec: Capability | None, term
         raise
 
 
-def _begin(
+async def _cancel_calls(turn: CellTurn, calls: list[OpenCall]) -> bool:
+    """Run the clean-ups of these calls, and return whether one has acted. Raises the error of one that waits or fails."""
+    if not calls:
+        return False
+    from .clean_up import cancel_calls, raise_unfinished
+
+    raise_unfinished(outcomes := await cancel_calls(turn, calls))
+    return any(outcomes)
+
+
+async def _begin(
+    turn: CellTurn, instance: Agent, spec: Capability | None, terms: Terms, sent: bytes
+) -> bytes:
+    """Make one attempt at the capability, within the log of what earlier attempts have done (`acts.py`)."""
+    turn.running, envelope = terms, turn.envelope
+    if (
+        envelope.capability in turn.activation.logging
+        and envelope.idempotency_key
+        and (acts := acts_of(turn))
+    ):
+        await acts.load()
+    try:
+        answer = await _attempt(turn, instance, spec, terms, sent)
+        if (acts := turn.acts) is None:
+            return answer
+        # An effect whose outcome is recorded does not run again, and so comes to none of its acts.
+        if not terms.effect:
+            acts.check_complete()
+        await _cancel_calls(turn, [call for id, call in acts.open_calls.items() if id not in acts.handed])
+    except BaseException as raised:
+        if turn.acts is None or turn.cell.tasks.ends(raised, turn.task):
+            raise
+        return bytes(await turn.acts.failed(raised))
+    finally:
+        turn.running = None
+    if not acts.is_durable and turn.keys.at_end is not None:
+        await turn.keys.at_end()
+    await acts.succeeded(answer)
+    return answer
+
+
+def _attempt(
     turn: CellTurn, instance: Agent, spec: Capability | None, terms: Terms, sent: bytes
 ) -> Awaitable[bytes]:
     arguments = codec.decode(turn.envelope.payload)

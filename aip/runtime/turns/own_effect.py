@@ -44,20 +44,23 @@ from ...errors import (
 )
 from .. import codec
 from ..agent_error import agent_error, mark_acted
+from ..backoff import Backoff
 from ..current_turn import in_effect
 from ..durable import guesses
-from ..durable.keyless import KEYLESS, PLACED
+from ..durable.arguments import DIGEST_BYTES
+from ..durable.arguments import digest_of as digest_of_value
+from ..durable.keyless import KEYLESS
 from ..envelope import OWN, Envelope, Kind, work_ids
 from ..guard.approval import Grants, digest_of, used
 from ..guard.checks import RULED
 from ..guard.credential import person_of
 from ..ports import EffectGrant
 from ..state.doubt import SAYS_CHARS_MAX, SCHEMA_BYTES_MAX, WHY_CHARS_MAX, Doubt, doubt_id, report
-from ..terms import PLAIN, Terms
 from ..transcripts.transcript import StepsDiverged
 from ..unknown_outcome import UNKNOWN, leaves_unknown, was_never_sent
 from ..waits import WAITS
 from .effect_attempts import count
+from .effect_keys import capability_of, keyed_effect, sharing
 from .rules import judge_effect
 from .turn import CURRENT, CellTurn, NoteRaised, person_detail
 
@@ -74,25 +77,11 @@ _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 _GIVEN, _RESULT = b"given", b"result"
 _RAISED = b"raised"  # The record key for the error of an effect that raised.
 _encode = msgspec.msgpack.Encoder().encode
-
-
-async def ledger_key(turn: CellTurn, name: str, key: str | None) -> str | None:
-    """Return the key under which the effect ledger records an effect.
-
-    The result is `key`, with one exception: non-durable work passed no key, so AIP derived `key` from the arguments.
-
-    Such an effect is recorded under its sequence number instead. A retry with other arguments then finds the same record, and
-    stops. The ledger also remembers which number belongs to which arguments. So a retry finds the right record even if the
-    effects run in another order.
-    """
-    if not key or KEYLESS not in key or (placed := PLACED.fullmatch(key)) is None:
-        return key
-    # Effects with the same name are numbered from 1. The running capability may itself be an effect with this name. It then
-    # takes number 1, and the effects inside it start at 2.
-    is_namesake = name == turn.envelope.capability and _capability(turn)[1].effect
-    counter = f"{name}:{key.rpartition('#')[0]}"
-    number = await count(turn, counter, 0) or await count(turn, counter, int(placed[2]) + is_namesake)
-    return placed[1] if number == 1 else f"{placed[1]}#{number}"
+# How long an effect waits for the outcome of an equal one at another replica. It is then held in doubt until that has one.
+ELSEWHERE_S_MAX = 30.0
+_PAUSES = Backoff(initial_s=0.01, max_s=0.5)
+# The last byte of the digest of an effect capability's arguments: whether they came in a call, or in a message under a given key.
+_CALLED, _SENT = b"c", b"s"
 
 
 async def perform(
@@ -126,7 +115,8 @@ async def _perform(
     cell, incarnation = turn.cell, turn.activation.incarnation
     await cell.services.know_budget(turn.envelope.budget)
     message = _as_message(turn, name, key)
-    key = f"{name}:{key or turn.idempotency_key}"
+    own_key = key or turn.idempotency_key
+    key = f"{name}:{own_key}"
     ruled = cell.guard.fence.effect(turn.envelope, cell.clock()) or cell.guard.check_effect(
         message, cell.clock()
     )
@@ -138,7 +128,7 @@ async def _perform(
         cell.audit.note("effect.refused", turn.agent, detail)
         raise ruled
     turn.keys.effects_begun += 1
-    key, grant, raised = await _begin(turn, name, key, idempotent)
+    key, grant, raised = await _begin(turn, name, key, await sharing(turn, own_key), idempotent)
     if grant.status == "done":
         return _recorded(name, codec.decode(grant.result or b"\xc0"), arguments)
 
@@ -244,26 +234,39 @@ async def _perform(
     return result
 
 
-async def _begin(turn: CellTurn, name: str, key: str, idempotent: bool) -> tuple[str, EffectGrant, str]:
+async def _begin(
+    turn: CellTurn, name: str, key: str, mark: str, idempotent: bool
+) -> tuple[str, EffectGrant, str]:
     """Record in the effect ledger that an effect is about to begin.
 
     Return (this try's key, the ledger's answer, the previous try's error or ""). After a try has raised, the next try gets a
-    new key, such as `KEY~try2`.
+    new key, such as `KEY~try2`. `mark` ends each key, and says which instances share it.
     """
-    own_key, raised = key, ""
+    own_key, raised = key + mark, ""
     for number in itertools.count(2):
-        try:
-            grant = await turn.cell.checkpoints.begin_effect(
-                turn.agent, turn.activation.incarnation, own_key, name, idempotent
-            )
-        except Fenced as error:
-            turn.cell.fence_out(turn.activation, error)
-            raise
+        grant = await _granted(turn, name, own_key, idempotent)
         record = codec.decode(grant.result) if grant.status == "done" and grant.result else None
         if type(record) is not dict or _RAISED not in record:
             break
-        own_key, raised = f"{key}~try{number}", record[_RAISED]
+        own_key, raised = f"{key}~try{number}{mark}", record[_RAISED]
     return own_key, grant, raised
+
+
+async def _granted(turn: CellTurn, name: str, key: str, idempotent: bool) -> EffectGrant:
+    """Ask the ledger to begin an effect. If another replica is performing it, wait a while for its outcome."""
+    cell, until_s = turn.cell, turn.cell.clock() + min(ELSEWHERE_S_MAX, turn.remaining_s() / 2)
+    for tries in itertools.count(1):
+        try:
+            grant = await cell.checkpoints.begin_effect(
+                turn.agent, turn.activation.incarnation, key, name, idempotent
+            )
+        except Fenced as error:
+            cell.fence_out(turn.activation, error)
+            raise
+        if not grant.is_elsewhere or cell.clock() >= until_s:
+            break
+        await asyncio.sleep(_PAUSES.plain_s(tries))
+    return grant
 
 
 def has_failed(error: BaseException) -> bool:
@@ -312,7 +315,13 @@ def speak_only_for(name: str, error: BaseException) -> None:
 def _recorded(name: str, result: Any, arguments: bytes) -> Any:
     if type(result) is not dict or _GIVEN not in result:
         return result
-    if arguments and arguments != result[_GIVEN]:
+    given = result[_GIVEN]
+    if len(arguments) > DIGEST_BYTES and len(given) > DIGEST_BYTES:
+        # A call that is repeated under its key gets its result whatever its arguments are, since they may hold the time.
+        is_other = _SENT in (arguments[-1:], given[-1:]) and arguments[:-1] != given[:-1]
+    else:
+        is_other = len(arguments) == len(given) and arguments != given
+    if is_other:
         raise StepsDiverged(
             f"effect {name!r} was done under this key with other arguments, so its recorded result does not apply here",
             hint="give each distinct effect its own key=, and read arguments that change, such as the time, in `ctx.step`",
@@ -356,22 +365,14 @@ def _finish(turn: CellTurn, record: Coroutine[Any, Any, Any]) -> None:
         turn.cell.tasks.start(record)
 
 
-def _capability(turn: CellTurn) -> tuple[Capability | None, Terms]:
-    instance, name = turn.activation.instance, turn.envelope.capability
-    if instance is None:
-        return None, PLAIN
-    spec = instance.capabilities.get(name)
-    return spec, instance.terms_of(name) if spec is None else spec.terms
-
-
 def _approvers(turn: CellTurn) -> tuple[str, ...]:
-    approval = _capability(turn)[1].approval
+    approval = capability_of(turn)[1].approval
     return approval.approvers if approval else ()
 
 
 def _doubt(turn: CellTurn, name: str, key: str, why: str) -> Doubt:
     """Describe an effect in doubt for an operator. This includes a tool's arguments, but never a conversation's prompt."""
-    envelope, (spec, terms), says, gives = turn.envelope, _capability(turn), "", None
+    envelope, (spec, terms), says, gives = turn.envelope, capability_of(turn), "", None
     if terms.effect or terms.approval or name.endswith(f".{envelope.capability}"):
         says = json.dumps(codec.as_json(codec.decode(envelope.payload)), ensure_ascii=False)
     if spec is not None and terms.effect and name == spec.name:
@@ -452,8 +453,14 @@ async def of_capability(
     timeout_s = None if spec is None else spec.timeout_s
     note_raised = turn.review.note_raised if turn.review else None
 
-    def perform(key: str) -> Awaitable[Any]:
-        return _perform(turn, name, action, key, False, timeout_s, b"", note_raised)
+    # A key that a person has chosen may come with a call and with a message, which must then ask for the same.
+    given = b""
+    if turn.is_explicit and turn.envelope.idempotency_key and KEYLESS not in turn.idempotency_key:
+        given = digest_of_value(codec.decode(turn.sent)) + (_SENT if turn.has_given_key else _CALLED)
+
+    async def perform(key: str) -> Any:
+        async with keyed_effect(turn, name, key):
+            return await _perform(turn, name, action, key, False, timeout_s, given, note_raised)
 
     # Take the lock before the effect is recorded as begun, or a crash while waiting for the lock would leave it in doubt.
     async with turn.alone():

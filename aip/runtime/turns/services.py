@@ -126,14 +126,17 @@ class TurnServices:
             )
         return await self._resolver.resolve(capability, person)
 
-    async def named(self, run: str, name: str) -> str:
+    async def named(self, run: str, name: str, key: str = "") -> str:
         """Return the address of the agent that has this name in the plan of `run`."""
         if not run or self._resolver is None:
             raise UsageError(
                 f"{name!r} is not an address, and this turn works for no run, so no plan can resolve the name",
                 hint="an address is type/key, such as greeter/ada",
             )
-        return await self._resolver.named(run, name)
+        return await self._resolver.named(run, name, key)
+
+    async def plan_name(self, run: str) -> str:
+        return await self._resolver.plan_name(run) if self._resolver is not None else ""
 
     async def plan_models(self, run: str) -> list[Any]:
         return await self._resolver.models(run) if run and self._resolver is not None else []

@@ -144,17 +144,21 @@ class CellTurn:
         "_keys",
         "_ungoverned",
         "activation",
+        "acts",
         "agent",
         "begun",
         "cell",
         "credited",
         "envelope",
+        "has_given_key",
         "parts",
         "questions",
         "recorder",
         "restored",
         "review",
+        "running",
         "runs_unrecorded",
+        "sent",
         "started",
         "stopped",
         "task",
@@ -166,7 +170,11 @@ class CellTurn:
         self.cell = cell
         self.activation = activation
         self.envelope = envelope
+        self.sent = envelope.payload  # The arguments before any correction by an approver.
         self.agent = activation.address
+        self.running: Terms | None = None  # The terms of the capability, while it runs.
+        self.acts: Any = None  # The `Acts` of the work, from their first use on (`acts.py`).
+        self.has_given_key = False  # True if a durable message runs under the key that its sender chose.
         self.restored: Any = None
         self.started = self.waited_until = cell.clock()
         self.stopped: AIPError | None = None
@@ -315,17 +323,17 @@ class CellTurn:
         self.cell.services.spent_budgets.note(self.envelope, error)
         if not outside_cause(error) or hasattr(type(self.instance), "_passes_on"):
             return error
-        if is_unrecorded or RESTARTS in error.details or self._has_begun_authors_code():
+        if is_unrecorded or RESTARTS in error.details or (self.runs_unrecorded and self.is_authors):
             error.details[RESTARTS] = self.activation.kind.name
         return error
 
-    def _has_begun_authors_code(self) -> bool:
+    @property
+    def is_authors(self) -> bool:
+        """Whether the capability is a user's code, and not one of AIP's own."""
         from ..durable.branches import is_authors_capability
 
-        agent, capability = self.activation.instance, self.envelope.capability
-        return self.runs_unrecorded and (
-            hasattr(agent, "_is_sandboxed") or is_authors_capability(agent, capability)
-        )
+        agent = self.activation.instance
+        return hasattr(agent, "_is_sandboxed") or is_authors_capability(agent, self.envelope.capability)
 
     def check_running(self) -> None:
         if self.stopped is not None:
@@ -529,6 +537,13 @@ class CellTurn:
                 return book.standing(kind, key)
         return f"{self.of_own_code(kind)}/{key}"
 
+    def check_in_order(self) -> None:
+        """Raise `StepsDiverged` if the current call may only read, since its caller has parted from an earlier attempt."""
+        if self.envelope.labels and (parted := self.labels.get(DIVERGED)):
+            from ..transcripts.transcript import StepsDiverged
+
+            raise self.keys.broken(StepsDiverged(parted))
+
     def check_may_act(self, name: str, key: str) -> None:
         """Raise `StepsDiverged` if the current call must not perform the effect `name`.
 
@@ -537,8 +552,7 @@ class CellTurn:
         """
         from ..transcripts.transcript import AGAIN, StepsDiverged
 
-        if parted := self.labels.get(DIVERGED):
-            raise StepsDiverged(parted)
+        self.check_in_order()
         if AGAIN in key:
             raise StepsDiverged(
                 f"a call without an idempotency key equals an earlier one of its work, and would repeat the effect {name}",
@@ -547,17 +561,18 @@ class CellTurn:
 
     # Envelopes ------------------------------------------------------------------------------------------------------
 
-    async def find(self, target: str | None, capability: str) -> str:
-        return target if is_placed(target) else await self._find(target, capability)
+    async def find(self, target: str | None, capability: str, key: str = "") -> str:
+        """Return the full address of a target. Among replicas, one idempotency `key` always finds the same."""
+        return target if is_placed(target) else await self._find(target, capability, key)
 
-    async def _find(self, target: str | None, capability: str) -> str:
+    async def _find(self, target: str | None, capability: str, key: str) -> str:
         """Resolve a target to a full address: by capability, by its name in the plan, or by a type without a digest."""
         self._check(capability)
         if target is None:
             return await self.cell.services.resolve(capability, person_of(self.envelope.credential))
         if "/" in target:
             return await self.completed(target)
-        address = await self.cell.services.named(self.run, target)
+        address = await self.cell.services.named(self.run, target, key)
         if target == WORKSPACE and not capability.startswith("aip."):
             return f"{type_of(address)}/{self._workspace_key()}"
         return address

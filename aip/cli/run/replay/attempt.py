@@ -59,7 +59,7 @@ from ....runtime.durable.blocked_io import ATTEMPTS_MAX, BLOCKED_HINT, Watch, wa
 from ....runtime.durable.playback import NotReplayed, Player, is_of_older_release
 from ....runtime.durable.recorder import StepRequest
 from ....runtime.guard.credential import Claims
-from ....runtime.ports import Activated, Checkpoints, EffectGrant
+from ....runtime.ports import Act, Activated, Attempted, Checkpoints, EffectGrant
 from ....runtime.state.checkpoint import CheckpointTable
 from ....runtime.turns.agent_type import AgentType
 from ....storage.settings import DEFAULT_LIMITS
@@ -288,6 +288,14 @@ class RecordedEffects:
 
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
         return await self._inner.count_tries(agent, incarnation, key, at_least)
+
+    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
+        return await self._inner.read_acts(agent, incarnation, key)
+
+    async def add_acts(
+        self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
+    ) -> None:
+        await self._inner.add_acts(agent, incarnation, to, acts, syncs)
 
 
 @contextlib.contextmanager

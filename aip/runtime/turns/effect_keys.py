@@ -1,0 +1,93 @@
+"""Decides under which idempotency key a turn works, and which instances of its agent share the keys of its effects (E2, E13)."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ...base.ids import is_standing
+from ..durable.keyless import KEYLESS, PLACED, is_derived
+from ..envelope import Envelope
+from ..new_message import GIVEN_KEY
+from ..state.shared_keys import ACROSS_RUNS, SHARED, is_further_replica
+from ..terms import PLAIN, Terms
+from .acts import acting
+from .effect_attempts import count
+from .turn import CellTurn
+
+if TYPE_CHECKING:
+    from ...agent import Capability
+
+
+async def under_given_key(turn: CellTurn, spec: Capability | None) -> Envelope:
+    """Return the turn's durable message under the idempotency key that its sender has chosen, which a call may have had too.
+
+    A message is otherwise handled under its id. That still holds for a client's message under `aip/v1`. It also holds if another
+    person's message has had the key at this agent, since the broker promises each person keys of their own.
+    """
+    envelope, labels = turn.envelope, turn.labels
+    key, sender = labels[GIVEN_KEY], labels.get("sender", "")
+    envelope = msgspec.structs.replace(
+        envelope, labels=tuple(label for label in envelope.labels if label[0] != GIVEN_KEY)
+    )
+    if spec is not None and spec.context_parameter is None and not spec.terms.effect:
+        return envelope
+    if sender.startswith("client/"):
+        if not turn.is_explicit:
+            return envelope
+        # The ledger has a number for the first sender of each key.
+        counter, own = f"aip.sender:{key}", 1 + int.from_bytes(hashlib.sha256(sender.encode()).digest()[:7])
+        if (await count(turn, counter, 0) or await count(turn, counter, own)) != own:
+            return envelope
+    turn.has_given_key = True
+    return msgspec.structs.replace(envelope, idempotency_key=key)
+
+
+async def sharing(turn: CellTurn, key: str) -> str:
+    """Return the mark that ends the ledger's key of an effect which other instances share (`state/shared_keys.py`), or ""."""
+    if key.startswith(ACROSS_RUNS) and not is_standing(turn.agent):
+        return SHARED + await turn.cell.services.plan_name(turn.agent.partition("/")[2].partition(".")[0])
+    # Each replica starts and stops by itself, so the effects of `on_start` and `on_stop` are its own.
+    return SHARED if is_further_replica(turn.agent) and turn.is_explicit and not turn.is_lifecycle else ""
+
+
+@asynccontextmanager
+async def keyed_effect(turn: CellTurn, name: str, key: str | None) -> AsyncIterator[str | None]:
+    """Enclose an effect, and yield its key in the ledger. Raises `StepsDiverged` if the turn may not perform it."""
+    is_keyless = bool(key) and is_derived(turn.idempotency_key, (key or "").rpartition("#")[0] or key or "")
+    key = await _ledger_key(turn, name, key)
+    turn.check_may_act(name, key or turn.idempotency_key)
+    id = hashlib.sha256(f"{name}:{key}".encode(errors="surrogatepass")).hexdigest()[:24]
+    async with acting(turn, id, f"effect {name}", is_logged=is_keyless):
+        yield key
+
+
+async def _ledger_key(turn: CellTurn, name: str, key: str | None) -> str | None:
+    """Return the key under which the effect ledger records an effect.
+
+    The result is `key`, with one exception: non-durable work passed no key, so AIP derived `key` from the arguments.
+
+    Such an effect is recorded under its sequence number instead. A retry with other arguments then finds the same record, and
+    stops. The ledger also remembers which number belongs to which arguments. So a retry finds the right record even if the
+    effects run in another order.
+    """
+    if not key or KEYLESS not in key or (placed := PLACED.fullmatch(key)) is None:
+        return key
+    # Effects with the same name are numbered from 1. The running capability may itself be an effect with this name. It then
+    # takes number 1, and the effects inside it start at 2.
+    is_namesake = name == turn.envelope.capability and capability_of(turn)[1].effect
+    counter = f"{name}:{key.rpartition('#')[0]}"
+    number = await count(turn, counter, 0) or await count(turn, counter, int(placed[2]) + is_namesake)
+    return placed[1] if number == 1 else f"{placed[1]}#{number}"
+
+
+def capability_of(turn: CellTurn) -> tuple[Capability | None, Terms]:
+    instance, name = turn.activation.instance, turn.envelope.capability
+    if instance is None:
+        return None, PLAIN
+    spec = instance.capabilities.get(name)
+    return spec, instance.terms_of(name) if spec is None else spec.terms
