@@ -1,0 +1,7 @@
+apiVersion: aip/v2
+kind: Plan
+metadata: {name: trip}
+agents:
+  till: {use: "keyed_till:Till"}
+tasks:
+  relay: {agent: till, capability: relay}

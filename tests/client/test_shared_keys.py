@@ -1,0 +1,142 @@
+"""An idempotency key belongs to a plan's agent, whichever way reaches it (semantics E2, E13, W31). The host is embedded."""
+
+import time
+from pathlib import Path
+
+import pytest
+
+import aip
+from aip.runtime.state.checkpoint import CheckpointTable
+from aip.runtime.state.shared_keys import SHARED
+
+PLANS = Path(__file__).parent / "shared_keys"
+
+
+@pytest.fixture
+def charged(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(PLANS)
+    monkeypatch.setenv("TILL_LEDGER", str(ledger := tmp_path / "ledger"))
+    ledger.touch()
+    return lambda: sorted(ledger.read_text().split())
+
+
+@pytest.fixture
+def platform(tmp_path, charged):
+    with aip.embed(PLANS / "service.yaml", home=tmp_path / "home") as platform:
+        yield platform
+
+
+def until(condition):
+    while not (value := condition()):
+        time.sleep(0.02)
+    return value
+
+
+def ended(platform, id):
+    return until(lambda: (message := platform.message(id))["ended_at"] and message)
+
+
+def test_a_call_and_a_message_share_a_key(platform, charged):
+    till = "shop.till/main"
+    platform.call(till, "charge", {"order": "A"}, idempotency_key="A")
+    assert (
+        ended(platform, platform.send(till, {"order": "A"}, "charge", idempotency_key="A"))["answer"]
+        == "receipt for A"
+    )
+    ended(platform, platform.send(till, {"order": "B"}, "charge", idempotency_key="B"))
+    assert platform.call(till, "charge", {"order": "B"}, idempotency_key="B") == "receipt for B"
+    ended(platform, platform.call(till, "forward", {"order": "C"}))
+    assert charged() == ["A", "B", "C"]
+    with pytest.raises(aip.errors.AIPError, match="other arguments"):
+        platform.call(till, "charge", {"order": "D"}, idempotency_key="B")
+    for _ in range(2):
+        ended(platform, platform.send(till, {"order": "E"}, "charge"))
+    assert charged() == ["A", "B", "C", "E", "E"]
+
+
+def test_two_people_keep_keys_of_their_own_for_messages(platform, charged, monkeypatch):
+    for person in ("user:ada", "user:bob"):
+        monkeypatch.setattr("aip.client.local_calls.whoami", lambda person=person: person)
+        assert ended(
+            platform, platform.send("shop.till/main", {"order": "A"}, "charge", idempotency_key="1")
+        )["answer"]
+    assert charged() == ["A", "A"]
+
+
+@pytest.mark.parametrize(("how", "expected"), [("within a run", "AABBC"), ("across runs", "ABC")])
+def test_replicas_share_a_key_and_runs_do_only_if_it_says_so(platform, charged, how, expected):
+    for _ in range(2):
+        settled = platform.result(platform.submit(PLANS / "tasks.yaml", {"how": how}))["settled"]
+        assert len({replica for replica, _ in settled}) > 1
+        assert [receipt for _, receipt in settled] == ["receipt for A"] * 4 + ["receipt for B"] * 4
+    assert charged() == list(expected)
+
+
+def test_replicas_share_one_doubt(platform, charged):
+    run = platform.submit(PLANS / "tasks.yaml", {"how": "in doubt"})
+    doubts = until(lambda: len(doubts := platform.get(platform.shard.doubts())) >= 2 and doubts)
+    for doubt in doubts:
+        platform.resolve_effect(doubt.id, happened=True, result="found")
+    assert (len(doubts), {receipt for _, receipt in platform.result(run)["settled"]}) == (2, {"found"})
+    assert charged() == ["A", "B", "C"]
+
+
+def test_a_cancelled_message_cleans_up_the_work_that_it_has_called(platform, charged):
+    id = platform.send("shop.till/main", {}, "relay")
+    until(lambda: platform.message(id)["state"] == "asking")
+    platform.cancel_message(id)
+    until(lambda: charged() == ["hold", "release"])
+
+
+def test_a_cancelled_task_cleans_up_the_work_that_it_has_called(platform, charged):
+    run = platform.submit(PLANS / "trip.yaml", {})
+    until(lambda: platform.approvals(kinds=["question"]))
+    platform.cancel(run)
+    until(lambda: charged() == ["hold", "release"])
+
+
+RUN = "r-" + "0" * 17 + "1"
+
+
+def begin(table, agent, key, idempotent=False):
+    table.apply(table.decide_activate(agent, "cell", 0, False)[1])
+    grant, record = table.decide_begin(agent, table.incarnation(agent), key, idempotent)
+    if record is not None:
+        table.apply(record)
+    return grant
+
+
+def test_a_replica_keeps_the_records_that_an_earlier_release_gave_it():
+    table, replica = CheckpointTable(), f"till@000000000001/{RUN}.tills.2"
+    begin(table, replica, "charge:A")
+    table.apply(table.decide_end(replica, "charge:A", b"receipt"))
+    assert begin(table, replica, "charge:A" + SHARED).result == b"receipt"
+
+
+def test_a_shared_record_follows_an_update_and_names_the_replica_that_began_it():
+    table, (old, new) = CheckpointTable(), (f"till@00000000000{number}/{RUN}" for number in (1, 2))
+    begin(table, f"{old}.tills.2", "charge:A" + SHARED)
+    table.apply(table.decide_succeed(new, [old]))
+    assert begin(table, f"{new}.tills.1", "charge:A" + SHARED).is_elsewhere
+    assert begin(table, f"{new}.tills.0", "charge:A", idempotent=True).result == f"{old}.tills.2".encode()
+
+
+def test_a_key_across_runs_belongs_to_its_project_plan_and_agent_and_outlasts_its_run():
+    table = CheckpointTable()
+
+    def status(run, name="clerk.0", plan="payables", project=""):
+        agent, key = f"till@{project}000000000001/{RUN[:-1]}{run}.{name}", f"pay:across-runs:A{SHARED}{plan}"
+        grant = begin(table, agent, key)
+        if record := table.decide_end(agent, key, b"receipt"):
+            table.apply(record)
+        table.apply(table.decide_forget([f"{RUN[:-1]}{run}"], ())[0][0])
+        return grant.status
+
+    assert [status(1), status(2, "clerk.3"), status(3, "clerk.1.1-1")] == ["go", "done", "done"]
+    assert {
+        status(4, "other.0"),
+        status(5, plan="other"),
+        status(6, project="acme."),
+        status(7, "clerk:ada"),
+    } == {"go"}
+    assert table.standing() == {}

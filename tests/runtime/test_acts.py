@@ -1,0 +1,474 @@
+"""A capability without `durable=True` counts each act once, or stops (semantics W30)."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from contextlib import suppress
+from dataclasses import dataclass
+from uuid import uuid4
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from replay_kit import book, note, wait
+
+import aip
+from aip.errors import AgentFailed, EffectInDoubt, InputNeeded, PlatformUnavailable
+from aip.runtime import codec
+from aip.runtime.durable.state_marks import split
+from aip.runtime.ports import Act, Attempted
+from aip.runtime.state import act_log
+from aip.runtime.state.checkpoint import CheckpointTable, MemoryCheckpoints
+from aip.runtime.transcripts.transcript import StepsDiverged, Superseded, TooManySteps
+from aip.runtime.turns import acts
+from aip.testing import configured, platform
+
+programs = []
+
+
+@dataclass
+class Books:
+    usd: int = 100
+
+    def add(self, usd):
+        self.usd += usd
+        return self.usd
+
+
+class Account(aip.Agent):
+    State = Books
+
+    @aip.capability
+    async def plain(self, ctx: aip.Context) -> object:
+        return await programs[-1](ctx)
+
+    @aip.capability(durable=True)
+    async def durable(self, ctx: aip.Context) -> object:
+        return await programs[-1](ctx)
+
+    @aip.capability
+    async def deposit(self, usd: int, ctx: aip.Context) -> int:
+        return await ctx.update(Books.add, usd)
+
+    @aip.capability
+    async def relay(self, reference: str, ctx: aip.Context) -> str:
+        return await ctx.call("account/bank", "pay", {"reference": reference})
+
+    @aip.capability(effect=True)
+    async def pay(self, reference: str) -> str:
+        if reference.startswith("declined"):
+            raise aip.EffectFailed("the card is declined")
+        return note(reference)
+
+    @aip.capability(effect=True, approval=aip.Approval("role:operator"))
+    async def ship(self, order: str = "") -> str:
+        return note(f"ship {order}".strip())
+
+    @aip.capability
+    async def lines(self, reference: str, ctx: aip.Context):
+        yield await ctx.effect("pay", note, reference)
+
+    @aip.capability
+    async def look(self, at: str = "", *, ctx: aip.Context) -> int:
+        return (await ctx.state()).usd
+
+
+class NowDurable(Account):
+    @aip.capability(durable=True)
+    async def plain(self, ctx: aip.Context) -> object:
+        return await programs[-1](ctx)
+
+
+def accounts(*kinds, **options):
+    book.clear()
+    return platform(
+        *(kinds or [Account]), **{"api_version": "aip/v2", "approver": lambda asked: True} | options
+    )
+
+
+def attempt(p, program, capability="plain", key="work", agent="account/ada"):
+    programs[:] = [program]
+    return p.call(agent, capability, fields={"idempotency_key": key})
+
+
+async def failing_once(p, program):
+    """Run `program`, let the attempt fail at its end, and return the outcome of the next attempt."""
+
+    async def failing(ctx):
+        await program(ctx)
+        raise ConnectionError("the carrier is down")
+
+    with pytest.raises(AgentFailed):
+        await attempt(p, failing)
+    return await attempt(p, program)
+
+
+@pytest.mark.parametrize("key", ["work", ""])
+async def test_each_act_counts_once_across_approvals(key):
+    async def program(ctx):
+        left = await ctx.update(Books.add, -10)
+        await ctx.update(Books.add, -10)
+        await ctx.call("account/bob", "deposit", {"usd": 7})
+        await ctx.tell("account/bob", "deposit", {"usd": 1})
+        await ctx.call_own("deposit", {"usd": 3})
+        await ctx.spend(credits=5)
+        seen = left, await ctx.send("account/eve", {"usd": 2}, "deposit"), await ctx.spawn(Account)
+        answers.add(seen)
+        async for _ in ctx.stream("account/bank", "lines", {"reference": "streamed"}):
+            pass
+        await ctx.call_own("ship", {"order": "A"})
+        await ctx.call_own("ship", {"order": "B"})
+
+    answers = set()
+    async with accounts(budget={"credits": 100}) as p:
+        await attempt(p, program, key=key)
+        assert [await p.call(f"account/{name}", "look") for name in ("ada", "bob")] == [83, 108]
+        assert (len(p.approvals), len(p.sent), p.spent["credits"]) == (2, 1, 5)
+    assert book == ["streamed", "ship A", "ship B"]
+    assert [left for left, _, _ in answers] == [90]
+
+
+async def test_another_message_updates_again_and_the_rules_of_v1_stay():
+    async def program(ctx):
+        return await ctx.update(Books.add, -10)
+
+    async with accounts() as p:
+        assert [await attempt(p, program, key=key) for key in ("a", "a", "b", "", "")] == [90, 90, 80, 70, 60]
+    async with accounts(api_version="aip/v1") as p:
+        assert [await attempt(p, program) for _ in range(2)] == [90, 80]
+
+
+FRESH = {
+    "call": lambda ctx: ctx.call("account/bank", "pay", {"reference": uuid4().hex}),
+    "call_own": lambda ctx: ctx.call_own("pay", {"reference": uuid4().hex}),
+    "through another agent": lambda ctx: ctx.call("account/bob", "relay", {"reference": uuid4().hex}),
+    "another callee": lambda ctx: ctx.call(f"account/{uuid4().hex}", "pay", {"reference": "A"}),
+    "another effect": lambda ctx: ctx.effect(f"pay-{uuid4().hex}", note, "A"),
+    "update": lambda ctx: ctx.update(lambda books, reference: note(reference), uuid4().hex),
+}
+
+
+@pytest.mark.parametrize("act", FRESH)
+async def test_a_further_attempt_that_asks_for_another_act_stops(act):
+    async def program(ctx):
+        with suppress(StepsDiverged):  # Catching the error changes nothing.
+            await FRESH[act](ctx)
+        await ctx.call_own("ship")
+
+    async with accounts() as p:
+        with pytest.raises(StepsDiverged, match="durable=True"):
+            await attempt(p, program)
+    assert len(book) == 1
+
+
+async def test_a_message_with_another_text_is_not_sent_again():
+    async def program(ctx):
+        await ctx.send("account/bank", {"reference": uuid4().hex}, "pay")
+
+    async with accounts() as p:
+        with pytest.raises(StepsDiverged, match="send pay"):
+            await failing_once(p, program)
+        assert len(p.sent) == 1
+
+
+async def test_work_that_its_own_update_leads_elsewhere_does_not_end_as_a_success():
+    async def program(ctx):
+        if (await ctx.state()).usd < 80:
+            return "too little money"
+        await ctx.update(Books.add, -80)
+        return await ctx.call_own("ship")
+
+    async with accounts() as p:
+        with pytest.raises(StepsDiverged, match="now ends without the update add"):
+            await attempt(p, program)
+
+
+async def test_a_repeat_of_work_that_has_succeeded_gets_its_answer():
+    async def program(ctx):
+        if (await ctx.state()).usd < 80:
+            return "too little money"
+        await ctx.update(Books.add, -80)
+        return "taken"
+
+    async with accounts() as p:
+        assert [await attempt(p, program) for _ in range(3)] == ["taken"] * 3
+        assert await p.call("account/ada", "look") == 20
+
+
+async def test_calls_that_only_read_or_have_failed_may_differ():
+    async def program(ctx):
+        await ctx.call("account/bob", "look", {"at": uuid4().hex})
+        with suppress(aip.EffectFailed):
+            await ctx.call("account/bank", "pay", {"reference": f"declined {uuid4()}"})
+        await ctx.call("account/bank", "pay", {"reference": "A"})
+        await ctx.call("account/bob", "look", {"at": uuid4().hex})
+
+    async def reading(ctx):
+        await ctx.call("account/bob", "look", {"at": uuid4().hex})
+        await ctx.call("account/bank", "pay", {"reference": "A"})
+
+    async def failing(ctx):
+        await ctx.call("account/bank", "pay", {"reference": f"declined {uuid4()}"})
+
+    async with accounts() as p:
+        with pytest.raises(aip.EffectFailed):
+            await attempt(p, failing)
+        await failing_once(p, reading)
+        await attempt(p, program, key="other")
+    assert book == ["A", "A"]
+
+
+async def test_code_may_skip_what_it_knows_to_be_done():
+    async def program(ctx):
+        for order in "ABC":
+            if f"ship {order}" not in book:
+                await ctx.call("account/bank", "ship", {"order": order})
+
+    async def asking(ctx):
+        if (await ctx.state()).usd == 100:
+            await ctx.update(Books.add, -10)
+        await wait(ctx)
+        return await ctx.update(Books.add, -1)
+
+    async with accounts() as p:
+        await attempt(p, program)
+        with pytest.raises(InputNeeded):
+            await attempt(p, asking, key="asking")
+        p.answers["go"] = True
+        assert await attempt(p, asking, key="asking") == 89
+    assert book == ["ship A", "ship B", "ship C"]
+
+
+async def test_acts_with_keys_of_their_own_may_differ():
+    references = itertools.count()
+
+    async def program(ctx):
+        reference = str(next(references))
+        await ctx.effect("pay", note, reference, key=ctx.key(reference))
+        await ctx.call(
+            "account/bank", "pay", {"reference": f"call {reference}"}, idempotency_key=ctx.key("order")
+        )
+
+    async with accounts() as p:
+        await failing_once(p, program)
+    assert book == ["0", "call 0", "1"]
+
+
+async def test_concurrent_branches_may_overtake_each_other():
+    released, attempts = asyncio.Event(), itertools.count()
+
+    async def program(ctx):
+        is_first = not next(attempts)
+
+        async def small():
+            if not is_first:
+                await released.wait()
+            await ctx.call("account/bank", "pay", {"reference": "small"})
+            await ctx.send("account/eve", {"usd": 1}, "deposit")
+            released.set() if is_first else None
+
+        async def large():
+            if is_first:
+                await released.wait()
+                released.clear()
+            await ctx.call_own("ship")
+            asyncio.get_running_loop().call_later(0.05, released.set)
+            await ctx.call("account/bank", "pay", {"reference": "large"})
+
+        await asyncio.gather(small(), large())
+
+    async with accounts() as p:
+        await attempt(p, program)
+        assert len(p.sent) == 1
+    assert book == ["small", "ship", "large"]
+
+
+async def test_a_concurrent_branch_with_a_fresh_argument_stops(monkeypatch):
+    monkeypatch.setattr(acts, "PATIENCE_S", 0.05)
+
+    async def program(ctx):
+        paying = asyncio.create_task(FRESH["call"](ctx))
+        await asyncio.wait([paying])
+        await asyncio.gather(ctx.call_own("ship"), paying)
+
+    async with accounts() as p:
+        with pytest.raises(StepsDiverged):
+            await attempt(p, program)
+    assert len(book) == 1
+
+
+async def test_a_result_that_cannot_be_recorded_stops_only_a_further_attempt():
+    async def program(ctx):
+        assert type(await ctx.update(lambda books: object())) is object
+
+    async with accounts() as p:
+        with pytest.raises(StepsDiverged, match="could not record its result"):
+            await failing_once(p, program)
+
+
+@pytest.mark.parametrize("is_fresh", [False, True])
+async def test_work_that_becomes_durable_keeps_what_it_has_done(is_fresh):
+    async def program(ctx):
+        await ctx.update(Books.add, -10)
+        await ctx.call("account@000000000001/bank", "pay", {"reference": uuid4().hex if is_fresh else "A"})
+        await wait(ctx)
+        await wait(ctx, "again")
+        return await ctx.update(Books.add, -1)
+
+    old, new = "account@000000000001", "account@000000000002"
+    async with accounts(configured(Account, old), configured(NowDurable, new)) as p:
+        with pytest.raises(InputNeeded):
+            await attempt(p, program, agent=f"{old}/ada")
+        table = p.checkpoints.table
+        table.apply(table.decide_release(f"{old}/ada", 1))
+        table.apply(table.decide_succeed(new, [old]))
+        p.answers["go"] = True
+        with pytest.raises(StepsDiverged if is_fresh else InputNeeded):
+            await attempt(p, program, agent=f"{new}/ada")
+        p.answers["again"] = True
+        assert is_fresh or await attempt(p, program, agent=f"{new}/ada") == 89
+    assert len(book) == 1
+
+
+async def test_durable_work_spends_and_spawns_once():
+    async def program(ctx):
+        for _ in range(3):
+            await ctx.spend(credits=10)
+            child = await ctx.spawn(Account)
+            await ctx.call(child, "deposit", {"usd": 1})
+            await ctx.sleep("1d")
+            book.append((child, await ctx.call(child, "look")))
+
+    async with accounts(budget={"credits": 1000}, skip_time=True) as p:
+        await attempt(p, program, "durable")
+        assert p.spent["credits"] == 30
+    assert [usd for _, usd in set(book)] == [101] * 3
+
+
+@pytest.mark.parametrize("times", [1, 10])
+async def test_a_capability_that_does_not_act_asks_the_shard_nothing(times, monkeypatch):
+    async with accounts() as p:
+        await attempt(p, lambda ctx: ctx.update(Books.add, 1))
+        for name in ("read_acts", "add_acts", "count_tries", "save"):
+            monkeypatch.setattr(MemoryCheckpoints, name, None)
+        for number in range(times):
+            assert await p.call("account/ada", "look", fields={"idempotency_key": f"look {number}"}) == 101
+
+
+async def test_calls_that_only_read_leave_no_record():
+    async def program(ctx):
+        for number in range(10):
+            await ctx.call("account/bob", "look", {"at": str(number)})
+
+    async with accounts() as p:
+        await attempt(p, program)
+        assert not p.checkpoints.table.store["account/ada"].effects
+
+
+STEPS = {
+    "update": lambda ctx, n: ctx.update(Books.add, 1),
+    "deposit": lambda ctx, n: ctx.call("account/bob", "deposit", {"usd": 1}),
+    "own": lambda ctx, n: ctx.call_own("deposit", {"usd": 1}),
+    "pay": lambda ctx, n: ctx.call("account/bob", "relay", {"reference": f"pay {n}"}),
+    "ship": lambda ctx, n: ctx.call_own("ship", {"order": str(n)}),
+}
+
+
+@settings(max_examples=40)
+@given(
+    st.lists(st.sampled_from(list(STEPS)), min_size=1, max_size=6),
+    st.sets(st.integers(0, 40), max_size=5),
+    st.booleans(),
+)
+def test_the_loss_of_any_request_to_the_shard_repeats_nothing(steps, losses, is_after):
+    """The shard is lost before or after it has handled a request. Its agent then starts anew, as after a crash."""
+    requests = itertools.count()
+
+    def lossy(name):
+        async def request(self, agent, *arguments):
+            is_lost = next(requests) in losses
+            if not is_lost or is_after:
+                answer = await real(self, agent, *arguments)
+            if is_lost:
+                self.table.apply(self.table.decide_activate(agent, "other", 1_000, True)[1])
+                self.table.apply(self.table.decide_release(agent, self.table.incarnation(agent)))
+                raise PlatformUnavailable("the shard does not answer")
+            return answer
+
+        real = getattr(MemoryCheckpoints, name)
+        return request
+
+    async def program(ctx):
+        for number, step in enumerate(steps):
+            await STEPS[step](ctx, number)
+
+    async def run():
+        async with accounts() as p:
+            for _ in range(20):
+                try:
+                    await attempt(p, program)
+                    break
+                except EffectInDoubt as doubt:
+                    p.resolve_effect(doubt.details["doubt"], False)
+                except aip.errors.Undelivered:
+                    continue
+            table = p.checkpoints.table
+            return [table.state(f"account/{name}") for name in ("ada", "bob")]
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("save", "add_acts", "read_acts"):
+            patch.setattr(MemoryCheckpoints, name, lossy(name))
+        states = asyncio.run(run())
+    ada, bob = ((split(codec.decode(state))[0] if state else None) or {"usd": 100} for state in states)
+    assert (ada["usd"], bob["usd"]) == (
+        100 + steps.count("update") + steps.count("own"),
+        100 + steps.count("deposit"),
+    )
+    assert book == [f"{step} {number}" for number, step in enumerate(steps) if step in ("pay", "ship")]
+
+
+# The log in the shard
+
+KEY = act_log.log_key("plain", "w-1")
+
+
+def add(table, attempt, known, *acts):
+    for record in table.decide_acts("a/b", 1, Attempted("a/b", KEY, attempt, known), list(acts)):
+        table.apply(record)
+
+
+@pytest.fixture
+def table():
+    table = CheckpointTable()
+    table.apply(table.decide_activate("a/b", "cell", 0, False)[1])
+    return table
+
+
+def test_a_long_log_keeps_its_order_through_a_snapshot_and_the_archive(table):
+    entries = [Act("made", str(number), b"x" * 900) for number in range(9_000)]
+    for entry in entries:
+        add(table, "first", 0, entry)
+    restored = CheckpointTable.restore(table.snapshot())
+    assert table.acts("a/b", 1, KEY) == entries
+    assert restored.decide_activate("a/b", "cell", 0, False)[0].logging == ("plain",)
+    add(table, "first", 0, Act("result", "large", bytes(3 * 2**20)))
+    with pytest.raises(TooManySteps):
+        table.acts("a/b", 1, KEY)
+
+
+def test_a_late_call_of_an_earlier_attempt_and_another_one_of_the_next_do_not_both_act(table):
+    late, other = Act("made", "late", what="call pay"), Act("made", "other", what="call pay")
+    add(table, "first", 0, late)
+    with pytest.raises(Superseded):
+        add(table, "second", 0, other)
+    add(table, "second", 0, late)
+    add(table, "second", 0, other)
+    with pytest.raises(Superseded):
+        add(table, "first", 0, Act("made", "later", what="call pay"))
+
+
+def test_two_attempts_do_not_both_make_one_update(table):
+    add(table, "first", 0, update := Act("made", "one", what="update add"))
+    with pytest.raises(Superseded):
+        add(table, "second", 0, update)
