@@ -77,12 +77,13 @@ class Act(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     made         The act is about to begin. `token` names this try of it.
     undone       The try `token` has certainly changed nothing.
     result       `data` is the act's result.
+    failed       `data` is the error of an act or a call. Without data, a later try has not failed.
     waits        An attempt has ended while this call, effect or question was open. `data` may hold an `OpenCall`.
     adopted      The capability has become durable, and its steps now hold this act.
     succeeded    An attempt has succeeded. `data` may hold its answer.
     """
 
-    status: Literal["made", "undone", "result", "waits", "adopted", "succeeded"]
+    status: Literal["made", "undone", "result", "failed", "waits", "adopted", "succeeded"]
     id: str = ""
     data: bytes = b""
     token: str = ""

@@ -219,6 +219,72 @@ async def test_calls_that_only_read_or_have_failed_may_differ():
     assert book == ["A", "A"]
 
 
+def refuse(books, usd):
+    raise LookupError(usd)
+
+
+FAILING = {
+    "call": (lambda ctx: ctx.call("account/bank", "pay", {"reference": "declined"}), aip.EffectFailed),
+    "effect": (lambda ctx: ctx.effect("card", decline_once), aip.EffectFailed),
+    "update": (lambda ctx: ctx.update(refuse, 10), LookupError),
+}
+
+
+def decline_once():
+    if not book:
+        raise aip.EffectFailed("the card is declined")
+    note("by card")
+
+
+@pytest.mark.parametrize("act", FAILING)
+async def test_a_failure_that_the_code_has_answered_with_an_act_stays_a_failure(act):
+    async def program(ctx):
+        try:
+            await FAILING[act][0](ctx)
+        except FAILING[act][1]:
+            await ctx.call("account/bank", "pay", {"reference": "by transfer"})
+        await ctx.call_own("ship")
+
+    async with accounts() as p:
+        await attempt(p, program)
+    assert book == ["by transfer", "ship"]
+
+
+async def test_a_try_that_has_succeeded_after_a_failure_is_not_made_again():
+    async def program(ctx):
+        for _ in range(2):
+            with suppress(aip.EffectFailed):
+                await ctx.effect("card", decline_once)
+                break
+            book[:] = book or ["declined"]
+        await ctx.update(Books.add, -10)
+        await ctx.call_own("ship")
+
+    async with accounts() as p:
+        await attempt(p, program)
+        assert await p.call("account/ada", "look") == 90
+    assert book == ["declined", "by card", "ship"]
+
+
+async def test_an_act_in_the_handler_of_a_wait_is_not_owed():
+    async def program(ctx):
+        try:
+            await ctx.call_own("ship")
+        except aip.errors.ApprovalNeeded:
+            await ctx.update(Books.add, 1)
+            raise
+        return await ctx.update(Books.add, -10)
+
+    async with accounts() as p:
+        assert await attempt(p, program) == 91
+
+
+async def test_parents_of_two_types_with_one_key_spawn_different_children():
+    async with accounts(Account, configured(Account, "wallet"), configured(Account, "helper")) as p:
+        spawning = lambda ctx: ctx.spawn("helper")  # noqa: E731
+        assert len({await attempt(p, spawning, agent=f"{kind}/ada") for kind in ("account", "wallet")}) == 2
+
+
 async def test_code_may_skip_what_it_knows_to_be_done():
     async def program(ctx):
         for order in "ABC":

@@ -64,7 +64,7 @@ def added(find: Find, to: Attempted, acts: list[Act]) -> list[tuple[str, bytes]]
     """
     head = _head(find(to.key) or b"\x90")
     if not head.count and all(
-        act.status == "succeeded" or (act.status == "waits" and not act.data) for act in acts
+        act.status == "succeeded" or (act.status in ("waits", "failed") and not act.data) for act in acts
     ):
         return []
     if head.size_bytes > LOG_BYTES_MAX:

@@ -6,6 +6,7 @@ import asyncio
 import functools
 import hashlib
 import re
+import zlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import aclosing, suppress
 from datetime import UTC, datetime
@@ -14,7 +15,7 @@ from typing import Any, cast
 import msgspec
 
 from ...agent import Context, Principal, turn_of
-from ...base.ids import base_type, check_address, is_channel, plain_type, type_name, type_of
+from ...base.ids import base_type, check_address, is_channel, is_standing, plain_type, type_name, type_of
 from ...errors import (
     AIPError,
     EffectFailed,
@@ -199,8 +200,8 @@ class Actions:
                 "send", _unversioned(target), capability, payload, timer and sendable(timer["key"]), given_key
             )
             # Concurrent sends may be numbered in another order than before.
-            if proposed := acts.proposals.get(id):
-                counted = msgspec.msgpack.decode(proposed, type=tuple[str, int])
+            if made := acts.earlier.made.get(id):
+                counted = msgspec.msgpack.decode(made.data, type=tuple[str, int])
         data, what = (
             msgspec.msgpack.encode(counted),
             f"send {capability}".strip() if capability else "send of a message",
@@ -397,8 +398,8 @@ class Actions:
         name = kind if "@" in kind else self._spawned_type(kind)
         acts = acts_of(turn)
         id = turn.keys.numbered(f"aip.spawn.{base_type(kind)}/{key or ''}") if acts else ""
-        if acts and id in acts.results:
-            child = acts.results[id].decode()
+        if acts and id in acts.earlier.results:
+            child = acts.earlier.results[id].decode()
         elif activation.spawned >= turn.cell.limits.spawn_per_agent_max:
             raise UsageError(
                 f"{turn.agent} has spawned {activation.spawned} agents, the limit",
@@ -406,9 +407,13 @@ class Actions:
             )
         else:
             activation.spawned += 1
-            child = key or f"{turn.agent.partition('/')[2]}.{activation.incarnation}-{activation.spawned}"
+            parent = turn.agent.partition("/")[2]
+            # Outside of runs, agents of different types may have the same key, and must not share their children.
+            if turn.is_explicit and is_standing(turn.agent) and base_type(name) != base_type(turn.agent):
+                parent += f".{zlib.crc32(base_type(turn.agent).encode()):08x}"
+            child = key or f"{parent}.{activation.incarnation}-{activation.spawned}"
         address = check_address(f"{name}/{child}")
-        if acts and id not in acts.results:
+        if acts and id not in acts.earlier.results:
             await acts.keep(id, child.encode())
         if key and "@" not in kind:
             address = self._in_plan(f"{kind}/{key}") or address
@@ -534,7 +539,7 @@ class Actions:
         turn, acts = self.turn, acts_of(self.turn)
         # Other amounts are a new cost, since the code that causes it has run again.
         id = turn.keys.numbered(f"aip.spend.{sorted(amounts.items())}") if acts else ""
-        if acts and id in acts.results:
+        if acts and id in acts.earlier.results:
             return
         await turn.cell.services.spend(turn.envelope, amounts)
         await note_charge(turn, {"usd_micro": amounts.get("usd_micro", 0)})

@@ -7,14 +7,12 @@ writes the entry when it is about to act.
 
     a further attempt                     gets
     asks for a logged act                 the logged result; a call or an effect is repeated under its idempotency key
+    asks for one that has failed          its error while a later act is owed, since that act may have been the code's reaction
     asks for another act                  `StepsDiverged` while a logged act is owed; a call is sent, but may only read
     returns while a logged act is owed    `StepsDiverged`, or the answer of an earlier attempt that has succeeded
 
-An act is *owed* until the attempt asks for it, or for something that an earlier attempt has asked for after it. So code may
-skip what it knows to be done, if it then comes to the same wait.
-
-`ctx.spend` and `ctx.spawn` are logged too, also in durable work, but are never owed. Work without an idempotency key starts
-again only after a wait, so it writes its log only when it ends in an error.
+`earlier_acts.py` says which acts are owed. `ctx.spend` and `ctx.spawn` are logged too, also in durable work, but are never owed.
+Work without an idempotency key starts again only after a wait, so it writes its log only when it ends in an error.
 """
 
 from __future__ import annotations
@@ -22,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import itertools
+import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
@@ -29,195 +28,186 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from ...errors import MAY_HAVE_ACTED, AIPError, Cancelled, EffectFailed, Fenced, Refused
+from ...errors import (
+    MAY_HAVE_ACTED,
+    AIPError,
+    EffectFailed,
+    ErrorRecord,
+    Fenced,
+    Refused,
+    from_record,
+    to_record,
+)
 from ..durable.keyless import is_derived
 from ..durable.open_calls import OpenCall
 from ..envelope import Envelope, Kind
 from ..ports import Act, Attempted
 from ..state.act_log import log_key
-from ..transcripts.transcript import StepsDiverged, id_of_work
+from ..transcripts import typed_values
+from ..transcripts.transcript import ENDS_THE_ATTEMPT, StepsDiverged, id_of_work
 from ..waits import OF_DURABLE_WORK, WAITS
+from .earlier_acts import EarlierActs
 from .turn import DIVERGED, CellTurn, PartTurn
 
-# The beginning of the label by which a call names its entry in its caller's log. The caller's place in the chain follows.
+# The beginning of the label by which a call names its entry in its caller's log. The length of the call's chain follows.
 CALLER = "aip:act:"
 DATA_BYTES_MAX = 2**20  # A larger answer, or a call with larger arguments, is logged without its data.
-PATIENCE_S = 10.0  # How long a new act waits for the capability's other asyncio tasks to ask for the acts that are owed.
-BE_DURABLE = (
-    "give the capability `durable=True`, and read what may change in `ctx.step`. `aip messages retry --fresh` or "
-    "`aip retry --fresh` starts the work anew, and repeats what it has done"
+# How long a new act waits for the capability's other asyncio tasks to ask for the acts that are owed.
+PATIENCE_S = 10.0
+BE_DURABLE = "give the capability `durable=True`, and read what may change in `ctx.step`. "
+BEGIN_ANEW = (
+    "`aip messages retry --fresh` or `aip retry --fresh` starts the work anew, and repeats what it has done"
 )
 
 T = TypeVar("T")
+_encode = msgspec.msgpack.Encoder().encode
 _label = msgspec.json.Decoder(tuple[Attempted, Act])
+_log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 
 
 class Acts:
-    """The log of one piece of work, as one attempt knows it."""
+    """The log of one piece of work, as one attempt knows and extends it."""
 
     def __init__(self, turn: CellTurn, is_durable: bool) -> None:
-        envelope = turn.envelope
-        self._turn, self.is_durable = turn, is_durable
-        self.work = id_of_work(
-            envelope, turn.cell.services.acting_for(envelope), turn.run, turn.agent, turn.sent
-        )
-        self._log = Attempted(turn.agent, log_key(envelope.capability, self.work), envelope.id, 0)
+        envelope, person = turn.envelope, turn.cell.services.acting_for(turn.envelope)
+        self.work = id_of_work(envelope, person, turn.run, turn.agent, turn.sent)
+        self.is_durable = is_durable
         self.writes_ahead = bool(envelope.idempotency_key)
-        self.results: dict[str, bytes] = {}
-        self.proposals: dict[str, bytes] = {}  # The data with which earlier attempts have begun their acts.
-        self.open_calls: dict[
-            str, OpenCall
-        ] = {}  # The calls whose callees may have durable work to clean up.
-        self.handed: set[str] = set()  # The ids of the calls whose waits the code has got in this attempt.
-        self._made: set[str] = set()  # The ids of the acts of earlier attempts.
-        self._unreached: dict[
-            str, Act
-        ] = {}  # Those acts that this attempt has not asked for, in their order.
-        self._places: dict[str, tuple[int, int]] = {}
-        self._passed = (0, 0)  # The latest place in earlier attempts that this attempt has come to.
-        self._answer: bytes | None = None
-        self._has_succeeded = False
+        self.earlier = EarlierActs((), is_durable)
+        self._turn = turn
+        self._log = Attempted(turn.agent, log_key(envelope.capability, self.work), envelope.id, 0)
         self._unwritten: list[Act] = []
+        self._waits: list[Act] = []  # The entries for what has had to wait in this attempt, or was cut off.
+        self._handed: set[str] = set()  # The ids of the calls whose waits the code has got in this attempt.
+        self._failed: set[str] = set()  # The ids whose latest entry is a failure.
         self._asked = itertools.count(1)
         self._counts: Counter[str] = Counter()
-        self._reached = asyncio.Event()
+        self._has_moved = asyncio.Event()
         self._is_used = False
 
     async def load(self) -> None:
         turn = self._turn
-        entries = await _fenced(
-            turn, turn.cell.checkpoints.read_acts(turn.agent, turn.activation.incarnation, self._log.key)
-        )
+        reading = turn.cell.checkpoints.read_acts(turn.agent, turn.activation.incarnation, self._log.key)
+        entries = await _fenced(turn, reading)
         self._log = msgspec.structs.replace(self._log, known=len(entries))
-        undone = {(act.id, act.token) for act in entries if act.status == "undone"}
-        for act in entries:
-            if act.status == "made" and (act.id, act.token) not in undone:
-                self._made.add(act.id)
-                self._places.setdefault(act.id, act.place)
-                self.proposals.setdefault(act.id, act.data)
-                if act.what.startswith("tell "):  # A tell is delivered at most once.
-                    self.results[act.id] = b""
-                # Durable work identifies its messages by their keys alone.
-                if not (self.is_durable and act.what.startswith(("send ", "tell "))):
-                    self._unreached.setdefault(act.id, act)
-            elif act.status == "adopted":
-                self._unreached.pop(act.id, None)
-            elif act.status == "result":
-                self.results[act.id] = act.data
-            elif act.status == "waits":
-                self._places.setdefault(act.id, act.place)
-                if act.data:
-                    self.open_calls[act.id] = msgspec.msgpack.decode(act.data, type=OpenCall)
-            elif act.status == "succeeded":
-                self._has_succeeded, self._answer = True, act.data or self._answer
-                self.open_calls.clear()
+        self.earlier = EarlierActs(entries, self.is_durable)
+        self._failed = set(self.earlier.failures)
 
     def numbered(self, *about: Any) -> str:
         """Return an id for what `about` describes. The second equal thing of an attempt gets another id than the first."""
-        digest = hashlib.sha256(msgspec.msgpack.encode(about)).hexdigest()[:24]
-        self._counts[digest] += 1
+        self._counts[digest := id_of(*about)] += 1
         return f"{digest}-{self._counts[digest]}"
 
     # Asking ---------------------------------------------------------------------------------------------------------
 
     def ask(self, id: str, what: str) -> Act:
         """Note that the code asks for `id`, and return the entry that logs it as made."""
-        self._passed = max(self._passed, self._places.get(id, (0, 0)))
-        if self._unreached.pop(id, None) and self.is_durable:
-            self._unwritten.append(Act("adopted", id))
-        self._reached.set()
         place, is_concurrent = (
             (self._log.known, next(self._asked)),
             asyncio.current_task() is not self._turn.task,
         )
-        return Act("made", id, what=what, place=place, is_concurrent=is_concurrent)
-
-    def owed(self, asked: Act | None = None) -> Act | None:
-        """Return an act of an earlier attempt in whose place `asked`, or the end of the capability, might be."""
-        if asked is not None and asked.id in self._places:
-            return None
-        # Concurrent acts have no order, so a later one does not show that the code has skipped an earlier one of its kind.
-        owed = (
-            act
-            for act in self._unreached.values()
-            if act.place > self._passed
-            or (act.is_concurrent and asked is not None and act.what == asked.what)
-        )
-        return next(owed, None)
+        asked = Act("made", id, what=what, place=place, is_concurrent=is_concurrent)
+        if self.earlier.reach(asked) and self.is_durable:
+            self._unwritten.append(Act("adopted", id))
+        self._has_moved.set()
+        return asked
 
     async def admit(self, asked: Act) -> None:
-        """Raise `StepsDiverged` if `asked` is new, and an act is still owed once the other asyncio tasks have had their time."""
-        while (owed := self.owed(asked)) is not None:
-            self._reached.clear()
-            patience_s = (
-                min(PATIENCE_S, self._turn.remaining_s() / 2)
-                if asked.is_concurrent or owed.is_concurrent
-                else 0
+        """Return if `asked` may begin. If an act is owed, first give the other asyncio tasks time to ask for it."""
+        while (owed := self.earlier.owed(asked)) is not None:
+            self._has_moved.clear()
+            patience_s = min(PATIENCE_S, self._turn.remaining_s() / 2)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(
+                    self._has_moved.wait(), patience_s * (asked.is_concurrent or owed.is_concurrent)
+                )
+                continue
+            if (failure := self.earlier.failures.get(asked.id)) is None:
+                raise self._turn.keys.broken(self._diverged(owed, asked))
+            _log.warning(
+                "%s fails as before, since the %s has followed its error; give it a key to try it anew",
+                asked.what,
+                owed.what,
             )
-            try:
-                await asyncio.wait_for(self._reached.wait(), patience_s)
-            except TimeoutError:
-                raise self._turn.keys.broken(self._diverged(owed, f"asks for a new {asked.what}")) from None
+            record, packed = msgspec.msgpack.decode(failure, type=tuple[ErrorRecord, bytes | None])
+            raise typed_values.unpack_error(packed) if packed else from_record(record)
 
-    def _diverged(self, owed: Act, instead: str) -> StepsDiverged:
-        capability = self._turn.envelope.capability
+    def _diverged(self, owed: Act, asked: Act | None) -> StepsDiverged:
         how = (
             "began without `durable=True`"
             if self.is_durable
             else "lacks `durable=True`, so it has started again"
         )
+        instead = "ends" if asked is None else f"asks for a new {asked.what}"
         return StepsDiverged(
-            f"{capability} {how}, and now {instead} without the {owed.what} that an earlier attempt has made",
-            hint=BE_DURABLE.partition(". ")[2] if self.is_durable else BE_DURABLE,
+            f"{self._turn.envelope.capability} {how}, and now {instead} without the {owed.what} that an earlier attempt has made",
+            hint=BEGIN_ANEW if self.is_durable else BE_DURABLE + BEGIN_ANEW,
         )
 
     @contextmanager
     def waiting(self, asked: Act, call: OpenCall | None = None) -> Iterator[None]:
-        """Log it if the enclosed call, effect or question has to wait, or if the call is cut off."""
-        is_in_order = self.owed(asked) is None
-        is_logged = self.open_calls.pop(asked.id, None) is not None
+        """Note it if the enclosed call, effect or question has to wait, or if the call is cut off."""
+        is_in_order = self.earlier.owed(asked) is None
+        is_logged = self.earlier.open_calls.pop(asked.id, None) is not None
         try:
             yield
         except (*WAITS, asyncio.CancelledError) as error:
-            left = call.after(error) if call and not self.is_durable and _may_be_durable(error) else None
-            if left is not None:
-                self.open_calls[asked.id] = left
-            if isinstance(error, AIPError):
-                self.handed.add(asked.id)
-            data = msgspec.msgpack.encode(left) if left and not is_logged else b""
-            if is_in_order and not self.is_durable and (data or asked.id not in self._places):
-                self._unwritten.append(
-                    Act("waits", asked.id, data if len(data) <= DATA_BYTES_MAX else b"", place=asked.place)
-                )
+            if self.is_durable:
+                raise
+            data, is_wait = b"", isinstance(error, AIPError)
+            if call and (not isinstance(error, AIPError) or OF_DURABLE_WORK in error.details):
+                call = self.earlier.open_calls[asked.id] = call.after(error)
+                data = b"" if is_logged or len(call.payload) > DATA_BYTES_MAX else _encode(call)
+            if is_wait:
+                self._handed.add(asked.id)
+            place = asked.place if is_wait and is_in_order else (0, 0)
+            self._waits.append(msgspec.structs.replace(asked, status="waits", data=data, place=place))
             raise
+
+    def ended(self, id: str, failure: Exception | None) -> None:
+        """Note how a try has ended. The entry is written before the next act, which may be the code's reaction to it."""
+        if failure is not None and not isinstance(failure, ENDS_THE_ATTEMPT) and not self.is_durable:
+            packed = None if isinstance(failure, AIPError) else typed_values.pack_error(failure)
+            self._unwritten.append(Act("failed", id, _encode((to_record(failure), packed))))
+            self._failed.add(id)
+        elif id in self._failed:
+            self._unwritten.append(Act("failed", id))
+            self._failed.remove(id)
 
     async def call(self, envelope: Envelope, is_own: bool, send: Callable[[Envelope], Awaitable[T]]) -> T:
         """Make a call by awaiting `send`. A call with a key of its own is known by that key alone, and is never refused."""
-        key, capability = envelope.idempotency_key, envelope.capability
-        asked = self.ask(_short(key, capability), f"call {capability}")
+        turn, key, capability = self._turn, envelope.idempotency_key, envelope.capability
+        asked = self.ask(id_of(capability, key), f"call {capability}")
         call = OpenCall("" if is_own else envelope.recipient, capability, envelope.payload, key)
-        if not is_derived(self._turn.idempotency_key, key):
+        if not is_derived(turn.idempotency_key, key):
             with self.waiting(asked, call):
                 return await send(envelope)
-        if self.owed(asked) is not None:
-            try:
-                with self.waiting(asked, call):
-                    return await send(self.labelled(envelope, asked))
-            except StepsDiverged:
-                await self.admit(asked)
-            envelope = msgspec.structs.replace(
-                envelope, id=self._turn.cell.new_id(), sequence=self._turn.activation.next_sequence()
-            )
-        if self.is_durable:
+        is_sent = False
+        if self.earlier.owed(asked) is not None:
+            with suppress(StepsDiverged), self.waiting(asked, call):
+                return await send(self.labelled(envelope, asked))
+            await self.admit(asked)
+            is_sent = True
+        if is_sent or (self.writes_ahead and self._unwritten):
             await self.write()
-        with self.waiting(asked, call):
-            return await send(self.labelled(envelope, asked))
+            # Other messages may have been sent meanwhile, which this one must not seem to precede.
+            envelope = msgspec.structs.replace(
+                envelope, id=turn.cell.new_id(), sequence=turn.activation.next_sequence()
+            )
+        try:
+            with self.waiting(asked, call):
+                answer = await send(self.labelled(envelope, asked))
+        except AIPError as error:
+            self.ended(asked.id, error)
+            raise
+        self.ended(asked.id, None)
+        return answer
 
     def labelled(self, envelope: Envelope, asked: Act) -> Envelope:
         """Return a call with the label that lets its callee only read, or that has the callee log the call before it acts."""
-        if (owed := self.owed(asked)) is not None:
-            label = DIVERGED, self._diverged(owed, f"asks for a new {asked.what}").message
-        elif self.is_durable or asked.id in self._made:
+        if (owed := self.earlier.owed(asked)) is not None:
+            label = DIVERGED, self._diverged(owed, asked).message
+        elif self.is_durable or asked.id in self.earlier.made:
             return envelope
         else:
             self._use()
@@ -244,42 +234,51 @@ class Acts:
         await _add(self._turn, self._log, acts, syncs)
 
     async def keep(self, id: str, result: bytes) -> None:
-        self.results[id] = result
+        self.earlier.results[id] = result
         await self.write(Act("result", id, result))
+
+    # The end --------------------------------------------------------------------------------------------------------
 
     def check_complete(self) -> None:
         """Raise `StepsDiverged` if the capability has returned while an act is owed."""
-        if (owed := self.owed()) is not None:
-            raise self._diverged(owed, "ends")
+        if (owed := self.earlier.owed()) is not None:
+            raise self._diverged(owed, None)
+
+    def cancelled_calls(self) -> list[OpenCall]:
+        """Return the calls that the code has cancelled, or has not taken up again."""
+        return [call for id, call in self.earlier.open_calls.items() if id not in self._handed]
 
     async def succeeded(self, answer: bytes) -> None:
-        if (
-            self.writes_ahead
-            and not self.is_durable
-            and (self._is_used or self._log.known)
-            and not self._has_succeeded
-        ):
+        if self.is_durable or not self.writes_ahead or self.earlier.has_succeeded:
+            return
+        if self._is_used or self._log.known:
             is_kept = len(answer) <= DATA_BYTES_MAX and self._turn.envelope.kind == Kind.CALL
-            self._unwritten.append(Act("succeeded", data=answer if is_kept else b""))
-            with suppress(
-                AIPError
-            ):  # Without this entry a further attempt stops where it might have answered.
+            self._unwritten = [Act("succeeded", data=answer if is_kept else b"")]
+            # Without this entry a further attempt stops where it might have answered.
+            with suppress(AIPError):
                 await self._flush()
 
     async def failed(self, error: BaseException) -> bytes:
         """End an attempt with `error`, unless it has diverged from one that succeeded. Then return that attempt's answer."""
-        if isinstance(error, StepsDiverged) and self._answer is not None and self._turn.stopped is None:
-            return self._answer
+        if isinstance(error, StepsDiverged) and self.earlier.answer and self._turn.stopped is None:
+            return self.earlier.answer
+        if self.writes_ahead:  # No act has followed the failures that are still unwritten.
+            self._unwritten = [act for act in self._unwritten if act.status != "failed" or not act.data]
+        for act in self._waits:
+            # The acts after a wait of the capability's own task are in handlers, which the next attempt need not come to.
+            is_last = isinstance(error, WAITS) and not act.is_concurrent and act.place != (0, 0)
+            place = (self._log.known, next(self._asked)) if is_last else act.place
+            self._unwritten.append(msgspec.structs.replace(act, place=place))
         if self._unwritten:
-            # An unkeyed call must not wait without its log, since its next attempt would repeat its acts.
-            with suppress(AIPError if self.writes_ahead else Cancelled):
+            # Work without a key must not wait without its log, since its next attempt would repeat its acts.
+            with suppress(AIPError) if self.writes_ahead else nullcontext():
                 await self._flush(syncs=not self.writes_ahead)
         raise error
 
 
 def acts_of(turn: CellTurn) -> Acts | None:
-    """Return the log of the work that `turn` does; None unless an author's capability runs under `aip/v2`, and may run again."""
-    turn = turn.whole if isinstance(turn, PartTurn) else turn
+    """Return the log of the work that `turn` does; None unless a user's capability runs under `aip/v2`, and may run again."""
+    turn = _whole(turn)
     if turn.running is None:
         return None
     if turn.acts is None and turn.is_explicit and turn.envelope.kind != Kind.TELL and turn.is_authors:
@@ -290,10 +289,8 @@ def acts_of(turn: CellTurn) -> Acts | None:
 
 def plain_acts_of(turn: CellTurn) -> Acts | None:
     """Return `acts_of` the turn, unless steps record the work and have done so from its beginning."""
-    turn = turn.whole if isinstance(turn, PartTurn) else turn
-    if turn.recorder is None:
-        return acts_of(turn)
-    return turn.acts if turn.acts is not None and turn.acts._made and turn.running is not None else None
+    turn = _whole(turn)
+    return acts_of(turn) if turn.recorder is None or (turn.acts and turn.acts.earlier.made) else None
 
 
 @asynccontextmanager
@@ -306,48 +303,48 @@ async def acting(
     is_logged: bool = True,
     has_failed: Callable[[BaseException], bool] | None = None,
 ) -> AsyncIterator[bytes | None]:
-    """Enclose an act: log it for this work and for the calls that have led to it. Yields its logged result, if it has one.
+    """Enclose an act, and log it for this work and for the calls that have led to it. Yields its logged result, if it has one.
 
-    The act of a key of its own has `is_logged` false, since its key identifies it. `has_failed` tells which exceptions show
-    that the act has changed nothing.
+    An act that a key of its own identifies has `is_logged` false. `has_failed` tells which exceptions show that the act has
+    changed nothing.
     """
-    whole = turn.whole if isinstance(turn, PartTurn) else turn
-    acts = plain_acts_of(whole) if is_logged or whole.acts is not None else None
+    acts = plain_acts_of(turn) if is_logged or _whole(turn).acts else None
     asked = acts.ask(id, what) if acts else None
     if acts and asked and is_logged:
         await acts.admit(asked)
-        if id in acts.results:
+        if id in acts.earlier.results:
             await acts.write()
-            yield acts.results[id]
+            yield acts.earlier.results[id]
             return
-    token = turn.cell.new_id()
-    logs = [(log, msgspec.structs.replace(act, token=token)) for log, act in _callers(whole)]
-    is_outside = what.startswith(
-        "send "
-    )  # The broker syncs its own journal. Any other act follows its entry in the shard's.
-    for log, act in logs:
-        await _add(turn, log, [act], is_outside)
-    is_new = bool(acts and is_logged and not acts.is_durable and id not in acts._made)
+    # The broker syncs a journal of its own. Any other act follows its entry in the shard's journal.
+    token, syncs, callers = turn.cell.new_id(), what.startswith("send "), list(_callers(_whole(turn)))
+    for log, call in callers:
+        await _add(turn, log, [msgspec.structs.replace(call, token=token)], syncs)
+    is_new = bool(acts and is_logged and not acts.is_durable and id not in acts.earlier.made)
     if acts and asked:
-        await acts.write(
-            *([msgspec.structs.replace(asked, token=token, data=data)] if is_new else ()), syncs=is_outside
-        )
+        await acts.write(*[msgspec.structs.replace(asked, token=token, data=data)] * is_new, syncs=syncs)
     try:
         with acts.waiting(asked) if acts and asked else nullcontext():
             yield None
     except Exception as error:
         if (has_failed or _was_refused)(error):
             with suppress(AIPError):  # The act then stays logged, which at worst stops a further attempt.
-                for log, act in logs:
-                    await _add(turn, log, [Act("undone", act.id, token=token)], False)
+                for log, call in callers:
+                    await _add(turn, log, [Act("undone", call.id, token=token)], False)
                 if acts and is_new:
                     await acts.write(Act("undone", id, token=token))
+                    acts.ended(id, error)
         raise
+    if acts and is_logged:
+        acts.ended(id, None)
 
 
-def _may_be_durable(error: BaseException) -> bool:
-    """Return whether durable work may have begun under a call that has ended in `error`."""
-    return not isinstance(error, WAITS) or OF_DURABLE_WORK in error.details
+def id_of(*about: Any) -> str:
+    return hashlib.sha256(repr(about).encode(errors="backslashreplace")).hexdigest()[:24]
+
+
+def _whole(turn: CellTurn) -> CellTurn:
+    return turn.whole if isinstance(turn, PartTurn) else turn
 
 
 def _was_refused(error: BaseException) -> bool:
@@ -366,9 +363,8 @@ def _callers(turn: CellTurn) -> Iterator[tuple[Attempted, Act]]:
 
 
 async def _add(turn: CellTurn, log: Attempted, acts: list[Act], syncs: bool) -> None:
-    await _fenced(
-        turn, turn.cell.checkpoints.add_acts(turn.agent, turn.activation.incarnation, log, acts, syncs)
-    )
+    adding = turn.cell.checkpoints.add_acts(turn.agent, turn.activation.incarnation, log, acts, syncs)
+    await _fenced(turn, adding)
 
 
 async def _fenced(turn: CellTurn, request: Awaitable[T]) -> T:
@@ -377,7 +373,3 @@ async def _fenced(turn: CellTurn, request: Awaitable[T]) -> T:
     except Fenced as error:
         turn.cell.fence_out(turn.activation, error)
         raise
-
-
-def _short(key: str, capability: str) -> str:
-    return hashlib.sha256(f"{capability} {key}".encode(errors="surrogatepass")).hexdigest()[:24]

@@ -81,7 +81,7 @@ async def cancel_recorded_calls(turn: CellTurn, recorder: Recorder, is_failing: 
     """Run the clean-ups of the calls that durable code has cancelled. Raises the error of one that waits or fails."""
     # The log names the clean-ups that have ended, so that a long loop does not send all of them in each attempt.
     log = acts_of(turn)
-    ended = log.results if log else {}
+    ended = log.earlier.results if log else {}
     cancelled = {f"cancel {call.call.key} {call.place}": call for call in recorder.take_cancelled_calls()}
     due = [id for id in cancelled if id not in ended]
     outcomes = await cancel_calls(turn, [cancelled[id].call for id in due]) if due else []

@@ -15,7 +15,7 @@ from ..envelope import Envelope
 from ..new_message import GIVEN_KEY
 from ..state.shared_keys import ACROSS_RUNS, SHARED, is_further_replica
 from ..terms import PLAIN, Terms
-from .acts import acting
+from .acts import acting, id_of
 from .effect_attempts import count
 from .turn import CellTurn
 
@@ -61,8 +61,7 @@ async def keyed_effect(turn: CellTurn, name: str, key: str | None) -> AsyncItera
     is_keyless = bool(key) and is_derived(turn.idempotency_key, (key or "").rpartition("#")[0] or key or "")
     key = await _ledger_key(turn, name, key)
     turn.check_may_act(name, key or turn.idempotency_key)
-    id = hashlib.sha256(f"{name}:{key}".encode(errors="surrogatepass")).hexdigest()[:24]
-    async with acting(turn, id, f"effect {name}", is_logged=is_keyless):
+    async with acting(turn, id_of(name, key), f"effect {name}", is_logged=is_keyless):
         yield key
 
 

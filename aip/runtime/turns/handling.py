@@ -122,7 +122,7 @@ async def _cancel(turn: CellTurn, instance: Agent, spec: Capability | None, term
             turn.running = terms
             if (acts := acts_of(turn)) is not None:
                 await acts.load()
-                error.details[HAS_CLEANED_UP] = await _cancel_calls(turn, [*acts.open_calls.values()])
+                error.details[HAS_CLEANED_UP] = await _cancel_calls(turn, acts.cancelled_calls())
         raise error
     if instance.keeps_conversation:
         turn.cell.services.restore_labels(turn.as_call(turn.agent, ""))
@@ -163,7 +163,7 @@ async def _begin(
         # An effect whose outcome is recorded does not run again, and so comes to none of its acts.
         if not terms.effect:
             acts.check_complete()
-        await _cancel_calls(turn, [call for id, call in acts.open_calls.items() if id not in acts.handed])
+        await _cancel_calls(turn, acts.cancelled_calls())
     except BaseException as raised:
         if turn.acts is None or turn.cell.tasks.ends(raised, turn.task):
             raise
