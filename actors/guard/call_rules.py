@@ -39,7 +39,16 @@ from aip.governance.policy.decision import Decision, Reason, is_fault
 from aip.governance.policy.enforcement import denied
 from aip.governance.policy.input import Input
 from aip.governance.policy.plan_rules import BookWithPlan
-from aip.governance.policy.rules import WRITE_RULE, Concern, Rule, RuleBook, Verdict, config_of
+from aip.governance.policy.rules import (
+    WRITE_RULE,
+    Concern,
+    InheritedRule,
+    Rule,
+    RuleBook,
+    UntrustedText,
+    Verdict,
+    config_of,
+)
 from aip.runtime import codec
 from aip.runtime.delivery.placement import AgentFacts
 from aip.runtime.envelope import OWN, Envelope, Kind
@@ -274,20 +283,30 @@ class CallRules:
         # The policy restricts writes after untrusted text was read. An `allow` rule lifts that restriction only if the rule
         # comes from the policy, and not from a plan.
         by_policy = is_exposed and concern.writes and all(rule.plan for rule in allowing)
-        for_plan = is_exposed and concern.writes_for_plan and not allowing
+        # The depths of the plans whose `allow` rules hold. The policy and the run's own plan have the depth 0.
+        lifted = {rule.depth if isinstance(rule, InheritedRule) else 0 for rule in allowing}
+        for_plan = is_exposed and concern.writes_for_plan and 0 not in lifted
+        inherited = [
+            (setting, treatment)
+            for depth, setting, treatment in concern.inherited_untrusted
+            if is_exposed and depth not in lifted and all(rule.plan for rule in allowing)
+        ]
         by_plan = [rule for rule in holding if rule.plan and rule.then != "allow"]
-        untrusted = _untrusted_by_plan(plan_setting(envelope), book) if for_plan else None
         # Plan and policy may both restrict writes after untrusted text was read. The plan's denial always applies. The plan's
         # demand for an approval is skipped if the policy already restricts this write.
-        if untrusted and (untrusted.then == "deny" or not (by_policy and book.holds_untrusted)):
-            by_plan.append(untrusted)
+        for setting, treatment in [(plan_setting(envelope), book.plan_untrusted)] * for_plan + inherited:
+            untrusted = _untrusted_by_plan(setting, treatment, book)
+            is_needed = untrusted and (untrusted.then == "deny" or not (by_policy and book.holds_untrusted))
+            if untrusted and is_needed and untrusted not in by_plan:
+                by_plan.append(untrusted)
         unvouched = "; ".join(
             filter(None, (verdicts[rule.id].note for rule in rules if rule.then == "allow"))
         )
         if not (callee.is_preview or self.is_rehearsed):
             for rule in (candidate for candidate in rules if candidate.mode == "log"):
                 self._log(envelope, rule.id, rule.then, verdicts[rule.id])
-            for treatment, applies in ((book.untrusted, by_policy), (book.plan_untrusted, for_plan)):
+            treatments = (book.untrusted, by_policy), (book.plan_untrusted, for_plan)
+            for treatment, applies in (*treatments, *((outer, True) for _, outer in inherited)):
                 if applies and treatment.mode == "log" and treatment.then != "allow":
                     self._log(envelope, WRITE_RULE, treatment.then, Verdict(True, note=unvouched))
         notes = {rule.id: verdict.note for rule, verdict in enforced} | {WRITE_RULE: unvouched}
@@ -300,7 +319,7 @@ class CallRules:
         )
 
     def _is_exposed(self, envelope: Envelope, concern: Concern) -> bool:
-        writes = concern.writes or concern.writes_for_plan
+        writes = concern.writes or concern.writes_for_plan or bool(concern.inherited_untrusted)
         return writes and self.tracks(envelope) and UNTRUSTED in self._policy.labels.of(envelope)
 
     def _scope(self, envelope: Envelope, callee: Callee) -> dict[str, Any]:
@@ -520,13 +539,12 @@ class _UntrustedRule(Rule, frozen=True):
         return WRITE_RULE
 
 
-def _untrusted_by_plan(setting: str, book: RuleBook) -> Rule | None:
+def _untrusted_by_plan(setting: str, in_rules: UntrustedText, book: RuleBook) -> Rule | None:
     """Return a plan's rule for writes that follow untrusted text, or None if the plan allows such writes.
 
-    A plan can restrict such writes in its `untrusted` key (`setting`) and in its rules (`book`). The stricter of the two
-    applies.
+    A plan can restrict such writes in its `untrusted` key (`setting`) and in its rules (`in_rules`). The stricter of the
+    two applies.
     """
-    in_rules = book.plan_untrusted
     then, *approvers = setting.split() or ["allow"]
     demands = {then, in_rules.then if in_rules.mode == "enforce" else "allow"}
     if "deny" in demands:

@@ -4,6 +4,9 @@ A message's label `PLAN_RULES` holds a run id and the digest of that run's rules
 process on the control node reads them from the run's specification. A cell may be on another node, so it fetches them from the
 orchestrator before the turn begins.
 
+A run's rules include those that it inherits from its parent, or from the service whose schedule has started it. They are read
+from that run's specification, or once it has been removed, from the copy that was made at the start.
+
 If a plan update has replaced the rules meanwhile, the new rules apply. A message is refused if its rules cannot be loaded.
 """
 
@@ -11,16 +14,24 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import lru_cache
+from typing import TYPE_CHECKING, NamedTuple
 
-from aip.base.ids import RUN
+from msgspec.structs import replace
+
+from aip.base.ids import RUN, base_type, plain_type
 from aip.base.system.sized_cache import SizedCache
 from aip.errors import NotFound, Unavailable
-from aip.governance.policy.plan_rules import PlanRules, decode_rules, rules_digest, rules_label
-from aip.storage.settings import Home
+from aip.governance.policy.plan_rules import BoundRules, decode_rules, rules_digest, rules_label
+from aip.governance.policy.rules import GROUPS
+from aip.storage.settings import DEFAULT_LIMITS, Home
+
+if TYPE_CHECKING:
+    from ..records.run_spec import RunSpec
 
 CACHED_BYTES_MAX = 16 << 20  # This is enough for the encoded rules of a few thousand plans.
 ENTRY_BYTES = 1_024
 RUNS_MAX = 4_096  # The rules of this many runs are remembered.
+COMBINED_MAX = 256  # The number of combinations of own and inherited rules that are remembered.
 
 
 class PlanBooks:
@@ -28,12 +39,12 @@ class PlanBooks:
         # Fetches a run's rules. Set only in a cell.
         self.fetch: Callable[[str], Awaitable[bytes]] | None = None
         self._home = home
-        self._known: SizedCache[str, tuple[str, PlanRules]] = SizedCache(CACHED_BYTES_MAX)  # By digest.
+        self._known: SizedCache[str, tuple[str, BoundRules]] = SizedCache(CACHED_BYTES_MAX)  # By digest.
         # Run id -> digest of the rules last fetched for that run. After a plan update, older messages still name the old
         # digest. If the old rules are not cached, these rules are used instead.
         self._fetched: dict[str, str] = {}
 
-    def add(self, encoded: bytes) -> tuple[str, PlanRules]:
+    def add(self, encoded: bytes) -> tuple[str, BoundRules]:
         entry = rules_digest(encoded), decode_rules(encoded)
         self._known.put(entry[0], entry, ENTRY_BYTES + len(encoded))
         return entry
@@ -47,7 +58,7 @@ class PlanBooks:
             if len(self._fetched) > RUNS_MAX:
                 del self._fetched[next(iter(self._fetched))]
 
-    def get(self, label: str) -> tuple[str, PlanRules]:
+    def get(self, label: str) -> tuple[str, BoundRules]:
         """Return the digest and the rules for a label. Raises `Unavailable` and `NotFound`."""
         run, _, digest = label.partition(" ")
         if entry := self._known.get(digest):
@@ -60,12 +71,21 @@ class PlanBooks:
 
 
 def stored_rules(home: Home, run: str) -> tuple[str, bytes]:
-    """Return a run's project and the current rules of its plan. Raises `NotFound`."""
+    """Return a run's project and its current `BoundRules`, which are empty if it has none. Raises `NotFound`."""
     from ..records.run_spec import spec_version
 
     if not RUN.match(run):  # The name comes from a cell and is used as a folder name.
         raise NotFound("there is no such run")
-    return _read(home, run, spec_version(home, run))
+    stored = _read(home, run, spec_version(home, run))
+    if not stored.outer_run:
+        return stored.project, stored.rules
+    try:
+        outer = stored_rules(home, stored.outer_run)[1]
+    except NotFound:
+        outer = stored.outer_rules
+    return stored.project, _with_inherited(
+        stored.rules, outer, stored.conversation
+    ) if outer else stored.rules
 
 
 def current_label(home: Home, run: str) -> str:
@@ -80,9 +100,45 @@ def current_label(home: Home, run: str) -> str:
     return rules_label(run, encoded) if encoded else ""
 
 
+class _Stored(NamedTuple):
+    project: str
+    rules: bytes
+    outer_run: str
+    outer_rules: bytes
+    conversation: (
+        str  # The conversation for the rules of `outer_run`: a parent's run, or each scheduled run itself.
+    )
+
+
 @lru_cache(RUNS_MAX)
-def _read(home: Home, run: str, version: tuple[int, int]) -> tuple[str, bytes]:
+def _read(home: Home, run: str, version: tuple[int, int]) -> _Stored:
     from ..records.run_spec import read_spec
 
     spec = read_spec(home, run)
-    return spec.project, spec.rules or b""
+    outer_run = spec.parent or spec.service
+    return _Stored(spec.project, _own_rules(spec), outer_run, spec.outer_rules, spec.parent or run)
+
+
+def _own_rules(spec: RunSpec) -> bytes:
+    if not spec.rules:
+        return b""
+    from aip.orchestration.parse import (
+        parse,
+    )  # Imported late: the import is slow, and most runs have no rules.
+
+    if not parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS).is_explicit:
+        return spec.rules
+    agents: dict[str, tuple[str, ...]] = {}
+    outside = {kind for use in spec.pools for kind in use.spec.outside}
+    for name, kind in spec.types.items():
+        # All models have one class, and so have all tool servers and all remote agents. Their configuration tells them apart.
+        is_configured = kind in outside or name.startswith(GROUPS)
+        known_as = base_type(kind) if is_configured else plain_type(kind)
+        agents[known_as] = (*agents.get(known_as, ()), name)
+    return replace(decode_rules(spec.rules), binds_inner_runs=True, agents=agents).encode()
+
+
+@lru_cache(COMBINED_MAX)
+def _with_inherited(own: bytes, outer: bytes, conversation: str) -> bytes:
+    inherited = decode_rules(outer).inherited(conversation)
+    return replace(decode_rules(own), outer=inherited).encode() if inherited else own

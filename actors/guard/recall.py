@@ -47,7 +47,7 @@ from aip.governance.policy.rule_memory import (
     conversation_name,
     encode,
 )
-from aip.governance.policy.rules import DENIED, EARLIER, Concern, Rule, Verdict
+from aip.governance.policy.rules import DENIED, EARLIER, Concern, InheritedRule, Rule, Verdict
 from aip.orchestration.platform_ledger import pseudonym
 from aip.orchestration.strict_conditions import value_strictly
 from aip.runtime import codec
@@ -110,7 +110,7 @@ class CallRecall:
         self.scope, self.uncounted = call.scope, ""
         envelope = call.envelope
         self._tenant, self._person = envelope.tenant, call.scope["person"]["id"]
-        self._conversation = conversation_name(envelope.tenant, call.session)
+        self._conversation = conversation_name(envelope.tenant, needs.shared_conversation or call.session)
         key = envelope.idempotency_key or envelope.id
         self._id = digest(
             envelope.tenant, unversioned(envelope.recipient), envelope.capability, key, self._person
@@ -216,7 +216,9 @@ class CallRecall:
         # Reject negative amounts too, since they would let a call lower the running total.
         if type(amount) not in (int, float) or not 0 <= amount <= AMOUNT_MAX:
             raise UsageError(f"`{total.of}` is {amount!r:.40}, not a number from 0 to {AMOUNT_MAX:,}")
-        group = {"conversation": self._conversation, "person": folded(self._person), "project": ""}
+        session = (isinstance(rule, InheritedRule) and rule.conversation) or self._call.session
+        conversation = conversation_name(self._tenant, session)
+        group = {"conversation": conversation, "person": folded(self._person), "project": ""}
         for text in (key for key in total.by if key not in group):
             value = value_strictly(text, self.scope, is_validated=is_validated)
             if not isinstance(value, str | int | float):
@@ -234,7 +236,7 @@ class CallRecall:
             *filter(None, [rule.plan]),
         )
         period, millionths = _PERIODS[total.per], in_millionths(amount)
-        ends_with = self._conversation if "conversation" in total.by and not period else ""
+        ends_with = conversation if "conversation" in total.by and not period else ""
         return Sum(digest(*name), millionths, period, ends_with)
 
     def _lookup(self, listed: Listed) -> Lookup:

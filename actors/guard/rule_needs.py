@@ -16,7 +16,7 @@ from aip.base.formats.spelling import identity
 from aip.errors import AIPError
 from aip.governance.policy.origin import digest
 from aip.governance.policy.rule_memory import Path
-from aip.governance.policy.rules import DENIED, EARLIER, LISTS, Concern, Rule, RuleBook
+from aip.governance.policy.rules import DENIED, EARLIER, LISTS, Concern, InheritedRule, Rule, RuleBook
 from aip.orchestration.cel import Node, path_of
 from aip.orchestration.conditions import compiled
 
@@ -45,6 +45,7 @@ class Needs:
         }
         self.has_origins = any(rule.origin is not None for rule in book.rules)
         self._kinds = tuple(book.untrusted.known), tuple(book.plan_untrusted.known)
+        self.shared_conversation = book.shared_conversation
         self.remembers = any(needs.remembers for needs in self._of.values())
         self.only_logs = all(rule.mode == "log" for rule in book.rules if self.of(rule).remembers)
 
@@ -56,7 +57,7 @@ class Needs:
 
         A plan's rule uses the kinds that the plan declares. Any other rule uses the policy's kinds.
         """
-        return self._kinds[bool(rule.plan)]
+        return rule.kinds if isinstance(rule, InheritedRule) else self._kinds[bool(rule.plan)]
 
     def keeps_result(self, concern: Concern, capability: str) -> bool:
         return bool(concern.vouches and self.has_origins) or list_name(EARLIER, capability) in self.lists

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -117,8 +117,15 @@ def _made(entries: Iterable[dict[str, Any]], run_id: str) -> Iterable[tuple[dict
     return effects.values()
 
 
+def current_children(home: Home, run_id: str, tasks: Container[str]) -> list[str]:
+    """Return the child runs that these tasks have begun under their present keys."""
+    run, starts = read_journal(home, run_id)
+    starts = [start for start in starts if start.task in tasks]
+    return [child for _, child in _children(home, run, starts, only_current=True)]
+
+
 def _children(
-    home: Home, run: Run, starts: list[ev.AttemptStarted]
+    home: Home, run: Run, starts: list[ev.AttemptStarted], *, only_current: bool = False
 ) -> Iterator[tuple[ev.AttemptStarted, str]]:
     """Yield each child run that the attempts in `starts` have launched, with an attempt of its task and item."""
     units = {
@@ -133,7 +140,7 @@ def _children(
             scopes, keys = Scopes(run, loader(home.artifacts), DEFAULT_LIMITS), []
             with suppress(AIPError):  # A task whose key cannot be evaluated has started no child.
                 keys = [scopes.idempotency_key(task, start.unit, scopes.unit(task, start.unit, 1))]
-        for key in keys:
+        for key in keys[-1:] if only_current else keys:
             for number in child_numbers(home, run.id, key, task.spec.retry.attempts):
                 if has_begun(home, child := child_id(run.id, f"{key}#{number}")):
                     yield start, child

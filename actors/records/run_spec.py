@@ -119,11 +119,15 @@ class RunSpec(msgspec.Struct, frozen=True):
     rules: bytes | msgspec.UnsetType = msgspec.UNSET  # The encoded `PlanRules`, if the plan has any.
     # The runs, messages and schedule firings that caused this run, the most direct cause first.
     causes: tuple[str, ...] = ()
+    service: str = ""  # The run of the service whose schedule has started this run.
+    # The encoded rules of the parent or of `service` when this run began. They apply once that run has been removed.
+    outer_rules: bytes = b""
 
     @property
     def parent(self) -> str:
         """The run whose task has started this run, or ""."""
-        return self.submitted_by.removeprefix("run/") if self.submitted_by.startswith("run/") else ""
+        parent = self.idempotency_key.partition("\0")[0]
+        return parent if self.submitted_by == f"run/{parent}" else ""
 
     def manifests(self) -> dict[str, dict[str, Any]]:
         """Return each agent's manifest, by the agent's name in the plan."""

@@ -43,6 +43,7 @@ from aip.storage.at_rest import read_file
 from aip.storage.settings import Home
 
 from ..clients.orchestrator import OrchestratorClient
+from ..guard.plan_rules import stored_rules
 from ..ipc.request import handles
 from ..records.declarations import Kind, ScheduleEntry
 from ..records.run_spec import RunSpec, folder, read_spec, renamed, write_spec
@@ -178,7 +179,11 @@ class Schedules:
                 )
             else:
                 template = await asyncio.to_thread(read_spec, self._templates, schedule.template)
-                run = await self._submit(made(template, schedule, at, time.time()))
+                spec = made(template, schedule, at, time.time())
+                if schedule.service:
+                    rules = (await asyncio.to_thread(stored_rules, self._home, schedule.service))[1]
+                    spec = msgspec.structs.replace(spec, service=schedule.service, outer_rules=rules)
+                run = await self._submit(spec)
         except (UserError, Corrupt, QuotaExceeded) as error:
             if outside_cause(error) and schedule.catch_up is not core.CatchUp.NONE:
                 self._keep(entry, msgspec.structs.replace(entry.progress, trouble=error.message[:1000]))

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from aip.base.ids import PLAN_RULES
 from aip.errors import AIPError, Cancelled, ErrorRecord, InputNeeded, from_record, plain, to_record
 from aip.governance.policy.approval import refuse_unanswerable
 from aip.orchestration import run_messages as msg
@@ -30,6 +31,7 @@ from aip.runtime.waits import CANCEL
 
 from ..clients.resolver import RegistryResolver
 from ..clients.run import RunClient
+from ..guard.plan_rules import current_label
 from ..ipc.request import handles
 from ..records.run_spec import RunSpec
 from .attempted_run import AttemptedRun
@@ -134,6 +136,10 @@ class RunAttempts:
         if dispatch.deadline_s is None and active.calls_vendors:
             ends_at = fields["deadline_max"] = ends_at + WAITED_S_MAX
         of_task, attempt = dispatch.cancels or (dispatch.task, dispatch.attempt)
+        labels = dispatch.labels
+        if active.spec.parent or active.spec.service:  # An update may have changed the inherited rules.
+            rules = current_label(active.site.home, active.run)
+            labels = {**labels, PLAN_RULES: rules} if rules or PLAN_RULES in labels else labels
         envelope = active.cell.request(
             f"run/{active.run}",
             active.next_sequence(),
@@ -148,7 +154,7 @@ class RunAttempts:
             credential=active.people.credential(ends_at, task.spec.may),
             idempotency_key=dispatch.idempotency_key,
             labels=(
-                *dispatch.labels.items(),
+                *labels.items(),
                 ("task", of_task),
                 ("attempt", attempt),
                 *causes_label(active.spec.causes),

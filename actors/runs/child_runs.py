@@ -8,8 +8,8 @@ the task's idempotency key, so every attempt under that key finds the same child
     the child that it began     waits for it, as after a crash of the parent
     an earlier attempt's child  resumes it (`family.py`), and waits for it
 
-An earlier child that has made no effect is replaced by a new one if the attempt has other inputs, and for each automatic retry
-under `aip/v1`. A child that has made effects is never replaced, so an attempt with other inputs fails.
+An earlier child that has made no effect is replaced by a new one if the attempt has other inputs or an edited plan, and for
+each automatic retry under `aip/v1`. A child that has made effects is never replaced, so an attempt with other inputs fails.
 
 A child goes on when its attempt times out and another follows. Otherwise the end of the attempt cancels the child, and the
 parent's clean-up task waits until the child has cleaned up. A kill order on the parent also stops the child.
@@ -41,6 +41,7 @@ from aip.runtime.journal.disk_space import with_room
 from aip.storage.settings import DEFAULT_LIMITS
 
 from ..clients.run import RunClient
+from ..guard.plan_rules import stored_rules
 from ..records.made_effects import has_made_effects
 from ..records.run_spec import RunSpec, child_id, child_numbers, read_spec
 from .attempted_run import AttemptedRun
@@ -121,9 +122,13 @@ class ChildRuns:
                 self._lend(start)
             return child
         stored = await asyncio.to_thread(read_spec, home, child)
-        has_other_inputs = codec.decode(stored.inputs) != codec.decode(self._spec(start, number).inputs)
-        is_automatic = start.number > 1
-        if has_other_inputs or (not active.plan.is_explicit and is_automatic and start.number > number):
+        wanted, is_automatic = self._spec(start, number), start.number > 1
+        has_other_inputs = codec.decode(stored.inputs) != codec.decode(wanted.inputs)
+        if (
+            has_other_inputs
+            or (start.resumes and stored.plan_source != wanted.plan_source)
+            or (not active.plan.is_explicit and start.number > number)
+        ):
             if not await asyncio.to_thread(has_made_effects, home, child):
                 await self._cancel(child)
                 # The child may have begun an effect before the cancellation reached it.
@@ -160,7 +165,8 @@ class ChildRuns:
 
     async def _submit(self, start: msg.StartRun, number: int) -> str:
         active = self._active
-        spec = msgspec.structs.replace(self._spec(start, number), budget=self._lend(start))
+        rules = stored_rules(active.site.home, active.run)[1]
+        spec = msgspec.structs.replace(self._spec(start, number), budget=self._lend(start), outer_rules=rules)
         active.policy.labels.pass_on(active.run, spec.run)
 
         async def submit() -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator, Mapping
 
 from aip.base.ids import record_name
 from aip.errors import AIPError
+from aip.governance.audit.feed import AuditFeed
 from aip.identity.evidence import Address, marks_of
 from aip.identity.outside_agents import record_of
 from aip.identity.reputation import NO_EVIDENCE, Evidence, Marks
@@ -18,10 +20,23 @@ from aip.orchestration.stored_runs import VIEW_FILE
 from aip.runtime.journal.log import journal_files
 from aip.storage.settings import DEFAULT_LIMITS, Home
 
+from ..clients.registry import RegistryClient
 from ..records.run_spec import Addresses, folder, read_spec, submitter_of
 
 # The maximum size of a journal that is read. It holds over 100,000 attempts, which take seconds to read.
 FILE_BYTES_MAX = 64 * 2**20
+REPORT_S = 10.0  # How long a run's end waits to report evidence to a registry that may be restarting.
+
+
+async def report_evidence(
+    home: Home, run: str, owner: str, registry: RegistryClient, feed: AuditFeed
+) -> None:
+    """Report a run's ratings of its agents to the registry."""
+    try:
+        if (evidence := await asyncio.to_thread(evidence_of, home, run, owner)) is not None:
+            await registry.report.within(REPORT_S)(evidence)
+    except (AIPError, OSError) as error:  # Lost ratings can be recovered with `aip reputation rebuild`.
+        feed.note("run.evidence_lost", run, {"error": str(error)[:1_000]})
 
 
 def evidence_of(home: Home, run: str, owner: str) -> Evidence | None:
@@ -69,3 +84,9 @@ def all_evidence(home: Home, owner: str) -> Iterator[Evidence]:
                 continue
             if evidence is not None:
                 yield evidence
+
+
+def weighs_reputation(plan: Plan) -> bool:
+    """Return whether the plan's votes or auctions may depend on reputation. This is always assumed if agents can add tasks."""
+    rules = [rule for task in plan.tasks.values() for rule in (task.vote, task.market) if rule is not None]
+    return plan.limits.dynamic_tasks > 0 or any(rule.by_reputation for rule in rules)

@@ -34,7 +34,6 @@ from aip.orchestration import run_messages as msg
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.budget import account_of
 from aip.orchestration.decision import approval_record, awaited, check_decision
-from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan
 from aip.orchestration.run_driver import RunDriver
 from aip.orchestration.run_lifecycle import BY_KILL_ORDER, RunState
@@ -54,7 +53,6 @@ from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.journal.log import DiskFull
 from aip.runtime.ports import CellLost, NotSent
 from aip.storage.at_rest import remove_file, write_file
-from aip.storage.settings import DEFAULT_LIMITS
 
 from ..base.run_log import begin_new_log, log_path
 from ..base.waker import Waker
@@ -65,6 +63,7 @@ from ..clients.ledger import PlatformLedgerClient
 from ..clients.registry import CHANGE_EVERY_S, RegistryClient
 from ..clients.run import RunClient, run_process
 from ..clients.shard import ShardClient
+from ..guard.plan_rules import current_label
 from ..ipc.peers import NotOpen, Peers
 from ..ipc.request import handlers_of, handles
 from ..records.deployed_types import may_be_durable
@@ -73,7 +72,7 @@ from .accounts import RunAccounts
 from .attempts import RunAttempts
 from .budget import PARTS_KEPT_MAX
 from .council_gates import CouncilGates
-from .evidence import evidence_of
+from .evidence import report_evidence, weighs_reputation
 from .family import Family
 from .people import RunPeople
 from .service import NoCheckpoints, is_clean_up, passed_labels, refuse_begun_before, service_types
@@ -81,10 +80,9 @@ from .service_end import has_open_messages
 from .service_update import successions
 from .shared import Shared
 from .spending import SpendReporter
-from .sub_run import within_budget
+from .sub_run import plan_of
 from .values import RunValues
 
-REPORT_S = 10.0  # How long a run's end waits to report evidence to a registry that may be restarting.
 LINGER_S = 1.0  # How long an ended run stays in its process, so that clients can read its final status.
 START_AGAIN_S = 0.5
 PARENT_S = 10.0  # How long a person's retry of a child run waits for the parent to follow.
@@ -161,7 +159,7 @@ class ActiveRun:
         home = self.site.home
         self._spec_version = spec_version(home, self.run)
         self.spec = spec = read_spec(home, self.run)
-        self.plan = within_budget(parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS), spec)
+        self.plan = plan_of(home, spec)
         # The weights are earlier runs' task durations. Without them, ready tasks are ordered by how many tasks depend on each.
         self._weights, unreadable = (
             (None, {})
@@ -494,7 +492,10 @@ class ActiveRun:
             remove_file(self._view_path())
         self.feed.note("run.ended", self.run, {"state": str(command.state)})
         await self.feed.flush()
-        await asyncio.gather(asyncio.sleep(LINGER_S), self._report_evidence())
+        report = report_evidence(
+            self.site.home, self.run, self.policy.credentials.owner, self._registry, self.feed
+        )
+        await asyncio.gather(asyncio.sleep(LINGER_S), report)
         if command.state is RunState.SUCCEEDED:
             await self._family.tell_parent(until_done=True)
         if not self.driver.over or self.machine.run.finished_at_s != finished_at_s:
@@ -511,17 +512,6 @@ class ActiveRun:
         self.depart()
 
     # Reputation
-
-    async def _report_evidence(self) -> None:
-        """Report this run's ratings of its agents to the registry."""
-        try:
-            evidence = await asyncio.to_thread(
-                evidence_of, self.site.home, self.run, self.policy.credentials.owner
-            )
-            if evidence is not None:
-                await self._registry.report.within(REPORT_S)(evidence)
-        except (AIPError, OSError) as error:  # Lost ratings can be recovered with `aip reputation rebuild`.
-            self.feed.note("run.evidence_lost", self.run, {"error": str(error)[:1_000]})
 
     async def _read_reputation(self) -> None:
         """Refresh the reputation of the plan's agents, which the run's state machine uses to weigh votes and bids."""
@@ -674,7 +664,7 @@ class ActiveRun:
                 return
             self.machine.check_update()
             spec = await asyncio.to_thread(read_spec, home, self.run)
-            plan = within_budget(parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS), spec)
+            plan = plan_of(home, spec)
             # Register the new agent types as successors of the old ones first, or their agents would start without their state.
             await self._succeed(spec)
             self._journal_update(spec, plan)
@@ -802,7 +792,7 @@ class ActiveRun:
             if asked is not None and arguments is not None:
                 check_decision(self.machine.run, self.machine.run.tasks[task], input, time.time())
                 credential = self.people.credential(time.time())
-                rules = self.plan.labels.get(PLAN_RULES, "")
+                rules = current_label(self.site.home, self.run)
                 self.policy.rules.check_correction(asked, arguments, credential, self.spec.project, rules)
         # The claim that an effect is resolved is not verified: if its outcome is still unknown, the resumed task waits again.
         elif verb == "resolved":
@@ -904,9 +894,3 @@ class ActiveRun:
         finally:
             for task in self._tasks:
                 task.cancel()
-
-
-def weighs_reputation(plan: Plan) -> bool:
-    """Return whether the plan's votes or auctions may depend on reputation. This is always assumed if agents can add tasks."""
-    rules = [rule for task in plan.tasks.values() for rule in (task.vote, task.market) if rule is not None]
-    return plan.limits.dynamic_tasks > 0 or any(rule.by_reputation for rule in rules)

@@ -22,7 +22,6 @@ from aip.errors import (
     NotFound,
     from_record,
 )
-from aip.governance.policy.plan_rules import rules_label
 from aip.governance.projects import Demand
 from aip.governance.projects.quota import USD
 from aip.governance.projects.slot_market import most
@@ -37,6 +36,7 @@ from aip.runtime.ports import CellLost, NotSent
 from aip.storage.settings import DEFAULT_LIMITS, Home
 
 from ..clients.run import RunClient
+from ..guard.plan_rules import current_label
 from ..ipc.peers import Peers
 from ..records.run_spec import RunSpec, child_id, renamed
 
@@ -71,6 +71,17 @@ def child_spec(parent: RunSpec, path: str, key: str, arguments: Any) -> RunSpec:
     )
 
 
+def plan_of(home: Home, spec: RunSpec) -> Plan:
+    """Return the plan as the run executes it: within its budget, and with a label that identifies the run's rules."""
+    plan = within_budget(parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS), spec)
+    label = current_label(home, spec.run) if spec.rules or spec.parent or spec.service else ""
+    return (
+        replace(plan, labels={**plan.labels, PLAN_RULES: label})
+        if label or PLAN_RULES in plan.labels
+        else plan
+    )
+
+
 def within_budget(plan: Plan, spec: RunSpec) -> Plan:
     """Return the plan with the budget that the run may really spend.
 
@@ -79,12 +90,8 @@ def within_budget(plan: Plan, spec: RunSpec) -> Plan:
     A child run may spend at most what its parent lent it. When that is spent, the child fails, and the parent decides what
     follows.
 
-    A child's plan also inherits the parent's `untrusted` setting. If the run has policy rules of its own, its plan gets a label
-    that identifies them.
+    A child's plan also inherits the parent's `untrusted` setting.
     """
-    if spec.rules or PLAN_RULES in plan.labels:
-        label = rules_label(spec.run, spec.rules) if spec.rules else ""
-        plan = replace(plan, labels={**plan.labels, PLAN_RULES: label})
     if spec.untrusted and plan.labels.get(PLAN_SETTING) != "deny":
         plan = replace(plan, labels={**plan.labels, PLAN_SETTING: spec.untrusted})
     limits, budget = plan.limits, spec.budget

@@ -282,10 +282,13 @@ class LiveRuns(StoredRuns):
             )
         fresh = None
         if current_code:
-            from .deployment.upgrade import with_current_code
+            from .deployment.upgrade import children_with_current_code, with_current_code
 
             density = self._platform.record.in_force.density
             fresh = with_current_code(self._home, view, details.get("task", ""), density)
+            if details.get("keep"):
+                for child in list(children_with_current_code(self._home, run_id, [details["task"]], density)):
+                    self._get(self._orchestrator.recode(child, by))
         usd_micro = None
         if raised := details.get("budget"):
             from ..base.formats.amounts import usd_a_day

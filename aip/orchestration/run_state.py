@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from math import inf
 from typing import Any, NamedTuple, NoReturn
@@ -51,12 +51,12 @@ from .run_tasks import (
     TaskRun,
     Unfinished,
     Units,
-    Votes,
     approval_task,
     clean_up_task,
     compensation_task,
-    downstream,
+    downstream_with_added,
     messages_task,
+    task_snapshot,
     with_bids,
 )
 
@@ -404,12 +404,12 @@ class Run:
 
         These are those tasks, every task that a compensation has undone, and all their dependants.
         """
-        return _downstream_with_added([*(self.tasks[name] for name in names), *self._undone()])
+        return downstream_with_added([*(self.tasks[name] for name in names), *self._undone()])
 
     def can_keep_items(self, name: str) -> bool:
         """Return whether a retry can keep the task's finished items. It cannot if the task or a dependency was compensated."""
         task = self.tasks[name]
-        return bool(task.finished_units()) and task not in _downstream_with_added(self._undone())
+        return bool(task.finished_units()) and task not in downstream_with_added(self._undone())
 
     def diverged_from(self, name: str) -> tuple[str, ...]:
         """Return the tasks in `again_from(name)` that failed because their agent's replay diverged from its recorded steps.
@@ -424,7 +424,7 @@ class Run:
     def why_not_continued(self, name: str, only_failed: bool) -> str:
         """Return why a retry of the task `name` cannot keep its idempotency keys and its completed steps, or "" if it can."""
         task = self.tasks[name]
-        if task in _downstream_with_added(self._undone()):
+        if task in downstream_with_added(self._undone()):
             return f"a compensation has undone {name}, or a task that it depends on"
         if task.spec.agent is None and task.spec.plan is None:
             return f"{name} names no single agent, so the retry may go to an agent without its records"
@@ -881,30 +881,8 @@ class Run:
             lease: (attempt.id, attempt.expires_at_s, attempt.replica)
             for lease, attempt in self.in_flight.items()
         }
-        plain["tasks"] = {task.name: _task_snapshot(task) for task in self.order}
+        plain["tasks"] = {task.name: task_snapshot(task) for task in self.order}
         return plain
-
-
-def _task_snapshot(task: TaskRun) -> dict[str, Any]:
-    apart = ("spec", "needs", "dependants", "bids", "adder", "added", "units", "votes", "gate")
-    plain = {name: getattr(task, name) for name in TaskRun.__slots__ if name not in apart}
-    plain["needs"] = [need.name for need in task.needs]
-    plain["added"] = [added.name for added in task.added]
-    for key, kind in (("units", Units), ("votes", Votes), ("gate", GateState)):
-        part = getattr(task, key)
-        plain[key] = part and {name: getattr(part, name) for name in kind.__slots__}
-    return plain
-
-
-def _downstream_with_added(starts: Iterable[TaskRun]) -> list[TaskRun]:
-    """Return the tasks in `starts`, their dependants and all tasks that any of these added, transitively, by task number."""
-    tasks = downstream(starts)
-    while True:
-        numbers = {task.number for task in tasks}
-        more = [added for task in tasks for added in task.added if added.number not in numbers]
-        if not more:
-            return tasks
-        tasks = downstream([*tasks, *more])
 
 
 _APPLY: dict[type, Any] = {

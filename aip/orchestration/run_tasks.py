@@ -27,7 +27,7 @@ from array import array
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ..errors import ErrorRecord
 from ..runtime.waits import WaitRequest
@@ -480,6 +480,29 @@ def downstream(starts: Iterable[TaskRun]) -> list[TaskRun]:
                 reached[task.number] = task
                 open_tasks.append(task)
     return [reached[number] for number in sorted(reached)]
+
+
+def task_snapshot(task: TaskRun) -> dict[str, Any]:
+    """Return the state of a task as plain values, so that two runs can be compared."""
+    apart = ("spec", "needs", "dependants", "bids", "adder", "added", "units", "votes", "gate")
+    plain = {name: getattr(task, name) for name in TaskRun.__slots__ if name not in apart}
+    plain["needs"] = [need.name for need in task.needs]
+    plain["added"] = [added.name for added in task.added]
+    for key, kind in (("units", Units), ("votes", Votes), ("gate", GateState)):
+        part = getattr(task, key)
+        plain[key] = part and {name: getattr(part, name) for name in kind.__slots__}
+    return plain
+
+
+def downstream_with_added(starts: Iterable[TaskRun]) -> list[TaskRun]:
+    """Return the tasks in `starts`, their dependants and all tasks that any of these added, transitively, by task number."""
+    tasks = downstream(starts)
+    while True:
+        numbers = {task.number for task in tasks}
+        more = [added for task in tasks for added in task.added if added.number not in numbers]
+        if not more:
+            return tasks
+        tasks = downstream([*tasks, *more])
 
 
 class Attempt:

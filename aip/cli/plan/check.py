@@ -7,7 +7,7 @@ A plan's code never runs in this process. Its agents' capabilities are read in a
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,6 +23,7 @@ from ..framework.output import DrawnPlanInvalid, show_value
 from ..framework.session import current_session
 
 if TYPE_CHECKING:
+    from ...client.deployment.plan_rules import InnerPlans, Manifests
     from ...compute.inspection import Setup
     from ...governance.policy.rules import RuleBook
     from ...orchestration.parse import Problem
@@ -72,7 +73,7 @@ def check_file(path: Path, client: Client, outer: Setup | None = None) -> Plan:
         problems += with_folder_agents(plan, by_agent, path.parent, Path(), path.parent)[1]
     if problems:
         raise refusal(path, "does not match its agents", problems)
-    check_rules(plan, path, by_agent)
+    check_rules(plan, path, by_agent, lambda: _inner_plans(plan, path, path, client, setup, {path.resolve()}))
     for file in (path.with_name(schedule.plan) for schedule, _ in plan.schedules):
         # Skip a sub-plan that is a service: submission rejects it, and checking it could recurse.
         if not parse_file(file).serves:
@@ -80,14 +81,32 @@ def check_file(path: Path, client: Client, outer: Setup | None = None) -> Plan:
     return plan
 
 
-def check_rules(plan: Plan, path: Path, known: Mapping[str, Mapping[str, Any]] | None) -> None:
+def _inner_plans(
+    plan: Plan, path: Path, root: Path, client: Client, outer: Setup, seen: set[Path]
+) -> Iterator[tuple[Plan, Manifests]]:
+    """Yield each plan that this plan runs and that is not in `seen`, with the manifests of its agents.
+
+    The code of all these plans is imported from the folder of the outermost plan, `root`.
+    """
+    from ...client.deployment.plan_rules import inner_files
+
+    for file in ((path.parent / name).resolve() for name in inner_files(plan)):
+        if file not in seen and file.is_file():
+            seen.add(file)
+            inner = parse_file(file)
+            setup = _setup(inner, file, outer)
+            yield inner, manifests(inner, root, client, setup)
+            yield from _inner_plans(inner, file, root, client, setup, seen)
+
+
+def check_rules(plan: Plan, path: Path, known: Manifests | None, inner: InnerPlans | None = None) -> None:
     """Raise `DrawnPlanInvalid` if a plan's policy rules are invalid.
 
     `known` maps the plan's agents to their manifests. If it is None, the tool names in the rules are not checked.
     """
     from ...client.deployment.plan_rules import checked_rules
 
-    if problems := checked_rules(plan, str(path), path.parent, path.parent, known)[1]:
+    if problems := checked_rules(plan, str(path), path.parent, path.parent, known, inner)[1]:
         raise refusal(path, "does not match its rules", problems)
 
 
@@ -219,7 +238,7 @@ def check(session: Session, path: Path, no_code: bool, clean_env: bool = False) 
     Warnings do not change the exit code. Examples are a task that may receive null, a model whose key is not set, and a trigger
     that gets the operator role by default.
     """
-    from ...client.deployment.plan_rules import unused_rules
+    from ...client.deployment.plan_rules import uninherited_rules, unused_rules
     from ...orchestration.graph import critical_path, first_ready
     from ...orchestration.parse import render
     from ...orchestration.parse.check import cautions, unknown_connectors, unused_keys
@@ -232,7 +251,7 @@ def check(session: Session, path: Path, no_code: bool, clean_env: bool = False) 
 
         plan = check_file(path, session.client, Setup("", is_clean=clean_env))
     warnings = [*unused_keys(plan), *cautions(plan), *model_warnings(session, plan)]
-    warnings += unused_rules(plan, str(path), path.parent)
+    warnings += [*unused_rules(plan, str(path), path.parent), *uninherited_rules(plan)]
     warnings += [] if no_code else rule_warnings(session, plan, path)
     if plan.triggers:
         from ...orchestration.parse.triggers import trigger_warnings

@@ -55,7 +55,7 @@ from ...orchestration.plan import USD_MICRO, AgentSpec, Isolation, Plan, Positio
 from ...storage.settings import DEFAULT_LIMITS, Home
 from .copy_warnings import copy_warnings
 from .demand import demand_of
-from .plan_rules import checked_rules, warn_of_unused_rules
+from .plan_rules import checked_rules, inner_plans, warn_of_unused_rules
 
 if TYPE_CHECKING:
     from ...compute.environment import Environment
@@ -251,9 +251,6 @@ def prepare(
             warn_once(f"warning: {file}: {warning}")
     with removed_if_refused(home, bundle.digest):
         bundle = _admitted(home, plan, file, root, bundle._replace(environment=environment), rule, is_local)
-        spec = _spec(home, run, plan, source, file, folder, bundle, outer, owner, earlier, is_local)
-        if problems := _slots_over_budget(plan, spec.demand):
-            raise invalid(file, problems)
         templates: list[tuple[bytes, RunSpec | None]] = []
         common = {"submitter": submitter, "bundled": lambda: (bundle.digest, bundle.root), **owner._asdict()}
         common["environment"] = bundle.environment
@@ -262,6 +259,12 @@ def prepare(
             named = msgspec.structs.replace(declared, name=name, created_at=now, project=project)
             template, named = prepare_schedule(home, folder / declared.plan, values, named, by, **common)
             templates.append((_encode(named), template))
+        scheduled = [template for _, template in templates if template]
+        spec = _spec(
+            home, run, plan, source, file, folder, bundle, outer, owner, earlier, is_local, scheduled
+        )
+        if problems := _slots_over_budget(plan, spec.demand):
+            raise invalid(file, problems)
         if plan.triggers:
             from .schedule import of_triggers
 
@@ -350,6 +353,7 @@ def _spec(
     owner: Owner,
     earlier: RunSpec | None,
     is_local: bool,
+    scheduled: Sequence[RunSpec] = (),
 ) -> RunSpec:
     """Build the spec of a plan and of its sub-plans, without inputs. `outer` holds the files of the enclosing plans."""
     plan, problems = _with_prices(plan, earlier)
@@ -407,7 +411,9 @@ def _spec(
         problems += [*more, *owner.rule(replace(plan, agents={WORKSPACE: plan.agents[WORKSPACE]}))]
     if added := {name: agent for name, agent in plan.agents.items() if name not in manifests}:
         manifests |= manifests_of(home, replace(plan, agents=added), bundle)
-    rules, of_rules = checked_rules(plan, file, bundle.root / here.relative_to(root), bundle.root, manifests)
+    bound = None if bundle.is_confined else lambda: inner_plans([*plans.values(), *scheduled])
+    packed_here = bundle.root / here.relative_to(root)
+    rules, of_rules = checked_rules(plan, file, packed_here, bundle.root, manifests, bound)
     if problems := problems + of_rules:
         raise invalid(file, problems)
     if is_local:

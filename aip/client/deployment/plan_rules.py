@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import os
 import pkgutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ...base.ids import PLAN_SETTING, SERVED_BY, WORKSPACE, WORKSPACE_CLASS
 from ...errors import AIPError
-from ...orchestration.parse import Problem
+from ...orchestration.parse import Problem, parse
 from ...orchestration.plan import Plan, Position, RulesSpec
 
 if TYPE_CHECKING:
+    from aip.actors.records.run_spec import RunSpec
+
     from ...governance.policy.plan_rules import PlanRules
     from ...governance.policy.rules_file import RulesFile
 
@@ -27,6 +29,8 @@ UNKNOWN_HINT = (
 )
 
 Manifests = Mapping[str, Mapping[str, Any]]
+# Yields the plans that a plan's tasks and schedules run, directly or indirectly, with the manifests of their agents.
+InnerPlans = Callable[[], Iterable[tuple[Plan, Manifests]]]
 
 
 def unused_rules(plan: Plan, file: str, folder: Path) -> list[Problem]:
@@ -48,20 +52,48 @@ def unused_rules(plan: Plan, file: str, folder: Path) -> list[Problem]:
     ]
 
 
+def inner_files(plan: Plan) -> list[str]:
+    """Return the files of the plans that this plan's tasks and schedules run, relative to its own."""
+    tasks = (*plan.tasks.values(), *plan.closing.values())
+    files = *(task.plan for task in tasks), *(schedule.plan for schedule, _ in plan.schedules)
+    return [file for file in dict.fromkeys(files) if file]
+
+
+def inner_plans(specs: Iterable[RunSpec]) -> Iterator[tuple[Plan, Manifests]]:
+    """Yield the plans of these specifications and of their sub-plans, with the manifests of their agents."""
+    for spec in specs:
+        yield parse(spec.plan_source, spec.plan_file), spec.manifests()
+        yield from inner_plans(spec.plans.values())
+
+
+def uninherited_rules(plan: Plan) -> list[Problem]:
+    """Return a warning if an `aip/v1` plan has rules and runs other plans, which its rules do not bind."""
+    if plan.is_explicit or plan.rules is None or plan.rules.inline == [] or not (files := inner_files(plan)):
+        return []
+    message = f"under aip/v1, this plan's rules do not bind the runs of {', '.join(files)}"
+    return [_problem(plan.rules.position, message, "move the plan to aip/v2 with `aip plan upgrade`")]
+
+
 def warn_of_unused_rules(plan: Plan, file: str, folder: Path) -> None:
-    """Warn about unused rules files. An `aip/v2` plan gets no warning, because `checked_rules` rejects it."""
+    """Warn about rules that an `aip/v1` plan leaves unused. Under `aip/v2`, `checked_rules` rejects an unused file."""
     from ...compute.bundle import warn_once
 
-    for problem in () if plan.is_explicit else unused_rules(plan, file, folder):
+    for problem in () if plan.is_explicit else (*unused_rules(plan, file, folder), *uninherited_rules(plan)):
         warn_once(f"warning: {file}: {problem.message}: {problem.suggestion}")
 
 
 def checked_rules(
-    plan: Plan, file: str, folder: Path, root: Path, manifests: Manifests | None
+    plan: Plan,
+    file: str,
+    folder: Path,
+    root: Path,
+    manifests: Manifests | None,
+    inner: InnerPlans | None = None,
 ) -> tuple[bytes, list[Problem]]:
     """Return the encoded `PlanRules` of a plan in `folder` (empty if it has none), and the problems with those rules.
 
-    A rules file must be inside `root`. If `manifests` is None, tool names are not checked.
+    A rules file must be inside `root`. If `manifests` is None, tool names are not checked. They are not checked either if
+    the rules bind other plans and `inner` is None, since a name may be one of theirs.
     """
     problems = unused_rules(plan, file, folder) if plan.is_explicit else []
     if plan.rules is None or plan.rules.inline == []:
@@ -75,7 +107,11 @@ def checked_rules(
         check_book(rules.book())
     except AIPError as error:
         return b"", [*problems, _problem(plan.rules.position, error.message, error.hint)]
-    for message in () if manifests is None else _unknown(plan, rules, runtime_tools, manifests):
+    plans = [] if manifests is None else [(plan, manifests)]
+    unknown = list(_unknown(plans, rules, runtime_tools)) if plans else []
+    if unknown and plan.is_explicit and inner_files(plan):
+        unknown = list(_unknown([*plans, *inner()], rules, runtime_tools)) if inner else []
+    for message in unknown:
         fault, _, cure = message.partition("; ")
         problems.append(_problem(plan.rules.position, fault, cure or UNKNOWN_HINT))
     return rules.encode(), problems
@@ -118,12 +154,17 @@ def _opened(plan: Plan, folder: Path, root: Path) -> RulesFile:
 
 
 def _unknown(
-    plan: Plan, rules: PlanRules, runtime_tools: Sequence[str], manifests: Manifests
+    plans: Iterable[tuple[Plan, Manifests]], rules: PlanRules, runtime_tools: Sequence[str]
 ) -> Iterator[str]:
     from aip.actors.guard.rule_names import KnownTool, unknown_names
 
     tools = list[KnownTool]()
-    for name, manifest in {**dict(_added_agents(plan, manifests)), **manifests}.items():
+    agents = (
+        (plan, name, manifest)
+        for plan, manifests in plans
+        for name, manifest in (*_added_agents(plan, manifests), *manifests.items())
+    )
+    for plan, name, manifest in agents:
         names = name, manifest["type"]
         capabilities: dict[str, Mapping[str, Any]] = dict(manifest["capabilities"])
         allowed = plan.agents[name].config.get("allow") if name.startswith("tools.") else None

@@ -31,9 +31,9 @@ keep their checkpoints and the record of their effects. `with_current_code` rais
 from __future__ import annotations
 
 import time
-from collections.abc import Container, Coroutine, Iterator, Mapping
+from collections.abc import Container, Coroutine, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 import msgspec
 
@@ -52,7 +52,7 @@ from ...orchestration.graph import edges, order
 from ...orchestration.parse import Problem, parse
 from ...orchestration.parse.document import read
 from ...orchestration.plan import Isolation, Plan
-from ...orchestration.run_lifecycle import RunState, TaskState
+from ...orchestration.run_lifecycle import ENDED, RunState, TaskState
 from ...results.deployment import UpgradeRow
 from ...results.runs import RunView, TaskView
 from ...runtime.state.version_routing import ALL
@@ -369,10 +369,13 @@ def with_current_code(
     if retried and not _has_ended(view["tasks"].get(retried)):
         return None  # The task has not ended, so the retry will be refused anyway.
     spec = read_spec(home, view["run"])
-    folder = Path(spec.code_from)
-    if not spec.code_from or not folder.is_dir():
+    root = spec
+    while root.parent:
+        root = read_spec(home, root.parent)
+    folder = Path(root.code_from)
+    if not root.code_from or not folder.is_dir():
         raise UsageError(
-            f"the code of run {spec.run} has no folder on this machine: {spec.code_from or 'it was uploaded through a gateway'}",
+            f"the code of run {spec.run} has no folder on this machine: {root.code_from or 'it was uploaded through a gateway'}",
             hint="submit the plan again",
         )
     if view["in_flight"] or view["state"] in ENDING:
@@ -382,8 +385,15 @@ def with_current_code(
         )
     plan = parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS)
     remaining = _remaining_tasks(view["tasks"], plan, retried)
-    _refuse_edits(remaining, plan, spec.plan_source, folder / Path(spec.plan_file).name)
-    new = prepare(home, spec.plan_source, spec.plan_file, folder, None, density=density, earlier=spec)
+    file = folder / (spec.plan_file if spec.parent else Path(spec.plan_file).name)
+    _refuse_edits(remaining, plan, spec.plan_source, file)
+    new = prepare(home, root.plan_source, root.plan_file, folder, None, density=density, earlier=root)
+    if spec.parent:
+        if (inner := _sub_plan(new, spec.plan_file)) is None:
+            raise UsageError(
+                f"{root.plan_file} no longer runs {spec.plan_file}", hint="submit the plan again"
+            )
+        new = msgspec.structs.replace(inner, demand=spec.demand)
     if problems := list(_changed_arguments(remaining, spec.manifests(), new.manifests())):
         raise invalid(spec.plan_file, problems)
     if _types_of(new) == _types_of(spec):
@@ -400,6 +410,36 @@ def with_current_code(
         earlier=history.earlier if history else {},
         on_trial=None,
     )
+
+
+def children_with_current_code(home: Home, run: str, tasks: Sequence[str], density: int) -> Iterator[RunSpec]:
+    """Yield the specs of the child runs that a retry of `tasks` resumes, rebuilt as by `with_current_code`."""
+    from aip.actors.records.made_effects import current_children, has_made_effects
+
+    from ...orchestration.stored_runs import stored_run
+
+    for child in current_children(home, run, tasks):
+        view = stored_run(home, child)
+        if view["state"] == "succeeded" or view["state"] not in ENDED:
+            continue
+        unfinished = [name for name, task in view["tasks"].items() if task["state"] != "succeeded"]
+        # All tasks that have not succeeded will run again, so their calls must fit the new code.
+        pending = {name: {**view["tasks"][name], "state": "pending"} for name in unfinished}
+        try:
+            fresh = with_current_code(
+                home, cast("RunView", {**view, "tasks": view["tasks"] | pending}), "", density
+            )
+        except UsageError:
+            if has_made_effects(home, child):
+                raise
+            continue  # The plan was edited, so the parent replaces this child.
+        yield from [fresh] if fresh else []
+        yield from children_with_current_code(home, child, unfinished, density)
+
+
+def _sub_plan(spec: RunSpec, file: str) -> RunSpec | None:
+    found = (inner if inner.plan_file == file else _sub_plan(inner, file) for inner in spec.plans.values())
+    return next(filter(None, found), None)
 
 
 def _remaining_tasks(tasks: Mapping[str, TaskView], plan: Plan, retried: str) -> dict[str, TaskView]:

@@ -86,6 +86,19 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         return f"plan.rules.{self.name}" if self.plan else f"rules.{self.name}"
 
 
+class InheritedRule(Rule, frozen=True, kw_only=True):
+    """A rule of a plan whose task or schedule has started the run, directly or through other runs."""
+
+    depth: int  # 1 for the nearest such plan that has rules.
+    suffix: str = ""  # Tells the rule from one of the same name in a nearer plan.
+    conversation: str = ""  # The run that counts as the conversation in this rule's total.
+    kinds: tuple[str, ...] = ()  # The kinds of trusted values that the rule's plan declares.
+
+    @property
+    def id(self) -> str:
+        return f"plan.rules.{self.name}{self.suffix}"
+
+
 class UntrustedText(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """How calls that change something are treated after a run or conversation has read untrusted text.
 
@@ -128,6 +141,8 @@ class Concern(NamedTuple):
     ] = ()  # A (kind of value, path in the result) pair for each result field whose values are trusted.
     # Whether the capability counts as a write when the plan's own `untrusted` rules are applied.
     writes_for_plan: bool = False
+    # The inherited `untrusted` rules under which the capability counts as a write, each with its plan's depth and own setting.
+    inherited_untrusted: tuple[tuple[int, str, UntrustedText], ...] = ()
 
 
 class RuleBook:
@@ -142,6 +157,8 @@ class RuleBook:
             raise BundleRejected(f"invalid `{RULES}` or `{UNTRUSTED_TEXT}`: {error}") from None
         # A plan's own settings for untrusted text, which `BookWithPlan` fills in.
         self.plan_untrusted = NO_TREATMENT
+        # The run that keeps the earlier calls and known values, if an inherited rule reads them.
+        self.shared_conversation = ""
         self.tracks_untrusted = self.untrusted.then != "allow"
         self.holds_untrusted = self.tracks_untrusted and self.untrusted.mode == "enforce"
         self.excluding = tuple(rule.id for rule in self.rules if rule.exclude_requester)

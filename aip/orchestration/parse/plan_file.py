@@ -167,7 +167,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
 
 
 def _without_implied_retries(plan: Section, key: str, tasks: dict[str, TaskSpec]) -> dict[str, TaskSpec]:
-    """Disable the default retries for tasks that run a sub-plan, since each retry would repeat all of the sub-plan's effects."""
+    """Disable the default retries for tasks that run a sub-plan, since the sub-plan's tasks have retries of their own."""
     return {
         name: replace(task, retry=replace(task.retry, attempts=1))
         if task.plan is not None and "retry" not in plan[key].value[name].keys

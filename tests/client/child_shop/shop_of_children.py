@@ -74,12 +74,12 @@ class Clerk(aip.Agent):
     async def pass_on(self, ctx: aip.Context, how: str, order: str, usd: int) -> None:
         """Have another agent charge the order, in one of the ways in which work causes work."""
         if how == "task":
-            task = {"agent": "clerk", "capability": "charge", "with": {"order": order, "usd": usd}}
+            task = {"agent": "cashier", "capability": "charge", "with": {"order": order, "usd": usd}}
             await ctx.add_tasks({"added": task})
             return
-        other = await ctx.spawn("clerk")
+        other = await ctx.spawn(type(self))
         if how == "call":
-            await ctx.call(other, "charge", order=order, usd=usd)
+            await ctx.call(other, "charge", {"order": order, "usd": usd})
         elif how == "message":
             await ctx.send(other, {"order": order, "usd": usd}, "charge")
         else:
