@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
@@ -93,7 +93,8 @@ LISTINGS_MAX = 3  # The files of so many failed jobs are printed. The others get
 @click.option(
     "--host",
     type=click.Choice(hosts.CHOICES),
-    help="plans: where they run. The default, bulk, runs all on aip.testing and each tenth on the embedded host too.",
+    help="plans: where they run. The default, bulk, runs their calls on aip.testing, "
+    "and the rest of each tenth on the embedded host.",
 )
 @click.option(
     "--keep",
@@ -119,7 +120,7 @@ def main(
                 "--family, --api-version and --replicas are not for the simulation `plans`"
             )
         chosen = range(first, first + seeds) if verbose_seed is None else [verbose_seed]
-        row = plans(hosts.seeds_by_host(host or "bulk", chosen), against, keep, verbose_seed)
+        row = plans(hosts.shares_of(host or "bulk", chosen), against, keep, verbose_seed)
         report(name, row, as_json)
     if host or keep:
         raise click.UsageError("--host and --keep are for the simulation `plans`")
@@ -158,7 +159,7 @@ def main(
 
 
 def plans(
-    seeds: dict[str, Sequence[int]], against: str | None, keep: Path | None, verbose_seed: int | None
+    shares: list[hosts.Share], against: str | None, keep: Path | None, verbose_seed: int | None
 ) -> dict[str, Any]:
     """Run generated plans, show their faults on stderr, and return their row."""
     if keep and keep.exists():
@@ -168,7 +169,7 @@ def plans(
         click.echo("\n".join(shown), err=True)
     try:
         with releases.checkout_of(against) if against else nullcontext(hosts.ROOT) as checkout:
-            row, wrong = hosts.simulate(seeds, checkout, keep)
+            row, wrong = hosts.simulate(shares, checkout, keep)
     except (releases.Unavailable, hosts.WorkerFailed) as error:
         raise click.ClickException(str(error)) from None
     for number, job in enumerate(wrong):

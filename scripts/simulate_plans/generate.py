@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import itertools
 import random
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
 
 AGENT_NAMES = (
     "account{}",
@@ -111,6 +111,12 @@ class Program:
     def bank(self) -> str:
         return f"bank{self.seed}"
 
+    def only(self, jobs: Iterable[Job]) -> Program:
+        """Return the program with these jobs, and with the accounts that they use."""
+        chosen = tuple(jobs)
+        owners = {part.owner for job in chosen for part in parts_of(job.work) if isinstance(part, Routine)}
+        return replace(self, jobs=chosen, accounts=tuple(filter(owners.__contains__, self.accounts)))
+
 
 def parts_of(work: Routine | Workflow | Operation) -> Iterator[Routine | Workflow | Operation]:
     yield work
@@ -134,14 +140,16 @@ def service_of(seed: int) -> str:
     return random.Random(f"{seed} service").choice(SERVICE_NAMES)
 
 
-def generate(seed: int) -> Program:
+def generate(seed: int, part: str = "all") -> Program:
+    """Return a seed's program. `part` selects `all` jobs, those that consist of `calls`, or the `rest`."""
     rng = random.Random(f"{seed} plan")
     names = [name.format(seed) for name in rng.choices(AGENT_NAMES, k=2)]
     accounts = tuple(Account(rng.choice(names), key) for key in rng.sample(KEYS, rng.randint(3, 4)))
     kinds = ["calls", *rng.choices(list(JOB_KINDS), list(JOB_KINDS.values()), k=rng.randint(1, 2))]
     jobs = tuple(_Author(f"{seed}.{number}", accounts).job(kind) for number, kind in enumerate(kinds))
     crashes = tuple((rng.randrange(30), rng.random() < 0.5) for _ in range(rng.choice((0, 0, 1, 2, 3))))
-    return Program(seed, accounts, rng.choice((1, 2, 4)), jobs, crashes)
+    program = Program(seed, accounts, rng.choice((1, 2, 4)), jobs, crashes)
+    return program.only(job for job in jobs if part in ("all", "rest" if job.needs_platform else "calls"))
 
 
 class _Author:

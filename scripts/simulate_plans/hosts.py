@@ -9,12 +9,12 @@ import subprocess
 import sys
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, NamedTuple
 
 from .generate import Job, Program, generate, service_of
 from .outside import Ledger
@@ -25,14 +25,21 @@ ROOT = Path(__file__).resolve().parents[2]
 HOSTS = ("testing", "embedded", "ray")
 CHOICES = ("bulk", *HOSTS, "all")
 BATCH_SEEDS = {"testing": 250, "embedded": 100, "ray": 200}
-EMBEDDED_EVERY = (
-    10  # `bulk` runs each seed on `aip.testing.platform`, and one in so many on the embedded host too.
-)
+# `bulk` runs the calls of each seed on `aip.testing.platform`, and the rest of one in so many on the embedded host.
+EMBEDDED_EVERY = 10
 BATCH_S_MAX = 3_600
 # A busy machine must not cause faults of its own.
 SETTINGS = (
     "limits: {call_timeout_s: 600, frozen_s: 600, loop_fatal_s: 600, loop_warn_s: 60, idle_run_s: 600}\n"
 )
+
+
+class Share(NamedTuple):
+    """The seeds that a host runs, and which `part` of their jobs (`generate`)."""
+
+    host: str
+    seeds: Sequence[int]
+    part: str
 
 
 class WorkerFailed(Exception):
@@ -56,7 +63,7 @@ class Wrong:
 
     def listing(self) -> Iterator[str]:
         """Yield the files of this job alone, its requests, and its lines of the ledger."""
-        yield from listing(replace(generate(self.seed), jobs=(self.job,)), self.service)
+        yield from listing(generate(self.seed).only([self.job]), self.service)
         yield from ("--- the ledger", *(" ".join(map(str, line)) for line in self.lines))
 
 
@@ -80,53 +87,51 @@ def listing(program: Program, service: str) -> Iterator[str]:
         yield f"--- job {job.id} ({job.kind}): {', '.join(job.entries)} of {getattr(job.work, 'name', 'charge')}"
 
 
-def seeds_by_host(choice: str, seeds: Sequence[int]) -> dict[str, Sequence[int]]:
+def shares_of(choice: str, seeds: Sequence[int]) -> list[Share]:
+    """Return what each host runs for a value of `--host`."""
     if choice == "bulk":
-        return {"testing": seeds, "embedded": seeds[::EMBEDDED_EVERY]}
-    return dict.fromkeys(HOSTS if choice == "all" else [choice], seeds)
+        return [Share("testing", seeds, "calls"), Share("embedded", seeds[::EMBEDDED_EVERY], "rest")]
+    chosen = HOSTS if choice == "all" else [choice]
+    return [Share(host, seeds, "calls" if host == "testing" else "all") for host in chosen]
 
 
 def simulate(
-    seeds: Mapping[str, Sequence[int]], checkout: Path = ROOT, keep: Path | None = None
+    shares: Sequence[Share], checkout: Path = ROOT, keep: Path | None = None
 ) -> tuple[dict[str, Any], list[Wrong]]:
-    """Run these seeds on each host. Return the row that `--json` prints, and the jobs that have gone wrong.
+    """Run each share on its host. Return the row that `--json` prints, and the jobs that have gone wrong.
 
     `keep` is a folder in which the code, the ledger and the data directory of each batch stay.
     """
-    wrong, events = list[Wrong](), 0
-    counts = {host: _Counts(len(chosen)) for host, chosen in seeds.items()}
+    wrong, events, counts = list[Wrong](), 0, dict[str, _Counts]()
     earlier = defaultdict[str, list[tuple[str, Observed]]](list)
-    for host, count in counts.items():
-        began_s = time.monotonic()
-        for first in range(0, count.seeds, BATCH_SEEDS[host]):
-            programs = [generate(seed) for seed in seeds[host][first : first + BATCH_SEEDS[host]]]
-            lines = _run_batch(host, programs, checkout, keep)
+    for host, seeds, part in shares:
+        began_s, count = time.monotonic(), _Counts(len(seeds))
+        chosen = [program for seed in seeds if (program := generate(seed, part)).jobs]
+        for first in range(0, len(chosen), BATCH_SEEDS[host]):
+            programs = chosen[first : first + BATCH_SEEDS[host]]
+            lines = _run_batch(host, programs, part, checkout, keep)
             events += len(lines)
             count.faults.update(
                 line[2] if line[0] == "fault" else line[0] for line in lines if _is_fault(line)
             )
             seen, service = observed(lines), service_of(programs[0].seed)
             for seed, job in [(program.seed, job) for program in programs for job in program.jobs]:
-                if host == "testing" and job.needs_platform:
-                    count.jobs_not_run += 1
-                    continue
                 count.jobs[job.kind] += 1
                 earlier[job.id].append((host, seen[job.id]))
-                if faults := [
-                    *faults_of(job, seen[job.id]),
-                    *filter(None, [disagreement(job, earlier[job.id])]),
-                ]:
+                if faults := [*faults_of(job, seen[job.id]), *disagreement(job, earlier[job.id])]:
                     wrong.append(Wrong(seed, host, service, job, faults, seen[job.id].lines))
                     count.wrong_jobs[f"{job.kind} {faults[0][0]}"] += 1
         count.seconds = round(time.monotonic() - began_s, 1)
+        count.jobs_not_run = sum(len(generate(seed).jobs) for seed in seeds) - count.jobs.total()
         count.wrong_seeds = len({job.seed for job in wrong if job.host == host})
+        counts[host] = count
     failed = {job.seed for job in wrong}
     return {
-        "seeds": len({seed for chosen in seeds.values() for seed in chosen}),
+        "seeds": len({seed for share in shares for seed in share.seeds}),
         "events": events,
         "violations": len(failed),
         "first_seed": min(failed, default=None),
-        "jobs_compared_between_hosts": sum(len(hosts) > 1 for hosts in earlier.values()),
+        "jobs_by_number_of_hosts": dict(sorted(Counter(map(len, earlier.values())).items())),
         "hosts": {host: _row(count) for host, count in counts.items()},
     }, wrong
 
@@ -143,15 +148,17 @@ def _row(count: _Counts) -> dict[str, Any]:
     }
 
 
-def _run_batch(host: str, programs: Sequence[Program], checkout: Path, keep: Path | None) -> list[list[Any]]:
+def _run_batch(
+    host: str, programs: Sequence[Program], part: str, checkout: Path, keep: Path | None
+) -> list[list[Any]]:
     """Return the lines of the batch's ledger."""
     place = (
         nullcontext(keep / f"{host}-{programs[0].seed}") if keep else TemporaryDirectory(prefix="aip-plans-")
     )
     with place as name:
         folder = Path(name).resolve()
-        for part in ("code", "ledger", "home"):
-            (folder / part).mkdir(0o700, parents=True)
+        for inner in ("code", "ledger", "home"):
+            (folder / inner).mkdir(0o700, parents=True)
         for file, text in files_of(programs, service_of(programs[0].seed), folder / "ledger").items():
             (folder / "code" / file).write_text(text)
         shutil.copy(Path(__file__).with_name("outside.py"), folder / "code")
@@ -180,7 +187,7 @@ def _run_batch(host: str, programs: Sequence[Program], checkout: Path, keep: Pat
 
         try:
             starts = 1
-            while (done := run([*worker, *seeds])).returncode:
+            while (done := run([*worker, part, *seeds])).returncode:
                 deaths = sum(line[0] == "death" for line in ledger.lines())
                 if host != "embedded" or done.returncode != -signal.SIGKILL or deaths < starts:
                     raise WorkerFailed(

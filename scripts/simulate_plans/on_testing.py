@@ -63,7 +63,7 @@ class _Seed:
 
     async def run(self) -> None:
         platform, ledger = self._platform, self._ledger
-        jobs = [job for job in self._program.jobs if not job.needs_platform]
+        jobs = self._program.jobs
         self._start_cell()
         platform.answers.clear()
         before = platform.spent.get("credits", 0)

@@ -106,16 +106,15 @@ def faults_of(job: Job, seen: Observed) -> Iterator[Fault]:
     yield from seen.faults
 
 
-def disagreement(job: Job, by_host: Sequence[tuple[str, Observed]]) -> Fault | None:
-    outcomes = {host: settled(job, seen) for host, seen in by_host}
+def disagreement(job: Job, by_host: Sequence[tuple[str, Observed]]) -> Iterator[Fault]:
+    """Compare the outcome on the last host with that on the first."""
+    outcomes = [settled(job, seen) for _, seen in by_host]
     plain = [
         replace(outcome, endings=[ending.partition(": ")[0] for ending in outcome.endings])
-        for outcome in outcomes.values()
+        for outcome in outcomes
     ]
-    others = [host for host, outcome in zip(outcomes, plain, strict=True) if outcome != plain[0]]
-    return (
-        ("hosts", f"the outcome on {' and '.join(others)} differs from {by_host[0][0]}") if others else None
-    )
+    if plain[-1] != plain[0]:
+        yield "hosts", f"the outcome on {by_host[-1][0]} differs from that on {by_host[0][0]}"
 
 
 def _listed(counts: Counter[Any]) -> list[Any]:

@@ -1,14 +1,15 @@
-"""Runs one batch on one host: `python -P worker.py CHECKOUT HOST FOLDER SEED…`. `aip` is imported from CHECKOUT."""
+"""Runs one batch on one host: `python -P worker.py CHECKOUT HOST FOLDER PART SEED…`. `aip` is imported from CHECKOUT."""
 
 from __future__ import annotations
 
+import gc
 import importlib
 import logging
 import sys
 from pathlib import Path
 
 
-def main(checkout: Path, host: str, folder: Path, seeds: list[int]) -> None:
+def main(checkout: Path, host: str, folder: Path, part: str, seeds: list[int]) -> None:
     sys.path[:0] = [str(folder / "code"), str(checkout), str(Path(__file__).resolve().parents[1])]
     if not Path(str(importlib.import_module("aip").__file__)).is_relative_to(checkout):
         sys.exit(f"aip was not imported from {checkout}")
@@ -18,10 +19,11 @@ def main(checkout: Path, host: str, folder: Path, seeds: list[int]) -> None:
     for name in ("aip.agent", "aip.failure"):  # They would print the traceback of each planted fault.
         logging.getLogger(name).disabled = True
     programs, plan, ledger = (
-        [generate(seed) for seed in seeds],
+        [generate(seed, part) for seed in seeds],
         folder / "code/plan.yaml",
         Ledger(folder / "ledger"),
     )
+    gc.set_threshold(50_000)  # Frequent collections would search the many classes of a batch each time.
     if host == "testing":
         from simulate_plans import on_testing
 
@@ -33,4 +35,4 @@ def main(checkout: Path, host: str, folder: Path, seeds: list[int]) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2], Path(sys.argv[3]), [int(seed) for seed in sys.argv[4:]])
+    main(Path(sys.argv[1]), sys.argv[2], Path(sys.argv[3]), sys.argv[4], [int(seed) for seed in sys.argv[5:]])
