@@ -43,5 +43,6 @@ def wait_s(node_id: str, now_s: float) -> float:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)  # Before the time limit of the test begins.
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    time.sleep(wait_s(item.nodeid, time.time()))
+    if pause_s := wait_s(item.nodeid, time.time()):
+        time.sleep(pause_s)
     return (yield)

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import json
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner
+from click.testing import CliRunner, Result
 from stored_home import HERE, WAITS, lost, parsed, record_of, unpack, unpack_at_its_time
 
 from aip import Context, LLMAgent
+from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.models.agent import ModelAgent
 from aip.runtime import codec
@@ -24,8 +26,15 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
 from scripted_server import Say, scripted
 
 PRINTED: dict[str, tuple[int, Any]] = json.loads((HERE / "home.json").read_text(encoding="utf-8"))
+PRINTED_AT_S = 1_797_844_900.0  # The access keys in that home expire 90 days after this time.
 
 LATER = record_of("3b230011")
+
+
+def printed(command: str, home: Path, now_s: float) -> Result:
+    """Run a command at this time. The default clock of a session ignores a patch of `time.time`."""
+    session = Session(clock=lambda: now_s)
+    return CliRunner().invoke(aip, [*command.split(), "-o", "json"], env={"AIP_HOME": str(home)}, obj=session)
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +44,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize("command", PRINTED)
 def test_a_stored_home_prints_the_same_fields(command: str, home: Path) -> None:
-    done = CliRunner().invoke(aip, [*command.split(), "-o", "json"], env={"AIP_HOME": str(home)})
+    done = printed(command, home, PRINTED_AT_S)
     exit_code, then = PRINTED[command]
     assert done.exit_code == exit_code, done.output
     lines = isinstance(then, list) and not done.stdout.startswith("[")
@@ -60,7 +69,7 @@ def later_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.mark.parametrize("command", LATER["stopped"])
 def test_a_home_of_3b230011_prints_the_same_fields(command: str, later_home: Path) -> None:
-    done = CliRunner().invoke(aip, [*command.split(), "-o", "json"], env={"AIP_HOME": str(later_home)})
+    done = printed(command, later_home, time.time())
     assert done.exit_code == 0, done.output
     then, now = LATER["stopped"][command], parsed(done.stdout.replace(str(later_home), "/tmp/aip-home"))
     if command == "settings show":  # Later versions have more settings.
@@ -99,6 +108,6 @@ def test_a_home_with_waiting_work_prints_the_same_fields(
 ) -> None:
     home = unpack_at_its_time(commit, tmp_path, monkeypatch)
     for command, then in record_of(commit)["stopped"].items():
-        done = CliRunner().invoke(aip, [*command.split(), "-o", "json"], env={"AIP_HOME": str(home)})
+        done = printed(command, home, time.time())
         assert done.exit_code == 0, done.output
         assert lost(then, parsed(done.stdout.replace(str(home), "/tmp/aip-home"))) == [], command
