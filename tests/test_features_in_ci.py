@@ -17,6 +17,7 @@ BROWSER = "CI has no Chromium; the same requests are made without one in "
 EXCEPTIONS = {
     "test_ray_faults.py": HOSTS,
     "test_ray_up.py": HOSTS,
+    "test_ray_effect_keys.py": "it takes two minutes, and test_ray_durable_loop.py also kills the shard that has the keys",
     "test_ray_erasure.py": "it takes two minutes, and test_ray_journey.py also encrypts a home and erases a person",
     "test_ray_haproxy.py": "it waits a minute for another way into the gateway of test_ray_gateway.py",
     "test_ray_console.py": BROWSER + "test_ray_approvals.py",

@@ -169,7 +169,7 @@ async def test_a_rule_applies_to_a_node_that_cannot_forward_a_call(how: str, tmp
         in_memory,
     ],
 )
-@pytest.mark.parametrize("how", ["same node", "may pass on"])
+@pytest.mark.parametrize("how", [pytest.param("same node", marks=pytest.mark.nightly), "may pass on"])
 async def test_a_rule_applies_to_a_node_that_can_execute_a_call_itself(
     how: str, carry_out: Any, tmp_path: Path
 ) -> None:
@@ -303,7 +303,10 @@ def as_a_class(carry_out: Any, is_sync: bool) -> Any:
     return with_middleware(Remote())
 
 
-@pytest.mark.parametrize(("made", "is_sync"), [(wrapping, False), (wrapping, True), (as_a_class, False)])
+@pytest.mark.parametrize(
+    ("made", "is_sync"),
+    [(wrapping, False), (wrapping, True), pytest.param(as_a_class, False, marks=pytest.mark.nightly)],
+)
 @pytest.mark.parametrize(
     "carry_out", [carried_out, by_its_own_client, in_memory, reported_to_the_bank, checked]
 )

@@ -9,7 +9,8 @@ from bench_rows.stage import stage
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 
-@pytest.mark.parametrize("crowd", [300, pytest.param(10_000, marks=pytest.mark.nightly)])
+@pytest.mark.nightly
+@pytest.mark.parametrize("crowd", [300, 10_000])
 @pytest.mark.timeout(1_800)
 def test_many_concurrent_users_and_urgent_requests_are_all_answered(crowd):
     with stage() as platform:

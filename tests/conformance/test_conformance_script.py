@@ -92,14 +92,16 @@ def test_a_missing_a2a_suite_is_not_run() -> None:
     assert (done.returncode, [row["not_run"] for row in rows]) == (1, [1, 1])
 
 
-@pytest.mark.parametrize("suite", ["anp", "tuf", "x402", "ag-ui"])
+@pytest.mark.parametrize(
+    "suite", ["anp", *(pytest.param(one, marks=pytest.mark.nightly) for one in ("tuf", "x402", "ag-ui"))]
+)
 def test_a_suite_that_is_not_installed_is_not_run(suite: str) -> None:
     command = [sys.executable, str(SCRIPTS / "conformance_main.py"), suite, "--json", "--suite", "missing"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, json.loads(done.stdout)["not_run"]) == (1, 1)
 
 
-@pytest.mark.parametrize("option", ["--node", "--suite"])
+@pytest.mark.parametrize("option", ["--suite", pytest.param("--node", marks=pytest.mark.nightly)])
 def test_what_is_not_installed_is_not_run(option: str) -> None:
     command = [
         sys.executable,

@@ -40,6 +40,7 @@ def test_the_guarantees_of_the_platform_hold_when_the_control_node_loses_its_dis
         assert result.injected["disk"] == 1
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("mutant", NOTICED_AT)
 def test_a_mutant_of_the_replication_is_noticed(mutant, monkeypatch) -> None:
     mutant(monkeypatch)

@@ -119,7 +119,9 @@ NO_SANDBOX = pytest.mark.skipif(
 )
 
 
-@pytest.mark.parametrize("isolation", ["cell", pytest.param("container", marks=NO_SANDBOX)])
+@pytest.mark.parametrize(
+    "isolation", ["cell", pytest.param("container", marks=[NO_SANDBOX, pytest.mark.nightly])]
+)
 def test_cancelled_message_runs_its_clean_up(shop: Shop, isolation: str) -> None:
     id = shop.sleeping_message(isolation=isolation)
     assert shop.aip.json("messages", "cancel", id)["state"] == "cancelled"

@@ -52,6 +52,7 @@ def folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     shutil.rmtree(folder, ignore_errors=True)
 
 
+@pytest.mark.nightly
 def test_old_keys_hold_across_a_kill_an_upgrade_its_rollback_a_backup_and_a_lost_disk(folder: Path) -> None:
     old, new, ledger = CommandLine(Home(folder / "old")), CommandLine(Home(folder / "new")), folder / "ledger"
 

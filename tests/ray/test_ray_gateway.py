@@ -225,7 +225,7 @@ def test_agent_asks_its_http_caller_a_question(
         at(DEFAULT).call("keeper/http", "choose", answers={question.id: 1})
 
 
-@pytest.mark.parametrize("mode", ["2026-07-28", "legacy"])
+@pytest.mark.parametrize("mode", ["2026-07-28", pytest.param("legacy", marks=pytest.mark.nightly)])
 def test_an_mcp_client_has_agents_as_tools_at_any_replica(
     url: str, home: Home, deploy: Callable[[str], str], mode: str
 ) -> None:
@@ -342,6 +342,7 @@ tasks: {sign: {agent: book, capability: sign, with: {word: run}}}
 """
 
 
+@pytest.mark.nightly
 @contained
 def test_an_agent_of_a_project_goes_on_with_new_code_and_back(
     at: Callable[[str], RemotePlatform], tmp_path: Path, platform: Platform

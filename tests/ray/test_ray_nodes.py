@@ -159,6 +159,7 @@ def test_a_reloaded_policy_decides_the_next_call_on_every_node(
     assert all(answers(cluster, address) for address in pair)
 
 
+@pytest.mark.nightly
 def test_output_of_agents_on_other_nodes_is_in_the_run_log(cluster: Platform, tmp_path: Path) -> None:
     (tmp_path / "agents.py").write_text(
         "import aip\n\n\nclass Talker(aip.Agent):\n"
@@ -175,6 +176,7 @@ def test_output_of_agents_on_other_nodes_is_in_the_run_log(cluster: Platform, tm
     until(lambda: any(line["text"] == "from afar" for line in cluster.logs(run)))
 
 
+@pytest.mark.nightly
 def test_agent_on_another_node_has_the_platforms_secrets(cluster: Platform, tmp_path: Path) -> None:
     keep_in_file("DOOR", "sesame", cluster.home)
     (tmp_path / "agents.py").write_text(
@@ -219,6 +221,7 @@ def test_a_node_that_cannot_prove_its_image_gets_no_key(cluster: Platform, tmp_p
         local_nodes.kill(cluster.record, vault)
 
 
+@pytest.mark.nightly
 def test_agent_on_another_node_reads_its_run_from_the_control_node(cluster: Platform, tmp_path: Path) -> None:
     (tmp_path / "agents.py").write_text(
         "import aip\n\n\nclass Asker(aip.Agent):\n"

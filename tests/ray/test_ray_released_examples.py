@@ -23,7 +23,14 @@ from stored_home import unpack  # noqa: E402
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 
-@pytest.fixture(scope="module", params=["e701232", "3b230011", "b1c29a8d", "84fc0344", "c647e968"])
+@pytest.fixture(
+    scope="module",
+    params=[
+        "e701232",
+        *(pytest.param(one, marks=pytest.mark.nightly) for one in ("3b230011", "b1c29a8d", "84fc0344")),
+        "c647e968",
+    ],
+)
 def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return unpack(tmp_path_factory.mktemp("released"), "examples.tar.xz") / str(request.param)
 

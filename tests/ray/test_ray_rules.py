@@ -84,6 +84,7 @@ def test_in_a_service_rules_hold_and_a_label_stays_with_its_conversation(platfor
     platform.cancel(run)
 
 
+@pytest.mark.nightly
 def test_text_that_a_replica_reads_at_its_start_is_untrusted(platform, plan):
     agents = {**PLAN["agents"], "counter": {"use": "agents:EarlyReader"}}
     tasks = {
@@ -112,6 +113,7 @@ def test_a_label_comes_back_from_another_plan_and_rules_read_large_results(platf
     assert "rules.long" in until(lambda: platform.run(run)["error"])["message"]
 
 
+@pytest.mark.nightly
 @contained
 def test_rules_hold_for_an_agent_in_a_sandbox(platform, plan):
     agents = {"teller": {"use": "agents:Teller", "isolation": "container"}}

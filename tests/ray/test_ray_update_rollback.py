@@ -183,6 +183,7 @@ def test_failures_from_outside_do_not_count_against_an_update_and_a_bug_in_a_too
     until(lambda: "AttributeError" not in shop.ask())
 
 
+@pytest.mark.nightly
 def test_new_orchestrator_rolls_back_an_update_to_an_unknown_model_and_notifies(
     shop: Shop,
     receiver: Any,  # noqa: F811

@@ -40,7 +40,7 @@ def test_a_seed_replays_exactly() -> None:
     assert simulate(0).digest == simulate(0).digest != simulate(1).digest
 
 
-@pytest.mark.parametrize("size", [4, 7])
+@pytest.mark.parametrize("size", [4, pytest.param(7, marks=pytest.mark.nightly)])
 def test_one_byzantine_member_too_many_breaks_agreement(size: int) -> None:
     assert breaks("agreement", f"twins of a primary among {size}", extra_liars=1)
 
@@ -66,6 +66,7 @@ def a_state_is_taken_unchecked(patch: Patch) -> None:
     patch.setattr(Replica, "_check_stable", lambda *_: None)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("mutant", "row", "scenario"),
     [
