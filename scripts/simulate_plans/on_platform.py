@@ -131,7 +131,9 @@ class _Operator:
         while True:
             began_s = time.monotonic()
             await self._kill_victims()
-            for row in await self._ask(platform.approvals, kinds=["approval", "question", "doubt", "event"]):
+            for row in await self._ask(
+                platform.approvals, all=True, kinds=["approval", "question", "doubt", "event"]
+            ):
                 with suppress(NotFound, UsageError):  # The work may have gone on since the list was made.
                     await self._decide(row)
             self._messages = {row["message"]: row for row in await self._ask(platform.messages)}
