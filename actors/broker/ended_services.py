@@ -66,8 +66,9 @@ class EndedServices:
 
 
 def _of_service(messages: Messages, spec: RunSpec) -> Iterator[tuple[Message, Progress]]:
-    """Yield the messages addressed to this run of a service."""
+    """Yield the messages addressed to this run of a service, from outside or by its own agents."""
     pool = "@" + service_pool_name(spec.project, spec.plan)
     for message, progress in messages.listed():
-        if type_of(message.recipient).endswith(pool) and message.first_due_at >= spec.submitted_at:
+        is_public = type_of(message.recipient).endswith(pool) and message.first_due_at >= spec.submitted_at
+        if is_public or f"/{spec.run}." in message.recipient:
             yield message, progress

@@ -81,6 +81,7 @@ class MessageStore:
             self.has_event_news,
         )
         project.messages.may_be_durable = self.types.may_be_durable
+        project.messages.addresses = lambda: self.guard.placement.addresses
         project.messages.on_trail = self._has_trail.set
         # A crash may have lost the audit entries for the most recently ended messages, so have them written at startup.
         self._has_trail.set()

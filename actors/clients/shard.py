@@ -50,6 +50,10 @@ class ShardClient(Client):
     @idempotent
     async def activate(self, activations: list[Activation], /) -> list[Activated]: ...
 
+    @at_most_once
+    async def choose_state(self, agent: str, keep: str, by: str) -> None:
+        """Durably let a service's agent go on with its own state or a twin's. Raises `NotFound` and `UsageError`."""
+
     @idempotent
     async def save(self, agent_incarnation_state: tuple[str, int, bytes], /) -> None: ...
 

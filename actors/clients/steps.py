@@ -63,6 +63,10 @@ class ShardSteps(ShardClient):
     async def steps(self, requests: list[Request], /) -> list[Answer]:
         """Answer the requests separately and in order. Only as many are answered as fit into one reply."""
 
+    @idempotent
+    async def first_begun(self, ids: list[str]) -> str:
+        """Return the first of these ids whose work has begun, or ""."""
+
     async def open(self, work: Work, first: bytes = b"") -> tuple[int, Sequence[bytes]]:
         opened = await self._submit(Open(work, first if len(first) <= FIRST_BYTES_MAX else b""))
         entries = list(opened.entries)

@@ -23,7 +23,7 @@ from typing import Any, ClassVar, Protocol
 import msgspec
 
 from aip.agent import Agent, Context
-from aip.base.ids import PLAN_RULES, WORKSPACE, base_type, plain_type, project_of
+from aip.base.ids import CALLER, PLAN_RULES, WORKSPACE, base_type, plain_type, project_of
 from aip.errors import (
     AgentLost,
     AIPError,
@@ -126,6 +126,8 @@ def passed_labels(envelope: Envelope, of_plan: Mapping[str, str], agent: str) ->
     labels = {**incoming, **of_plan, "task": agent}
     if incoming.get(PLAN_SETTING) == "deny":  # The caller's `untrusted: deny` overrides the service's.
         labels[PLAN_SETTING] = "deny"
+    if envelope.run:
+        labels[CALLER] = f"{envelope.run} {incoming.get('attempt', '')}"
     if labels.pop("attempt", None):  # A task of another run made the call; label it as the cause.
         labels |= causes_label(work_ids(envelope.labels, envelope.run))
     labels.pop(APPROVED, None)

@@ -32,6 +32,7 @@ from aip.runtime.journal.disk_space import with_room
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.ports import Act, Activated, Attempted, CellLost, NotSent
 from aip.runtime.state.checkpoint import FORM, Record, ShardState, encode_record
+from aip.runtime.state.twins import may_have_twins
 from aip.runtime.state.version_routing import ALL, Upgrade
 from aip.storage import stores
 
@@ -46,6 +47,7 @@ from ..ipc.request import handlers_of, handles
 from .canary_watch import TrialWatch
 from .doubts import ShardDoubts
 from .step_store import StepStore
+from .twins import ShardTwins
 
 RECORD_KIND = 1
 # The size at which a batched response is cut off. One more 8 MiB result still fits the packet size limit.
@@ -86,7 +88,10 @@ class CheckpointShard(Process):
         self.task(self._journal.keep_purging())
         self._trials = TrialWatch(self, self._table, self._members, self._switch)
         self._doubts = ShardDoubts(self, self._table, self._keep, self._journal.durable, self._members)
-        self.methods |= handlers_of(self._steps, self._trials, self._doubts)
+        self._twins = ShardTwins(
+            self, self._table, self._keep, self._journal.durable, self._members, self._retire_each
+        )
+        self.methods |= handlers_of(self._steps, self._trials, self._doubts, self._twins)
         self.task(self._doubts.keep_reviewing())
         self.task(self._trials.keep())
 
@@ -109,6 +114,11 @@ class CheckpointShard(Process):
         answers: list[Activated] = []
         for agent, cell, epoch, force in activations:
             _only(agent, cell)
+            if may_have_twins(self._table, agent) and (
+                hindrance := await self._twins.before_start(agent, cell, epoch, force)
+            ):
+                answers.append(hindrance)
+                continue
             answer, record = self._table.decide_activate(agent, cell, epoch, force)
             # Journal each activation at once, since a batch may name an agent twice. A write takes microseconds.
             self._keep(record)

@@ -206,6 +206,14 @@ class StepStore:
             size_bytes += sum(map(len, answer.entries))
         return answers
 
+    @handles(ShardSteps.first_begun)
+    async def _first_begun(self, ids: list[str]) -> str:
+        for id in ids:
+            await self._unchanged(id)
+            if id in self.table.logs or self.files.has(id):
+                return id
+        return ""
+
     def _plain_entries(self, requests: list[Request], start: int) -> list[Record]:
         """Return journal records for a series of simple requests, beginning at `requests[start]`.
 

@@ -56,6 +56,8 @@ PLAN_SETTING = "aip.untrusted"
 # The name of a message label. Its value identifies the policy rules of the run's plan. The name has a colon so that it cannot
 # clash with a task's labels.
 PLAN_RULES = "aip:rules"
+# The name of a label on a call that a service forwards for another run. Its value is that run's id and the task's attempt.
+CALLER = "aip:caller"
 _OF_RUN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.")
 _IN_PLAN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.([a-z][a-z0-9_.-]*)(?:\.[0-9]+|:([^.]+))\Z")
 _CHILD = re.compile(r":child-([0-9])-[0-9a-f]{16}\Z")

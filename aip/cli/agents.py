@@ -1,4 +1,4 @@
-"""The commands `aip agents list | find | show | call | erase | announce | withdraw` and `aip upgrade`."""
+"""The commands `aip agents list | find | show | call | choose | erase | announce | withdraw` and `aip upgrade`."""
 
 from __future__ import annotations
 
@@ -268,6 +268,73 @@ def _show_parts(session: Session, parts: Iterator[Any]) -> None:
     for part in parts:
         is_text = isinstance(part, str) and session.format is Format.TABLE
         session.write(text.block(part) if is_text else text.compact_json(part))
+
+
+@agents.command(
+    "choose",
+    examples="""
+    aip agents choose
+    aip agents choose bank.account/bob
+    aip agents choose bank.account/bob --keep twin
+    """,
+)
+@click.argument("address", metavar="[SERVICE.NAME/KEY]", default="")
+@click.option(
+    "--keep",
+    metavar="own|twin|ADDRESS",
+    default="",
+    help="Go on with this state, and delete the others. Without it, the states are only shown.",
+)
+@click.option("--project", metavar="NAME", default="", help="The service's project, if it is not your own.")
+def choose(session: Session, address: str, keep: str, project: str) -> None:
+    """Choose the state of a service's agent whose twin has a state too. The agent keeps the effects of both."""
+    from ..base.ids import project_of
+    from ..runtime import codec
+    from ..runtime.durable.state_marks import split
+    from .twins import stored_conflicts
+
+    project = "" if project == "default" else project
+    conflicts = [
+        conflict
+        for conflict in stored_conflicts(session.home)
+        if not address or (conflict.name, project_of(conflict.agent)) == (address, project)
+    ]
+    if keep and not address:
+        raise UsageError("--keep needs the agent's address", hint="list the agents with `aip agents choose`")
+    if address and not conflicts:
+        raise NotFound(
+            f"{address} has no states to choose from", hint="list the agents with `aip agents choose`"
+        )
+    if keep:
+        (conflict,) = conflicts
+        _, *twins = conflict.states
+        keep = twins[0] if keep == "twin" and len(twins) == 1 else keep
+        with session.local_platform() as platform:
+            platform.get(platform.shard.choose_state(conflict.agent, keep, person()))
+    rows = [
+        {
+            "agent": conflict.name,
+            "project": project_of(conflict.agent) or "default",
+            "of": owner,
+            "state": None if state is None else codec.as_json(split(codec.decode(state))[0]),
+            "is_kept": owner == keep if keep else None,
+        }
+        for conflict in conflicts
+        for owner, state in conflict.states.items()
+    ]
+
+    def render() -> None:
+        for row in rows:
+            outcome = "state" if not keep else "kept" if row["is_kept"] else "deleted"
+            session.write(
+                text.line(f"{row['agent']}  {row['of']}  {outcome}: ") + text.compact_json(row["state"])
+            )
+        if not rows:
+            session.say("no agent has two states")
+        elif not keep:
+            session.say(text.line(f"next  {conflicts[0].command} --keep own|twin"))
+
+    show_value(session, rows, render)
 
 
 @agents.command(

@@ -62,6 +62,7 @@ from ..runtime.journal.later_versions import refuse_later_home
 from ..storage import stores
 from ..storage.stores.table import readable
 from .doctor_backups import check_backups
+from .twins import stored_conflicts
 
 PYTHONS = ((3, 11), (3, 14))  # The oldest and newest supported versions, as in pyproject.toml.
 RAY_VERSION = "2.61"  # Pinned, because ray_head.py depends on this version's session folder and start hook.
@@ -82,6 +83,7 @@ OPEN_FILES_MIN = 4_096  # Each worker needs three descriptors in the raylet and 
 # How long a request that bypassed the guard is reported: long enough to catch a weekly job, but not forever after a fix.
 UNGOVERNED_DAYS = 7
 UNGOVERNED_SHOWN = 5
+TWINS_SHOWN = 20
 PARTS_SHOWN = 8  # How many of the fastest-growing stores are listed.
 # File system types that other machines can write to, named as in the kernel's mount table.
 NETWORK_FILE_SYSTEMS = frozenset(
@@ -165,7 +167,28 @@ def doctor(home: Home) -> list[Finding]:
         refuse_later_home(home)
     except (FromLater, Corrupt) as error:  # The other checks would misread this directory's files.
         return [Finding("home", Status.FAIL, error.message, error.hint)]
-    return [*examine(gather(home)), _finding("backups", *check_backups(home, time.time()))]
+    return [*examine(gather(home)), _finding("backups", *check_backups(home, time.time())), *_twins(home)]
+
+
+def _twins(home: Home) -> list[Finding]:
+    """Return a finding for each agent of a service whose state a person must choose."""
+    try:
+        conflicts = stored_conflicts(home)
+    except (AIPError, OSError) as error:
+        return [Finding("twins", Status.WARN, f"the agents' states cannot be read: {error}")]
+    findings = [
+        Finding(
+            "twins",
+            Status.WARN,
+            f"{conflict}, so it does not start",
+            f"keep one of the states: {conflict.command}",
+        )
+        for conflict in conflicts[:TWINS_SHOWN]
+    ]
+    if len(conflicts) > TWINS_SHOWN:
+        more = f"{len(conflicts) - TWINS_SHOWN} more agents have two states"
+        findings.append(Finding("twins", Status.WARN, more, "list them all: aip agents choose"))
+    return findings
 
 
 def examine(facts: Facts) -> list[Finding]:

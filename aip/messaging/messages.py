@@ -45,6 +45,7 @@ from ..errors import (
     UsageError,
     to_record,
 )
+from ..runtime.delivery.addresses import AddressBook
 from ..runtime.guard.correction import corrections
 from ..runtime.guard.question import decode_answers
 from ..runtime.guard.transitions import check_in_time
@@ -215,6 +216,8 @@ class Messages:
         # Called when a clean-up message, which runs the `finally` blocks of cancelled work, is created or ends.
         self.on_clean_up: Callable[[Message, Progress], None] = lambda *_: None
         self.may_be_durable: Callable[[Message], bool] | None = None  # If None, no clean-ups are created.
+        # Returns the current resolver, which knows the twins of a service's agents. If None, no agent has a twin.
+        self.addresses: Callable[[], AddressBook] | None = None
         self._trail: dict[str, list[Any]] | None = None  # None until `begin_trail` is called.
         # Called when the first audit row is collected after `take_trail` has emptied the buffer.
         self.on_trail: Callable[[], None] = lambda: None
@@ -346,6 +349,20 @@ class Messages:
         id = self._timers.get(_timer_key(message))
         return None if id is None else self.get(id)
 
+    def timers_of(self, sender: str, key: str) -> list[tuple[Message, Progress]]:
+        """Return the sender's latest timer with this key or, if it has none, all its timers that are set."""
+        id = self._timers.get((unversioned(sender), key)) if key else None
+        return [self.get(id) for id in ([id] if id else sorted(self._set.get(unversioned(sender), ())))]
+
+    def is_alike(self, first: Message, second: Message) -> bool:
+        """Return whether two messages have the same content for the same agent, under any of its addresses."""
+        if first.content == second.content:
+            return True
+        if self.addresses is None or first.content[1:] != second.content[1:]:
+            return False
+        book = self.addresses()
+        return book.public(first.recipient) == book.public(second.recipient)
+
     # Decisions ------------------------------------------------------------------------------------------------------
 
     def known(self, message: Message, ahead: Ahead | None = None) -> str:
@@ -358,7 +375,7 @@ class Messages:
             if not id or (ahead and id in ahead.forgotten):
                 return ""
             first = self._messages[id]
-        if first.content != message.content:
+        if not self.is_alike(first, message):
             raise UsageError(
                 f"this idempotency key belongs to another message, {first.id}", hint="send with a new key"
             )

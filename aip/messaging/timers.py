@@ -12,15 +12,17 @@ from __future__ import annotations
 
 import math
 import random
+import re
+from collections.abc import Iterator
 
 import msgspec
 
 from ..base.formats.cron import check_cron
-from ..base.ids import new_id
+from ..base.ids import new_id, unversioned
 from ..errors import ErrorRecord, Sleeping, UsageError
 from ..runtime.new_message import Timer
 from .messages import RETRY_AFTER_S, Messages, QueueFull, Written
-from .states import ENDED, Message, State
+from .states import ENDED, Message, Progress, State
 
 # The maximum number of timers per agent. Timers also count towards the project's `SIZE_BYTES_MAX`.
 TIMERS_MAX = 10_000
@@ -28,6 +30,7 @@ AHEAD_S_MAX = 366 * 86_400.0
 EVERY_S_MIN = 1.0
 SLEEP_S_MIN = 1.0  # The minimum sleep time, so that work with a wake-up time in the past does not spin.
 KEY_CHARS_MAX = 200
+_DEFAULT_KEY = re.compile(r"[0-9a-f]{32}\Z")
 
 
 class TooManyTimers(QueueFull):
@@ -61,13 +64,37 @@ def accept(messages: Messages, message: Message) -> tuple[str, list[Written]]:
     if duplicate := messages.known(message):
         return duplicate, []
     _check(timer, now)
-    last = messages.last_timer(message)
+    # The agent's own timer counts first. A timer of its twin counts otherwise, and never goes on beside the new one.
+    earlier = [*filter(None, [messages.last_timer(message)]), *_of_twins(messages, message, timer)]
+    surplus = [old.id for old, _ in earlier[1:] if messages.is_set(old.id)]
+    ended = [record for id in surplus for record in messages.cancel(id, now)]
+    id, written = _replace(messages, message, earlier[0] if earlier else None)
+    return id, [*ended, *written]
+
+
+def _of_twins(messages: Messages, message: Message, timer: Timer) -> Iterator[tuple[Message, Progress]]:
+    """Yield the timers that the sender's twins have set (`delivery/addresses.py`), and that `message` sets again or cancels."""
+    twins = messages.addresses().twins(message.sender) if timer.key and messages.addresses else []
+    for twin in {unversioned(twin): twin for twin in twins}.values():
+        for old, progress in messages.timers_of(twin, timer.key):
+            assert old.timer is not None
+            # The default key of a repeating timer is a digest of its message, which differs with the recipient's address.
+            has_default_keys = all(_DEFAULT_KEY.match(one.key) and one.repeats for one in (old.timer, timer))
+            if old.timer.key == timer.key or (has_default_keys and messages.is_alike(old, message)):
+                yield old, progress
+
+
+def _replace(
+    messages: Messages, message: Message, last: tuple[Message, Progress] | None
+) -> tuple[str, list[Written]]:
+    timer, now = message.timer, message.accepted_at
+    assert timer is not None
     if last is None or last[1].state is State.CANCELLED:
         _check_room(messages, message)
         return message.id, messages.accept(message)
     old, progress = last
     assert old.timer is not None
-    is_alike = old.timer == timer and old.content == message.content
+    is_alike = msgspec.structs.replace(old.timer, key=timer.key) == timer and messages.is_alike(old, message)
     if not messages.is_set(old.id):
         if is_alike and timer.at and not timer.every_s:
             # An identical one-time timer has already fired. Agents set their timers again at every start, so ignore this

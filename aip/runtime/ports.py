@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import msgspec
 
-from ..errors import AIPError
+from ..errors import AIPError, ErrorRecord
 
 if TYPE_CHECKING:
     import asyncio
@@ -51,6 +51,8 @@ class Activated(msgspec.Struct, frozen=True, array_like=True):
     predecessor: str = ""
     written_by: str = ""
     logging: tuple[str, ...] = ()  # The agent's capabilities that have logs of acts (`state/act_log.py`).
+    twin: str = ""  # The twin that this agent of a service has taken over (`state/twins.py`).
+    refusal: ErrorRecord | None = None  # Why the agent may not start now.
 
 
 class EffectGrant(msgspec.Struct, frozen=True, array_like=True):

@@ -48,7 +48,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ...base.formats.spelling import identity, normal_name, shortened
-from ...base.ids import KEY, RUN, TYPE, base_type, check_address, name_in_plan, plain_type
+from ...base.ids import KEY, RUN, TYPE, base_type, check_address, name_in_plan, plain_type, served_parts
 from ...errors import Denied, UsageError
 
 if TYPE_CHECKING:
@@ -182,6 +182,10 @@ def names_of(address: str) -> tuple[str, ...]:
         return (address,)
     kinds = dict.fromkeys((kind, base_type(address), plain_type(address)))
     targets = [*kinds, *(f"{variant}/{key}" for variant in kinds if slash), name_in_plan(address)]
+    _, name, keys = served_parts(
+        address
+    )  # A service's agent also has the short addresses that its peers write.
+    targets += (f"{variant}/{short}" for short in keys for variant in (*kinds, name))
     return tuple(dict.fromkeys(filter(None, targets)))
 
 

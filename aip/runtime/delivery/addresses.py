@@ -5,8 +5,8 @@ The service `bank` has the agent `wallet` of the class `Account`. One of its age
     spelling                    form        written by
     wallet/bob, account/bob     short       the service's agents, with the name in the plan or the type of the class
     bank.wallet/bob             short       any agent or client of the project
-    bank.wallet@…/bob           public      durable messages, which pass through the service's run (`actors/runs/service.py`)
-    account@…/RUN.wallet:bob    own         calls within the service; this is the agent's `ctx.agent`
+    bank.wallet@…/bob           public      senders outside the service; it leads through the run (`actors/runs/service.py`)
+    account@…/RUN.wallet:bob    own         senders within the service; this is the agent's `ctx.agent`
     account@…/bob               twin        senders that know only the class, and work that an earlier release stored
 
 A *twin* is an agent of the same type and key that belongs to no run. While the service runs, its twins do not start: their
@@ -92,18 +92,17 @@ class AddressBook:
         """Return the service to which an agent belongs. In a test, all agents belong to the plan."""
         return self._by_run.get(agent.partition("/")[2].partition(".")[0]) or self._by_run.get("")
 
-    def resolve(self, target: str, caller: str, *, is_stored: bool = False) -> str | None:
+    def resolve(self, target: str, caller: str) -> str | None:
         """Return the complete address that the agent `caller` means by the short address `target`.
 
-        `is_stored` selects the form for a durable message, which no update changes. Return None if no agent type fits. Raises
-        `AmbiguousAddress`, and `UsageError` if the key is too long.
+        Return None if no agent type fits. Raises `AmbiguousAddress`, and `UsageError` if the key is too long.
         """
         kind, _, key = target.partition("/")
         deployed, sibling = self._membership.types, of_same_code(kind, caller)
         service = self.service_of(caller)
         may_be_served = service and is_standing(target) and f"{sibling}/{key}" not in service.keyed
         if service and may_be_served and (name := self._name_in(service, kind, sibling)):
-            return (service.public_address if is_stored else service.own_address)(name, key)
+            return service.own_address(name, key)
         if kind in deployed or target in self._membership.pins:
             return target
         if sibling in deployed:
@@ -173,6 +172,10 @@ class AddressBook:
         if run in self._by_run and name in self._by_run[run].types:
             return self._by_run[run].public_address(name, keys[0])
         return self.forwarded(address, "") or address
+
+    def owned_types(self) -> set[str]:
+        """Return all types whose agents outside of runs are twins."""
+        return set(self._owners)
 
     def twin_types(self, address: str) -> list[str]:
         """Return the types whose cells may forward a twin's message to `address`, an own or public address."""

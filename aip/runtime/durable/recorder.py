@@ -25,7 +25,7 @@ import contextlib
 import functools
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 import msgspec
 
@@ -44,6 +44,7 @@ from ...errors import (
     from_record,
     to_record,
 )
+from ..envelope import Envelope
 from ..guard.conversations import conversation_owner
 from ..guard.credential import Claims
 from ..outages import outside_cause
@@ -57,6 +58,7 @@ from ..transcripts.transcript import (
     Attempt,
     Origin,
     Outcome,
+    PlatformSteps,
     Request,
     State,
     StateNoted,
@@ -174,6 +176,7 @@ class Recorder:
         self._cancel_place = 0.0  # The journal position at which the work was cancelled; 0 if it was not.
         self.has_cleaned_up = False  # True if a side effect has run since the work was cancelled.
         self.has_records = False
+        self.words: frozenset[str] = frozenset()  # The words in the names of the recorded steps.
         # True if the work began in an older release, which did not record the handoffs, nodes and nested calls of frameworks.
         self.is_older = False
         # True if the work began in a release that did not record calls of guarded methods (`aip/agent/method_calls.py`).
@@ -194,21 +197,28 @@ class Recorder:
         refs: References | None = None,
         sent: bytes = b"",
         cancels: bool = False,
+        as_twin: Sequence[Envelope] = (),
     ) -> Recorder:
         """Start an attempt at the work of this turn. `is_effect` means that the whole capability is one effect.
 
         `sent` is the original payload, if an approver has corrected it. The work's id is derived from the original, so that a
-        correction does not change the id.
+        correction does not change the id. If the agent's twin has begun the work under one of the messages `as_twin`, that
+        work is continued.
         """
         envelope, person = turn.envelope, claims.person
         labels = dict(envelope.labels)
         name = labels.get("attempt", "")
         # A plan may give the same idempotency key to all voters of a task, and to a manual retry. So the work's id also
         # includes the label `attempt` without its trailing number. That text identifies the plan's task and item.
-        of_whom = envelope.tenant, person, turn.run, name.rpartition(".")[0]
-        id = work_id(
-            *of_whom, party(turn.agent), envelope.capability, turn.idempotency_key, sent or envelope.payload
-        )
+        what = envelope.capability, turn.idempotency_key, sent or envelope.payload
+
+        def id_of(agent: str, run: str, attempt: str) -> str:
+            return work_id(envelope.tenant, person, run, attempt.rpartition(".")[0], party(agent), *what)
+
+        id = id_of(turn.agent, turn.run, name)
+        if as_twin:
+            former = (id_of(form.recipient, form.run, dict(form.labels)["attempt"]) for form in as_twin)
+            id = await cast(PlatformSteps, steps).first_begun([id, *former]) or id
         work = Work(
             id=id,
             agent=turn.agent,
@@ -261,6 +271,7 @@ class Recorder:
                     recorder._keyless.keep(step.begun.key)
         if not has_begun:
             recorder._writer.write(begun)
+        recorder.words = frozenset(word for step in before.steps.values() for word in step.begun.name.split())
         recorder.has_records = bool(before.steps or before.notes)
         recorder.answer = last.result if last and not is_retry else None
         recorder.state = state_records(id, before, recorder._records[""], is_retry)

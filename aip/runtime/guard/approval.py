@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -185,6 +185,7 @@ def demand(
     show: Callable[[], Any] | None = None,
     repeat: str = "",
     complete: Callable[[WaitRequest], WaitRequest] | None = None,
+    former: Sequence[Envelope] = (),
 ) -> str:
     """Require `approval` for this call: raise `ApprovalNeeded` unless the call is already approved.
 
@@ -193,7 +194,8 @@ def demand(
     `holds` evaluates the condition `approval.when`. `excluded` is a person who may not approve. If an approver has corrected
     the arguments, `mark` is the corrected call's digest, and `note` is a remark for the next approver. `show` returns the
     arguments as the approver should see them. `repeat` identifies the retry of a failed effect; earlier approvals do not cover
-    such a retry. `complete` lets the caller add fields to the `WaitRequest`.
+    such a retry. `complete` lets the caller add fields to the `WaitRequest`. `former` holds other forms of the same call, whose
+    approvals count too.
     """
     if approval.when and holds is not None:
         from .arguments import plain_values  # Unlike JSON encoding, this keeps decimals as numbers.
@@ -207,7 +209,11 @@ def demand(
     agent = whom.partition("/")[0]
     arguments = codec.as_json(arguments)
     text = json.dumps(arguments, ensure_ascii=False)
-    mark = mark or call_digest(envelope, text, approval.approvers, *([excluded] if excluded else []))
+    if not mark:
+        terms = approval.approvers, *([excluded] if excluded else [])
+        marks = (call_digest(form, text, *terms) for form in former)
+        granted = (earlier for earlier in marks if Grants.of(envelope).approvers(earlier))
+        mark = next(granted, "") or call_digest(envelope, text, *terms)
     if repeat:
         mark = hashlib.sha256(_encode((mark, repeat))).hexdigest()[:DIGEST_CHARS]
         note += " (An earlier try raised an exception, and may have had its effect: check that first)"

@@ -40,6 +40,7 @@ from ...errors import (
     Sleeping,
     Upgraded,
     UserError,
+    from_record,
 )
 from .. import codec
 from ..agent_error import agent_error, log_exception
@@ -485,7 +486,10 @@ class Host:
             raise Upgraded(
                 f"{address} was upgraded, and now runs as {granted.successor}", address=granted.successor
             )
+        if granted.refusal:
+            raise from_record(granted.refusal)
         activation.incarnation, activation.logging = granted.incarnation, granted.logging
+        activation.twin = granted.twin
         activation.instance = instance = activation.kind.make()
         activation.reentrant = type(instance).reentrant
         cause = activation.mailbox.queue[0] if activation.mailbox.queue else None

@@ -44,6 +44,8 @@ class StoredAgent(msgspec.Struct, array_like=True):
     # True if the running agent's saves are ignored, since a rollback or an erasure has replaced its state.
     forgets: bool = False
     logging: tuple[str, ...] = ()  # The capabilities that have logs of acts among `effects` (`act_log.py`).
+    twin: str = ""  # For a service's agent: the twin that it has taken over (`twins.py`).
+    heir: str = ""  # For a twin: the agent that has taken it over.
 
     @property
     def flags(self) -> int:

@@ -182,6 +182,14 @@ class DayRecord(msgspec.Struct, frozen=True, array_like=True, tag="t"):
     at_s: float
 
 
+class TakeOverRecord(msgspec.Struct, frozen=True, array_like=True, tag="twins"):
+    """Records that a service's agent takes over these twins (`twins.py`). It gets the state of `kept`, or else keeps its own."""
+
+    agent: str
+    twins: list[str]
+    kept: str
+
+
 Record = (
     ActivationRecord
     | StateRecord
@@ -195,6 +203,7 @@ Record = (
     | ForgetRecord
     | DoubtRecord
     | DayRecord
+    | TakeOverRecord
 )
 
 _encoder = msgspec.msgpack.Encoder()
@@ -281,9 +290,8 @@ class CheckpointTable:
         if stored is None or predecessors:
             incarnation = max(incarnation, self._forgotten.incarnation(agent) + 1)
         state, written_by = (stored.state, stored.written_by) if stored else (None, "")
-        answer = Activated(
-            incarnation, state, written_by=written_by, logging=stored.logging if stored else ()
-        )
+        logging, twin = (stored.logging, stored.twin) if stored else ((), "")
+        answer = Activated(incarnation, state, written_by=written_by, logging=logging, twin=twin)
         return answer, ActivationRecord(agent, incarnation, cell, epoch)
 
     def decide_save(self, agent: str, incarnation: int, state: bytes) -> StateRecord | EditRecord | None:
@@ -439,8 +447,10 @@ class CheckpointTable:
         )
 
     def _keeper(self, agent: str) -> str:
-        """Return the address that holds this agent's effects: its own, or its successor's after an upgrade."""
-        return agent if agent in self._agents else self._succession.successor(agent) or agent
+        """Return the address that holds this agent's effects: its own, its successor's after an upgrade, or a twin's heir."""
+        if (stored := self._agents.get(agent)) is None:
+            return self._succession.successor(agent) or agent
+        return self._keeper(stored.heir) if stored.heir else agent
 
     def doubt_of(self, agent: str, key: str) -> Doubt | None:
         doubts = (self.doubts[id] for id in self._doubted.get(unmarked(key), ()))
@@ -642,6 +652,7 @@ class CheckpointTable:
             }
         successor = StoredAgent(max(member.incarnation for member in family.values()), "", None, effects)
         successor.logging = tuple({name: None for member in family.values() for name in member.logging})
+        successor.twin = next((member.twin for member in family.values() if member.twin), "")
         if last := self._last(predecessors):
             left = self._agents[last]
             author = left.written_by or type_of(last)
@@ -667,6 +678,30 @@ class CheckpointTable:
                     del self._agents[predecessor]
                     self.archive.forget(predecessor)
             self._agents[agent] = successor
+
+    def _take_over(self, record: TakeOverRecord) -> None:
+        agent, twins = record.agent, sorted(record.twins, key=lambda twin: twin != record.kept)
+        self._inherit(agent)
+        own, heir = self._agents.get(agent) or StoredAgent(), self._inherited(agent, twins)
+        if not record.kept:
+            heir.state, heir.written_by = own.state, own.written_by
+        elif self._agents[record.kept].state is None:
+            heir.state, heir.written_by = None, ""
+        # A higher incarnation fences the instances that still run when a person chooses a state.
+        heir.incarnation, heir.twin = heir.incarnation + 1, twins[0]
+        self._agents[agent] = heir
+        self.archive.inherit(agent, twins)
+        for twin in twins:
+            self._agents[twin] = StoredAgent(heir.incarnation, effects={}, heir=agent)
+            self.archive.forget(twin)
+
+    def versions(self, agent: str) -> list[str]:
+        """Return the agent's address, and its addresses under the versions that it replaces."""
+        return [agent, *self._succession.predecessors(agent)]
+
+    def starting_state(self, agent: str) -> bytes | None:
+        """Return the state with which the agent would start: its own, or that of an older version."""
+        return self.state(self._last(self._predecessors(agent)) or agent)
 
     def _return(self, record: ReturnRecord) -> None:
         """Apply a rollback: choose the state with which each agent continues under the previous version."""
@@ -750,6 +785,9 @@ class CheckpointTable:
         if isinstance(record, SuccessionRecord | ReturnRecord | FinalRecord | WatchRecord):
             self._apply_upgrade(record)
             return
+        if isinstance(record, TakeOverRecord):
+            self._take_over(record)
+            return
         if isinstance(record, DayRecord):
             self.archive.begin_day(record.at_s)
             return
@@ -777,7 +815,7 @@ class CheckpointTable:
         match record:
             case ActivationRecord():
                 stored.incarnation, stored.cell, stored.epoch = record.incarnation, record.cell, record.epoch
-                stored.forgets = False
+                stored.forgets, stored.heir = False, ""
             case StateRecord():
                 stored.state, stored.written_by = record.state, ""
             case EditRecord():

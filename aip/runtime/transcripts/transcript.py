@@ -228,6 +228,13 @@ class Steps(Protocol):
         """Append an entry, in call order. The future completes once it survives `kill -9`, or fails with `Superseded`."""
 
 
+class PlatformSteps(Steps, Protocol):
+    """The store of a real platform, where a service's agent may continue its twin's work (`state/twins.py`)."""
+
+    async def first_begun(self, ids: list[str]) -> str:
+        """Return the first of these ids whose work has begun, or ""."""
+
+
 class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     at_s: float
     agent: str

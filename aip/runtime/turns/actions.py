@@ -29,7 +29,6 @@ from ...errors import (
 )
 from .. import codec
 from ..agent_error import sendable
-from ..delivery.addresses import AmbiguousAddress
 from ..durable.step_request import kind_of
 from ..envelope import WAITED_S_MAX, Envelope, Kind, Progress, work_ids
 from ..guard import question
@@ -231,8 +230,8 @@ class Actions:
                 turn.run, target, replica_key or f"{turn.idempotency_key} {counted}"
             )
         to = _unversioned(target)
-        if not is_channel(target):
-            target = await turn.completed(target, is_stored=True)
+        if not (is_placed(target) or is_channel(target)):
+            target = turn.under_orders(await turn.completed(target), capability)
         # These values go into the new message's idempotency key, so they must be equal in every attempt and replica. The key
         # also covers the new message's payload. On a retry a model may write a different text, which must not be dropped as a
         # duplicate.
@@ -429,7 +428,7 @@ class Actions:
             return ""
         try:
             address = book.resolve(target, turn.agent) or ""
-        except AmbiguousAddress:
+        except UsageError:
             return ""
         return address if type_of(address) in service.types.values() else ""
 

@@ -71,6 +71,7 @@ class Activation:
     run: str = ""  # The run whose message activated the agent.
     # The run that owns this agent, or "" if anybody may call the agent. Spawned agents inherit the value.
     works_for: str = ""
+    twin: str = ""  # The twin that this agent has taken over, and whose unfinished work it continues.
 
     def when_gone(self, release: Callable[[], None]) -> None:
         """Call `release` when the activation ends, even if `on_stop` is skipped, as after a failure or a takeover by another

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...errors import AIPError, ApprovalNeeded, Cancelled, Killed, Sleeping
+from ...base.ids import served_parts, type_of
+from ...errors import AIPError, ApprovalNeeded, Cancelled, Killed, Sleeping, UsageError
 from .. import codec
 from ..agent_error import agent_error
 from ..durable.branches import Branches
@@ -69,7 +70,16 @@ async def attempt(
     refs = cell.extension.references(envelope) if cell.extension else None
     release = Actions(turn).release_events
     recorder = turn.recorder = player or await Recorder.open(
-        turn, cell.steps, cell.clock, cell.services.claims(envelope), release, is_effect, refs, sent, cancels
+        turn,
+        cell.steps,
+        cell.clock,
+        cell.services.claims(envelope),
+        release,
+        is_effect,
+        refs,
+        sent,
+        cancels,
+        turn.as_twin(),
     )
     if isinstance(recorder, Recorder):
         turn.envelope = msgspec.structs.replace(turn.envelope, trace=recorder.trace.for_callees())
@@ -285,7 +295,7 @@ class DurableTurn:
         if not self._recorder.takes_messages:
             return await self._actions.send(target, message, capability, timer, given_key)
         payload, (name, number) = codec.encode(message, turn.cell.limits), turn.keys.count(SENT)
-        whom = party(target) if "/" in target else target
+        whom = self._party(target, capability) if "/" in target else target
         name, key = f"send {whom}.{capability}", f"{name}-{number}"
         asked = self._asked("tell", name, payload, capability or "send", key, {"": message})
         self._known_by(asked, hashlib.sha256(payload).digest(), timer and timer["key"], is_numbered=True)
@@ -480,13 +490,35 @@ class DurableTurn:
             address = str(
                 await self._code.ask(
                     origin,
-                    lambda *_: self._recorder.prepare(finding, lambda: turn.find(target, capability, chosen)),
+                    lambda *_: self._recorder.prepare(
+                        finding, lambda: self._find(target, capability, chosen)
+                    ),
                 )
             )
         # A short address names its step as it is written, whichever agent it resolves to.
-        name = f"{party(target if '/' in target else address) if target else 'any'}.{capability}"
+        name = f"{self._party(target if '/' in target else address, capability) if target else 'any'}.{capability}"
         kind = kind or kind_of(address, capability)
         return StepRequest(kind, scope, name, payload, address, capability, key, origin=origin)
+
+    async def _find(self, target: str | None, capability: str, key: str) -> str:
+        try:
+            return await self.turn.find(target, capability, key)
+        except UsageError:
+            if target is None or "/" not in target or not self._has_step(party(target), capability):
+                raise
+            kind, _, key = target.partition("/")  # An earlier release has accepted the address for this step.
+            return f"{self.turn.of_own_code(kind)}/{key}"
+
+    def _party(self, address: str, capability: str) -> str:
+        """Return an agent's name in the names of steps. Work that has steps with the agent's twin goes on with that name."""
+        own, recorder = party(address), self._recorder
+        if not (isinstance(recorder, Recorder) and recorder.words) or self._has_step(own, capability):
+            return own
+        twins = (party(f"{type_of(address)}/{key}") for key in served_parts(address)[2])
+        return next((twin for twin in twins if self._has_step(twin, capability)), own)
+
+    def _has_step(self, whom: str, capability: str) -> bool:
+        return isinstance(self._recorder, Recorder) and f"{whom}.{capability}" in self._recorder.words
 
     def _asked(
         self,

@@ -74,7 +74,7 @@ async def perform(turn: CellTurn, instead: Callable[[], Awaitable[bytes]] | None
 
 
 async def _answer(turn: CellTurn) -> bytes:
-    cell, activation, envelope = turn.cell, turn.activation, turn.envelope
+    activation, envelope = turn.activation, turn.envelope
     if envelope.capability == "aip.start":
         return turn.reply(activation.incarnation)
     instance = activation.instance
@@ -103,7 +103,7 @@ async def _answer(turn: CellTurn) -> bytes:
     if terms.effect and (AGAIN in envelope.idempotency_key or (envelope.chain and DIVERGED in turn.labels)):
         turn.check_may_act(envelope.capability, envelope.idempotency_key)
     if instance.keeps_conversation:
-        cell.services.restore_labels(turn.as_call(turn.agent, ""))
+        turn.restore_labels()
     is_decided = approval.Grants.of(envelope) or (envelope.answers and approval.has_denied_calls(envelope))
     if terms.approval is None and not turn.has_rules() and not is_decided:
         return await _begin(turn, instance, spec, terms, envelope.payload)
@@ -125,7 +125,7 @@ async def _cancel(turn: CellTurn, instance: Agent, spec: Capability | None, term
                 error.details[HAS_CLEANED_UP] = await _cancel_calls(turn, acts.cancelled_calls())
         raise error
     if instance.keeps_conversation:
-        turn.cell.services.restore_labels(turn.as_call(turn.agent, ""))
+        turn.restore_labels()
     sent = turn.envelope.payload
     try:
         return await Review(turn, spec, terms).run(lambda: _begin(turn, instance, spec, terms, sent))

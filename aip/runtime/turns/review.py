@@ -334,7 +334,17 @@ class Review:
 
         corrected, grown = [last.digest] if last else [], ""
         while used := approval.demand(
-            needed, envelope, arguments, services.holds, excluded, mark, grown + note, show, repeat, complete
+            needed,
+            envelope,
+            arguments,
+            services.holds,
+            excluded,
+            mark,
+            grown + note,
+            show,
+            repeat,
+            complete,
+            self._turn.as_twin(),
         ):
             self._used.append(used)
             if self._covers_total(rule, used, *corrected):

@@ -92,7 +92,8 @@ class StateLabels:
         if alike == self._settled:
             return
         state, module = _sessions(turn.agent, type(instance).__module__)
-        kept = services.seen_labels(state, ())
+        of_twin = activation.twin and services.seen_labels(_sessions(activation.twin, "")[0], ())
+        kept = services.seen_labels(state, of_twin)
         running = activation.turns if facts != self._facts else self._suspects
         turns = {turn, *(other for other in running if other in activation.turns)}
         lacking = {other: more for other in turns if (more := {*other.seen_labels(())}.difference(kept))}

@@ -21,8 +21,10 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
 import msgspec
 
 from ...base.ids import (
+    CALLER,
     SERVERS,
     WORKSPACE,
+    is_standing,
     is_well_known,
     name_in_plan,
     served_key,
@@ -32,7 +34,7 @@ from ...errors import AIPError, ApprovalNeeded, InputDeclined, NotFound, UsageEr
 from .. import codec
 from ..agent_error import agent_error, sendable
 from ..current_turn import TURNS
-from ..delivery.addresses import AmbiguousAddress, of_same_code
+from ..delivery.addresses import of_same_code
 from ..durable.turn_keys import TurnKeys
 from ..envelope import WAITED_S_MAX, Envelope, Kind, Part
 from ..guard import question
@@ -232,6 +234,22 @@ class CellTurn:
     @property
     def run(self) -> str:
         return self.envelope.run or self.activation.works_for
+
+    def as_twin(self) -> list[Envelope]:
+        """Return the forms in which the agent's twin may have received this turn's message, if the agent has taken one over.
+
+        Work that the twin began is recorded under one of them. Its message came from the service, or from another run or none.
+        """
+        if not (twin := self.activation.twin):
+            return []
+        message, (run, _, attempt) = self.envelope, self.labels.get(CALLER, "").partition(" ")
+        forms = dict.fromkeys([(self.run, ""), ("", ""), (run, attempt)])
+        return [
+            msgspec.structs.replace(
+                message, recipient=twin, run=run, labels=(*message.labels, ("attempt", attempt))
+            )
+            for run, attempt in forms
+        ]
 
     @property
     def idempotency_key(self) -> str:
@@ -502,8 +520,10 @@ class CellTurn:
             question.check_count(self.agent, len(questions))
             before = sum(msgspec.structs.replace(earlier, id="") == asked for earlier in questions.values())
         own_id = question.question_id(asked, before, self.agent, cause)
-        questions[own_id] = msgspec.structs.replace(asked, id=own_id)
         answers = question.decode_answers(cause.answers)
+        former_ids = (question.question_id(asked, before, form.recipient, form) for form in self.as_twin())
+        own_id = next((id for id in former_ids if id in answers), own_id)
+        questions[own_id] = msgspec.structs.replace(asked, id=own_id)
         for key in (own_id, asked.name):
             if key in answers:
                 if answers[key] is None:
@@ -518,18 +538,18 @@ class CellTurn:
     def of_own_code(self, kind: str) -> str:
         return of_same_code(kind, self.agent)
 
-    async def completed(self, target: str, *, is_stored: bool = False) -> str:
-        """Complete an address that omits the code digest (`delivery/addresses.py`). `is_stored` is set for a durable message."""
+    async def completed(self, target: str) -> str:
+        """Complete an address that omits the code digest (`delivery/addresses.py`)."""
         if "@" in target:
             return target
         book, (kind, _, key) = self.cell.locator.addresses, target.partition("/")
         try:
-            if address := book.resolve(target, self.agent, is_stored=is_stored):
+            if address := book.resolve(target, self.agent):
                 return address
-        except AmbiguousAddress as error:
+        except UsageError as error:
             if self.is_explicit:
                 raise
-            _log.warning("%s, so %s is none of them: %s", error.message, target, error.hint)
+            _log.warning("%s is an agent outside the service (%s): %s", target, error.message, error.hint)
         if self.run and "@" in self.agent and kind != WORKSPACE and kind.partition(".")[0] not in SERVERS:
             with contextlib.suppress(NotFound, UsageError):  # Then delivery reports the unknown type.
                 kind = type_of(await self.cell.services.named(self.run, kind))
@@ -571,11 +591,26 @@ class CellTurn:
         if target is None:
             return await self.cell.services.resolve(capability, person_of(self.envelope.credential))
         if "/" in target:
-            return await self.completed(target)
+            return self.under_orders(await self.completed(target), capability)
         address = await self.cell.services.named(self.run, target, key)
         if target == WORKSPACE and not capability.startswith("aip."):
             return f"{type_of(address)}/{self._workspace_key()}"
         return address
+
+    def under_orders(self, address: str, capability: str) -> str:
+        """Return the public address of a service's agent if a kill order covers that, since a peer must not bypass the order."""
+        fence, now = self.cell.guard.fence, self.cell.clock()
+        if (public := self.cell.locator.addresses.public(address)) == address or is_standing(address):
+            return address
+        call = self.as_call(public, capability)
+        return public if fence.enters(call, now) or fence.waits(call, now) else address
+
+    def restore_labels(self) -> None:
+        """Give this turn the data labels of the agent's stored conversation, which its twin may have begun."""
+        own = self.as_call(self.agent, "")
+        self.cell.services.restore_labels(own)
+        if twin := self.activation.twin:
+            self.cell.services.restore_labels(msgspec.structs.replace(own, sender=twin))
 
     def _workspace_key(self) -> str:
         """Return the key of the workspace agent for this conversation or, without one, for this piece of work."""
