@@ -33,7 +33,7 @@ from typing import Any
 import msgspec
 
 from aip.base.former_names import current
-from aip.runtime.delivery.addresses import Service
+from aip.runtime.addresses import Service
 from aip.runtime.delivery.placement import CellRecord
 from aip.storage.settings import DEFAULT_LIMITS, Limits
 

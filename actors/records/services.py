@@ -1,8 +1,8 @@
-"""Describes the running services for the resolver of addresses (`aip/runtime/delivery/addresses.py`)."""
+"""Describes the running services for the resolver of addresses (`aip/runtime/addresses.py`)."""
 
 from __future__ import annotations
 
-from aip.runtime.delivery.addresses import Service
+from aip.runtime.addresses import Service
 from aip.storage.settings import DEFAULT_LIMITS
 
 from .pool import service_pool_name

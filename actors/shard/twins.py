@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 
 from aip.errors import AIPError, PlatformUnavailable, to_record
-from aip.runtime.delivery.addresses import AddressBook
+from aip.runtime.addresses import AddressBook
 from aip.runtime.delivery.peer_identity import VISITOR
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.ports import Activated, CellLost, NotSent

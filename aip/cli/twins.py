@@ -6,7 +6,7 @@ from aip.actors.records import declarations
 from aip.actors.records.run_spec import read_spec
 from aip.actors.records.services import service_of
 
-from ..runtime.delivery.addresses import AddressBook
+from ..runtime.addresses import AddressBook
 from ..runtime.delivery.placement import Membership
 from ..runtime.journal.log import open_copy
 from ..runtime.journal.state_journal import replay

@@ -45,7 +45,7 @@ from ..errors import (
     UsageError,
     to_record,
 )
-from ..runtime.delivery.addresses import AddressBook
+from ..runtime.addresses import AddressBook
 from ..runtime.guard.correction import corrections
 from ..runtime.guard.question import decode_answers
 from ..runtime.guard.transitions import check_in_time

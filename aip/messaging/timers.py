@@ -73,7 +73,7 @@ def accept(messages: Messages, message: Message) -> tuple[str, list[Written]]:
 
 
 def _of_twins(messages: Messages, message: Message, timer: Timer) -> Iterator[tuple[Message, Progress]]:
-    """Yield the timers that the sender's twins have set (`delivery/addresses.py`), and that `message` sets again or cancels."""
+    """Yield the timers that the sender's twins have set, and that `message` sets again or cancels."""
     twins = messages.addresses().twins(message.sender) if timer.key and messages.addresses else []
     for twin in {unversioned(twin): twin for twin in twins}.values():
         for old, progress in messages.timers_of(twin, timer.key):

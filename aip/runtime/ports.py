@@ -12,7 +12,7 @@ from ..errors import AIPError, ErrorRecord
 if TYPE_CHECKING:
     import asyncio
 
-    from .delivery.addresses import AddressBook
+    from .addresses import AddressBook
     from .envelope import Envelope
     from .new_message import NewMessage
     from .spending import Charge

@@ -21,7 +21,7 @@ from ..models.routing.model_calls import ModelCalls
 from ..orchestration.budget import Ledger
 from ..orchestration.conditions import holds
 from ..runtime import codec
-from ..runtime.delivery.addresses import AddressBook, Service
+from ..runtime.addresses import AddressBook, Service
 from ..runtime.delivery.placement import AgentFacts, CellRecord, Membership, Placement
 from ..runtime.envelope import Envelope, Kind
 from ..runtime.executor import executor_of

@@ -19,7 +19,7 @@ from ..models.scripted import ScriptedModel
 from ..orchestration.parse import parse
 from ..orchestration.parse.agents import MODEL_AGENTS, OUTSIDE
 from ..orchestration.plan import Plan
-from ..runtime.delivery.addresses import Service
+from ..runtime.addresses import Service
 from ..runtime.guard.sessions import PLAN_SETTING
 from ..runtime.turns.agent_type import AgentType
 from .settings import Settings

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from ..runtime.delivery.addresses import Service
+from ..runtime.addresses import Service
 from ..runtime.terms import V2
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from aip.errors import Fenced, UsageError
-from aip.runtime.delivery.addresses import AddressBook, AmbiguousAddress, Service
+from aip.runtime.addresses import AddressBook, AmbiguousAddress, Service
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.ports import Activated
 from aip.runtime.state import twins

@@ -46,8 +46,8 @@ from ...base.ids import (
     type_of,
 )
 from ...errors import AIPError, NotFound, PlatformUnavailable, UsageError
+from ..addresses import AddressBook, Service
 from ..ports import Clock, Locator
-from .addresses import AddressBook, Service
 
 CELLS_MAX = 10_000  # The whole membership is pushed at once: about 1 MB at 100 bytes per cell.
 PINS_MAX = 100_000

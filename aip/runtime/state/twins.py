@@ -1,4 +1,4 @@
-"""Decides how a service's agent takes over what its twins have stored (`delivery/addresses.py` defines a twin).
+"""Decides how a service's agent takes over what its twins have stored (`aip/runtime/addresses.py` defines a twin).
 
     when the agent starts, and                      then
     no twin has a record                            the agent starts as usual
@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from ...base.ids import base_type, project_of, served_parts, type_of
 from ...errors import NotFound, PlatformUnavailable, UsageError, to_record
-from ..delivery.addresses import AddressBook
+from ..addresses import AddressBook
 from ..ports import Activated
 from .checkpoint import CheckpointTable, TakeOverRecord
 

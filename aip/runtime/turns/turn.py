@@ -32,9 +32,9 @@ from ...base.ids import (
 )
 from ...errors import AIPError, ApprovalNeeded, InputDeclined, NotFound, UsageError
 from .. import codec
+from ..addresses import of_same_code
 from ..agent_error import agent_error, sendable
 from ..current_turn import TURNS
-from ..delivery.addresses import of_same_code
 from ..durable.turn_keys import TurnKeys
 from ..envelope import WAITED_S_MAX, Envelope, Kind, Part
 from ..guard import question
@@ -539,7 +539,7 @@ class CellTurn:
         return of_same_code(kind, self.agent)
 
     async def completed(self, target: str) -> str:
-        """Complete an address that omits the code digest (`delivery/addresses.py`)."""
+        """Complete an address that omits the code digest (`aip/runtime/addresses.py`)."""
         if "@" in target:
             return target
         book, (kind, _, key) = self.cell.locator.addresses, target.partition("/")

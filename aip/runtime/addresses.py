@@ -27,8 +27,8 @@ from typing import Protocol
 
 import msgspec
 
-from ...base.ids import WELL_KNOWN, is_standing, plain_type, project_of, served_key, served_parts, well_known
-from ...errors import UsageError
+from ..base.ids import WELL_KNOWN, is_standing, plain_type, project_of, served_key, served_parts, well_known
+from ..errors import UsageError
 
 _ANY_RUN = "r-" + "0" * 18
 
