@@ -22,7 +22,7 @@ from aip.runtime.state import act_log
 from aip.runtime.state.checkpoint import CheckpointTable, MemoryCheckpoints
 from aip.runtime.transcripts.transcript import StepsDiverged, Superseded, TooManySteps
 from aip.runtime.turns import acts
-from aip.testing import configured, platform
+from aip.testing import ScriptedModel, configured, platform, tool_call
 
 programs = []
 
@@ -401,6 +401,8 @@ async def test_durable_work_spends_and_spawns_once():
     async def program(ctx):
         for _ in range(3):
             await ctx.spend(credits=10)
+            async with ctx.reserve(credits=50) as held:
+                held.settle(credits=1)
             child = await ctx.spawn(Account)
             await ctx.call(child, "deposit", {"usd": 1})
             await ctx.sleep("1d")
@@ -408,8 +410,25 @@ async def test_durable_work_spends_and_spawns_once():
 
     async with accounts(budget={"credits": 1000}, skip_time=True) as p:
         await attempt(p, program, "durable")
-        assert p.spent["credits"] == 30
+        assert p.spent["credits"] == 33
     assert [usd for _, usd in set(book)] == [101] * 3
+
+
+async def withdraw(usd: int, ctx: aip.Context) -> int:
+    """Take money from the account."""
+    left = await ctx.update(Books.add, -usd)
+    await ctx.call("account/bank", "ship")
+    return note(left)
+
+
+async def test_a_function_that_a_model_calls_updates_once():
+    class Teller(aip.LLMAgent):
+        State, model, tools = Books, "writer", (withdraw,)
+
+    model = ScriptedModel("writer", tool_call("withdraw", usd=10), "done")
+    async with accounts(Account, Teller, model) as p:
+        await p.call("teller/ada", "ask", prompt="Pay 10 USD.")
+    assert book == ["ship", 90]
 
 
 @pytest.mark.parametrize("times", [1, 10])

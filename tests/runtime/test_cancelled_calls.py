@@ -39,6 +39,14 @@ class Airline(aip.Agent):
     async def relay(self, ctx: aip.Context, how: str = "waits") -> str:
         return await ctx.call("airline/inner", "book", {"how": how})
 
+    @aip.capability(durable=True)
+    async def offers(self, ctx: aip.Context):
+        try:
+            await ctx.wait_for_event("offered")
+            yield "a seat"
+        finally:
+            await ctx.effect("release", note, "release")
+
     @aip.capability
     async def ping(self, number: int = 1) -> None:
         await asyncio.sleep(0.01)
@@ -83,6 +91,19 @@ async def test_the_loser_of_a_race_cleans_up_before_the_work_ends(capability, aw
     async with airlines() as p:
         assert await lose(p, lambda ctx: race(ctx, capability, awaits=awaits)) == "too late"
         assert book == ["hold", "release"]
+
+
+@pytest.mark.parametrize("capability", ["work", "plain"])
+async def test_a_cancelled_stream_cleans_up(capability):
+    async def program(ctx):
+        return [offer async for offer in ctx.stream("airline/a", "offers")]
+
+    async with airlines() as p:
+        with pytest.raises(Sleeping):
+            await attempt(p, program, capability=capability)
+        with pytest.raises(Cancelled):
+            await attempt(p, program, capability=capability, cancels=True)
+        assert book == ["release"]
 
 
 async def test_a_call_that_is_left_waiting_cleans_up():

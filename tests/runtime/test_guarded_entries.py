@@ -22,6 +22,8 @@ KNOWN = {
     "aip/runtime/hosting/own_call.py:_outcome:perform",
     "aip/runtime/turns/handling.py:_handle:handle",
     "aip/runtime/turns/handling.py:_invoke:method",
+    # A view of a turn that only sends calls, each through the guard.
+    "aip/runtime/turns/clean_up.py:cancel_calls:turn",
     # In a sandbox, for a turn of its cell.
     "aip/compute/sandbox/guest.py:_answer:perform",
     "aip/compute/sandbox/guest.py:_load:instance",

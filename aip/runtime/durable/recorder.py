@@ -93,7 +93,7 @@ from .entry_writer import EntryWriter
 from .entry_writer import References as References
 from .event_claims import EventClaims, EventWait, Release
 from .keyless import KeylessKeys, equal_effect
-from .open_calls import CancelledCall, OpenCall, is_wait
+from .open_calls import CancelledCall, OpenCall
 from .replay import Event, forgettable, lanes_of, state_records
 from .sequencer import Lane, RecordedTurn, Sequencer, Slot
 from .step_request import MODEL_CAPABILITIES as MODEL_CAPABILITIES
@@ -456,11 +456,8 @@ class Recorder:
             make = functools.partial(self._event_claims.claim, asked.event, make)
         with self._slot(asked) as slot:
             self._unrecorded.note(slot.lane, asked)
-            if asked.kind == "call" and not asked.has_code and self._turn.keys.is_explicit:
-                self._open_calls.add(slot)
             try:
                 begun, ended = await self._begin(slot, asked, check)
-                self._cancelled_calls.pop((slot.asked.family, begun.key), None)
                 asked.number, asked.repeat = begun.number, self._unrecorded.repeat(asked, slot.record)
                 if ended is None and (unsettled := self._unsettled(slot)) is not None:
                     unsettled.keys.pop(begun.key, None)
@@ -479,8 +476,6 @@ class Recorder:
                 try:
                     result = await make(begun.target, begun.key)
                 except Exception as error:
-                    if not (isinstance(error, AIPError) and is_wait(error)):
-                        self._open_calls.discard(slot)
                     if asked.cancels and _has_unwound(error, slot.record):
                         await self._sequencer.doom(slot)
                     if refusal := self._unrecorded.cannot_wait(asked, error):
@@ -488,7 +483,6 @@ class Recorder:
                         raise refusal from None
                     await self._end(slot, asked, error=error)
                     raise
-                self._open_calls.discard(slot)
                 await self._end(slot, asked, result)
                 return result
             except asyncio.CancelledError:
@@ -655,6 +649,8 @@ class Recorder:
             self._parents[asked.origin.serial], slot.is_of_framework = slot, asked.is_of_framework
         if asked.event:
             self._event_waits[slot] = asked, asyncio.current_task()
+        if asked.kind == "call" and not asked.has_code and self._turn.keys.is_explicit:
+            self._open_calls.add(slot)
         self._sequencer.enter(slot)
         try:
             yield slot
@@ -722,6 +718,7 @@ class Recorder:
             record = slot.record
         if record is not None:
             self._adopt(slot, asked, record)
+            self._cancelled_calls.pop((slot.asked.family, record.begun.key), None)
             if record.place:
                 slot.place, slot.cancelled_s = record.place, record.cancelled_s
                 await sequencer.replay(slot)
@@ -746,6 +743,7 @@ class Recorder:
             self._renew(slot, asked)
             sequencer.move(slot, "running")
             begun = self._numbered(slot, asked)
+            self._cancelled_calls.pop((slot.asked.family, begun.key), None)
             if asked.kind in ACTS and not self._writer.is_closed:
                 _note_act(slot)
                 await asyncio.shield(self._writer.write_begun(slot, asked))
@@ -898,6 +896,8 @@ class Recorder:
         is_stream: bool = False,
     ) -> None:
         """Record a step's outcome, and wait until it is the code's turn to receive it."""
+        if not isinstance(error, WAITS):
+            self._open_calls.discard(slot)
         if isinstance(error, BudgetExceeded):
             await self._sequencer.outlast_acts(slot)
         if self._writer.is_closed:

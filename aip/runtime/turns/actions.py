@@ -8,7 +8,7 @@ import hashlib
 import re
 import zlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping, Sequence
-from contextlib import aclosing, suppress
+from contextlib import AbstractContextManager, aclosing, nullcontext, suppress
 from datetime import UTC, datetime
 from typing import Any, cast
 
@@ -29,6 +29,7 @@ from ...errors import (
 )
 from .. import codec
 from ..agent_error import sendable
+from ..durable.open_calls import OpenCall
 from ..durable.step_request import kind_of
 from ..envelope import WAITED_S_MAX, Envelope, Kind, Progress, work_ids
 from ..guard import question
@@ -291,13 +292,16 @@ class Actions:
             target = await turn.find(target, capability, key)
         for move in range(MOVES_MAX + 1):
             envelope = turn.new_envelope(Kind.STREAM, target, capability, arguments, timeout_s, key)
+            waiting: AbstractContextManager[None] = nullcontext()
             if acts and asked:
                 envelope = acts.labelled(envelope, asked)
+                waiting = acts.waiting(asked, OpenCall(target, capability, envelope.payload, key))
             try:
-                async with aclosing(turn.cell.dispatch_stream(envelope)) as parts:
-                    async for part in parts:
-                        falls_back = False
-                        yield codec.decode(part)
+                with waiting:
+                    async with aclosing(turn.cell.dispatch_stream(envelope)) as parts:
+                        async for part in parts:
+                            falls_back = False
+                            yield codec.decode(part)
                 return
             # The target has moved to new code. No part was yielded yet, so retrying is safe.
             except Upgraded as moved:
@@ -549,8 +553,16 @@ class Actions:
         await self.turn.cell.services.hold(self.turn.envelope, amounts)
 
     async def unhold(self, held: Mapping[str, int], spent: Mapping[str, int]) -> None:
-        self.turn.cell.services.unhold(self.turn.envelope, held, spent)
-        await note_charge(self.turn, {"usd_micro": spent.get("usd_micro", 0)})
+        turn = self.turn
+        # A replay only repeats the records of what the reservation has paid for. Any other attempt has the cost again.
+        acts = acts_of(turn) if turn.recording is not None else None
+        id = turn.keys.numbered(f"aip.settle.{sorted(spent.items())}") if acts and acts.is_durable else ""
+        if acts and id in acts.earlier.results:
+            spent, id = {}, ""
+        turn.cell.services.unhold(turn.envelope, held, spent)
+        await note_charge(turn, {"usd_micro": spent.get("usd_micro", 0)})
+        if acts and id and not turn.cell.tasks.ended:
+            await acts.keep(id, b"")
 
     async def store_file(self, name: str, data: bytes, is_read: bool) -> None:
         await self.turn.cell.services.files.store_file(self._work(), name, data, is_read)
