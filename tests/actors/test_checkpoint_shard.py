@@ -18,6 +18,7 @@ from aip.base.ids import served_key
 from aip.errors import Fenced
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER, PeerIdentity
+from aip.runtime.delivery.placement import Membership
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.state import checkpoint, effect_archive, passivated_agents
 
@@ -60,6 +61,12 @@ class Shard:
 async def shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shard]:
     """A shard that was restarted, and whose agents sleep."""
     monkeypatch.setattr(passivated_agents, "PAGE_BYTES", 1)
+
+    async def no_services(_: CheckpointShard) -> Membership:
+        return Membership(0)
+
+    # The agent "served" has the type and key of "talk", so the shard asks the orchestrator whether that is its twin.
+    monkeypatch.setattr(CheckpointShard, "_members", no_services)
     with tempfile.TemporaryDirectory() as sockets:  # A socket's path must be short.
         site = NodePaths("p", str(tmp_path), sockets)
         site.home.make()
