@@ -173,6 +173,7 @@ def _run_batch(
             str(folder),
         ]
         environment = os.environ | {"PYTHONPATH": str(checkout), "AIP_HOME": str(folder / "home")}
+        environment.pop("PYTHONDONTWRITEBYTECODE", None)  # Each death would compile all modules again.
 
         def run(command: list[str]) -> subprocess.CompletedProcess[str]:
             return subprocess.run(

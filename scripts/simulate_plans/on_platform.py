@@ -305,7 +305,12 @@ class _Operator:
         view = deepest if job.retried_at == "child" else await self._ask(platform.run, id)
         for name in [name for name, task in view["tasks"].items() if task["state"] == "failed"]:
             self._ledger.write("retry", job.id, view["plan"], name)
-            await self._ask(platform.retry, view["run"], name)
+            began = len(self._ledger.lines())
+            try:
+                await self._ask(platform.retry, view["run"], name)
+            except UsageError:  # If a death has lost the answer, the repeated request finds the task retried.
+                if not any(line[0] == "death" for line in self._ledger.lines()[began:]):
+                    raise
         if view["run"] == id:
             return ""
         failed_at_s = self._runs[id]["finished_at_s"]
