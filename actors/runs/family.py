@@ -16,6 +16,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import TypeVar
 
 from aip.errors import AIPError, PlatformUnavailable, UsageError
@@ -38,17 +39,23 @@ from .attempted_run import AttemptedRun
 from .shared import Shared
 
 ASK_AGAIN_S = 1.0
+FOLLOW_AGAIN_S_MAX = 30.0  # The longest pause between two requests to a parent that cannot follow yet.
 ASKS_MAX = 5  # How often a request is sent to a run that is leaving its process, or has not got one yet.
 
 T = TypeVar("T")
 
 
-async def ask_relative(shared: Shared, run: str, verb: str, request: Callable[[], Awaitable[T]]) -> T:
-    """Give `run` a process for the command `verb`, and send it `request`. Wait while it is queued for room on a node."""
+async def ask_relative(
+    shared: Shared, run: str, verb: str, request: Callable[[], Awaitable[T]], *, is_bound: bool = False
+) -> T:
+    """Give `run` a process for the command `verb`, and send it `request`. Wait while it is queued for room on a node.
+
+    With `is_bound`, the run must fit its project's quota.
+    """
     asks = 0
     while True:
         try:
-            await shared.orchestrator.revive(run, verb)
+            await shared.orchestrator.revive(run, verb, is_bound)
             return await request()
         except RunQueued:
             pass
@@ -147,13 +154,14 @@ class Family:
         if not parent or not active.machine.run.is_retried_by_hand:
             return
         key = active.spec.idempotency_key.partition("\0")[2].rpartition("#")[0]
-        follow = RunClient(active.peers, parent).follow_child
+        follow = partial(RunClient(active.peers, parent).follow_child, active.run, key)
+        pause_s, is_bound = ASK_AGAIN_S, bool(active.spec.project)
         while True:
             try:
                 last = await asyncio.to_thread(last_view, active.site.home, parent)
                 if last is not None and last["state"] in ("succeeded", "cancelled", "killed"):
                     return
-                if await ask_relative(self._shared, parent, "retry", lambda: follow(active.run, key)):
+                if await ask_relative(self._shared, parent, "retry", follow, is_bound=is_bound):
                     return
             except AIPError as error:
                 if not error.retryable:
@@ -161,7 +169,8 @@ class Family:
                     return
             if not until_done:
                 return
-            await asyncio.sleep(ASK_AGAIN_S)
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, FOLLOW_AGAIN_S_MAX)
 
     def _report(self, parent: str, error: AIPError) -> None:
         run = self._active.run

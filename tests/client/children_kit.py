@@ -16,6 +16,8 @@ import pytest
 
 import aip
 from aip.actors.base.host import EMBEDDED
+from aip.actors.records.run_spec import ownership
+from aip.actors.runs.run import ActiveRun
 from aip.orchestration.run_lifecycle import ENDED
 
 ORDER = {"order": "${{ inputs.order }}"}
@@ -23,6 +25,7 @@ CLERK = {"clerk": {"use": "shop_of_children:Clerk"}}
 ONCE = {"attempts": 1}
 THRICE = {"attempts": 3, "on": ["any"], "backoff": {"initial": "50ms"}}
 _numbers = count()
+_OPEN: set[str] = set()  # The runs that have a process.
 
 
 def call(capability: str, *needs: str, **more: Any) -> dict[str, Any]:
@@ -47,6 +50,8 @@ class Shop:
     def __init__(self, root: Path) -> None:
         self.folder, self.data, self.home = root / "app", root / "data", root / "home"
         self.data.mkdir()
+        self.home.mkdir(mode=0o700)
+        (self.home / "aip.yaml").write_text("limits: {idle_run_s: 1}\n")
         shutil.copytree(Path(__file__).parent / "child_shop", self.folder)
 
     def plan(self, tasks: dict[str, Any] | None = None, *, name: str = "", **more: Any) -> Path:
@@ -79,9 +84,11 @@ class Shop:
     def reaches(self, run: str, state: str) -> None:
         until(lambda: self.platform.run(run)["state"] == state)
 
-    def children(self, run: str) -> list[str]:
-        from aip.actors.records.run_spec import ownership
+    def leaves(self, *runs: str) -> None:
+        """Wait until these runs have left their processes, so that the next request must bring them back."""
+        until(lambda: _OPEN.isdisjoint(runs))
 
+    def children(self, run: str) -> list[str]:
         places = (path.parent.name for path in (self.home / "runs").glob("*/spec.msgpack"))
         return [
             child for child in places if ownership(self.platform.home, child).submitted_by == f"run/{run}"
@@ -94,7 +101,10 @@ class Shop:
 @contextmanager
 def opened(root: Path) -> Iterator[Shop]:
     shop = Shop(root)
+    begin, close = ActiveRun.begin, ActiveRun.close
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ActiveRun, "begin", lambda run: _OPEN.add(run.run) or begin(run))
+        patch.setattr(ActiveRun, "close", lambda run: _OPEN.discard(run.run) or close(run))
         patch.setenv("SHOP_DATA", str(shop.data))
         patch.setattr("aip.client.embedded.application.EARLIER_TOOLS", [])
         try:

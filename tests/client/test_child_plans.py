@@ -3,6 +3,10 @@
 import pytest
 from children_kit import ORDER, THRICE, call, opened, runs, until
 
+from aip.actors.runs.child_runs import ChildRuns
+from aip.actors.runs.run import ActiveRun
+from aip.orchestration.run_messages import Tick
+
 
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory):
@@ -54,15 +58,49 @@ def test_a_retry_resumes_all_failed_tasks_and_items_of_a_grandchild(shop):
 def test_a_persons_retry_of_the_parent_repeats_effects_only_if_fresh(shop, fulfil, fresh, times):
     order = shop.order(fails=1)
     run = failed(shop, shop.plan({"sub": runs(fulfil)}), order)
+    shop.leaves(run, *shop.children(run))
     assert shop.platform.retry(run, "sub", fresh=fresh)["total"] == 2
     assert shop.ended(run)["state"] == "succeeded"
     assert shop.ledger(order) == ["charge", "post"] * times
 
 
+@pytest.mark.parametrize("retried", ["parent", "child"])
+def test_a_task_with_its_own_key_goes_on_with_its_child(shop, fulfil, retried):
+    order = shop.order(fails=1)
+    run = failed(shop, shop.plan({"sub": runs(fulfil, idempotency_key="${{ inputs.order }}")}), order)
+    shop.platform.retry(*((run, "sub") if retried == "parent" else (*shop.children(run), "ship")))
+    assert (shop.ended(run)["state"], shop.ledger(order)) == ("succeeded", ["charge", "post"])
+
+
+def test_a_cancelled_parent_does_not_follow_its_child(shop, fulfil):
+    order = shop.order(fails=1)
+    run = shop.submit(shop.plan({"sub": runs(fulfil), "ask": {"gate": {"question": "End?"}}}), order)
+    shop.reaches(run, "held")
+    shop.platform.cancel(run)
+    shop.platform.retry(child := shop.children(run)[0], "ship")
+    shop.leaves(child)
+    assert [shop.ended(one)["state"] for one in (child, run)] == ["succeeded", "cancelled"]
+
+
+def test_a_parent_that_follows_its_child_does_its_undone_work_again(shop):
+    charge, order = call("charge", compensate={"capability": "refund", "with": ORDER}), shop.order(fails=1)
+    run = failed(
+        shop, shop.plan({"charge": charge, "sub": runs(shop.plan({"ship": call("ship")}), "charge")}), order
+    )
+    shop.platform.retry(shop.children(run)[0], "ship")
+    assert (shop.ended(run)["state"], shop.ledger(order)) == (
+        "succeeded",
+        ["charge", "post", "refund", "charge"],
+    )
+
+
 def test_a_persons_retry_of_a_grandchild_lets_its_ancestors_go_on(shop, fulfil):
     middle, order = shop.plan({"sub": runs(fulfil)}), shop.order(fails=1)
     run = failed(shop, shop.plan({"sub": runs(middle), "after": call("reserve", "sub")}), order)
-    shop.platform.retry(shop.children(shop.children(run)[0])[0], "ship")
+    (child,) = shop.children(run)
+    (grandchild,) = shop.children(child)
+    shop.leaves(run, child, grandchild)
+    shop.platform.retry(grandchild, "ship")
     assert shop.ended(run)["state"] == "succeeded"
     assert shop.ledger(order) == ["charge", "post", "reserve"]
 
@@ -167,7 +205,13 @@ def test_a_removed_child_is_not_started_again_without_fresh(shop, fulfil):
 
 @pytest.mark.parametrize(("tokens", "state"), [(100, "succeeded"), (25, "failed")])
 def test_the_attempts_of_a_child_share_the_budget_and_each_cost_counts_once(shop, tokens, state):
-    child, order = shop.plan({"think": call("think")}), shop.order(fails=2)
+    tasks = {
+        "a": call("think"),
+        "label": call("label", "a"),
+        "b": call("think", "label"),
+        "c": call("think", "b"),
+    }
+    child, order = shop.plan(tasks), shop.order(fails=2)
     plan = shop.plan({"sub": runs(child, retry=THRICE, budget={"tokens": tokens})})
     view = shop.ended(run := shop.submit(plan, order))
     assert (view["state"], view["spend"]["spent"]["tokens"]) == (state, min(30, tokens // 10 * 10))
@@ -180,9 +224,6 @@ def test_the_attempts_of_a_child_share_the_budget_and_each_cost_counts_once(shop
 @pytest.fixture
 def expire(monkeypatch):
     """Let the attempts in flight of a run time out now."""
-    from aip.actors.runs.run import ActiveRun
-    from aip.orchestration.run_messages import Tick
-
     late, sweep = set(), ActiveRun.sweep
 
     def sweeping(self):
@@ -234,9 +275,23 @@ def test_a_cancelled_child_that_has_asked_a_person_asks_again_after_a_retry(shop
     run = shop.submit(shop.plan({"sub": runs(child)}), order)
     (asking,) = until(lambda: shop.children(run))
     shop.reaches(asking, "held")
+    shop.leaves(asking)
     shop.platform.cancel(run)
     assert [shop.ended(one)["state"] for one in (run, asking)] == ["cancelled"] * 2
     shop.platform.retry(run, "sub")
     shop.reaches(asking, "held")
     shop.platform.decide(asking, "ask", True)
     assert (shop.ended(run)["state"], shop.ledger(order)) == ("succeeded", ["charge", "post"])
+
+
+def test_a_parent_keeps_the_child_that_its_second_attempt_began_under_an_earlier_release(
+    shop, fulfil, monkeypatch
+):
+    order = shop.order(fails=2)
+    with monkeypatch.context() as patch:  # Earlier releases began a new child for each attempt.
+        patch.setattr(ChildRuns, "_begin", lambda self, start: self._submit(start, start.number))
+        run = failed(shop, shop.plan({"sub": runs(fulfil, retry={**THRICE, "attempts": 2})}), order)
+    first, second = sorted(shop.children(run), key=lambda child: shop.platform.run(child)["accepted_at_s"])
+    shop.platform.retry(run, "sub")
+    assert [shop.ended(one)["state"] for one in (run, first, second)] == ["succeeded", "failed", "succeeded"]
+    assert shop.ledger(order) == ["charge", "post"] * 2

@@ -6,9 +6,10 @@ import pytest
 from children_kit import ORDER, call, opened, runs, until
 from click.testing import CliRunner
 
+import aip.testing
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
-from aip.errors import PlanInvalid
+from aip.errors import Denied, PlanInvalid
 
 CLERK, PORTER = {"use": "shop_of_children:Clerk"}, {"use": "shop_of_children:Porter"}
 LARGE = {"name": "large", "capability": "charge", "when": "args.usd > 1000", "then": "deny"}
@@ -206,3 +207,11 @@ def test_scheduled_runs_follow_the_current_rules_of_their_service(shop):
     shop.ended(service)
     shop.platform.get(shop.platform.orchestrator.remove_run(service, "user:ada"))
     assert (state(*outlasting), shop.ledger(order)) == ("failed", ["charge"] * 3)
+
+
+@pytest.mark.parametrize("names", [["cashier"], ["other", "cashier"]])
+async def test_the_test_platform_binds_a_spawned_agent_too(shop, names):
+    plan = shop.plan(agents=dict.fromkeys(names, CLERK), rules=[{**LARGE, "capability": "cashier.charge"}])
+    async with aip.testing.platform(plan=plan) as test:
+        with pytest.raises(Denied, match="plan.rules.large"):
+            await test.call("cashier/a", "pass_on", {"how": "call", "order": shop.order(), "usd": 5000})

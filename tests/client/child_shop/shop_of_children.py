@@ -45,7 +45,6 @@ class Clerk(aip.Agent):
     @aip.capability
     async def think(self, ctx: aip.Context, order: str) -> None:
         await ctx.spend(tokens=10)
-        await self.label(order)
 
     @aip.capability
     async def label(self, order: str) -> str:
