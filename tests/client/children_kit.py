@@ -106,6 +106,7 @@ def opened(root: Path) -> Iterator[Shop]:
         patch.setattr(ActiveRun, "begin", lambda run: _OPEN.add(run.run) or begin(run))
         patch.setattr(ActiveRun, "close", lambda run: _OPEN.discard(run.run) or close(run))
         patch.setenv("SHOP_DATA", str(shop.data))
+        patch.setattr(sys, "path", [*sys.path])
         patch.setattr("aip.client.embedded.application.EARLIER_TOOLS", [])
         try:
             with aip.embed(shop.plan({"look": call("look")}), home=shop.home) as shop.platform:

@@ -213,5 +213,5 @@ def test_scheduled_runs_follow_the_current_rules_of_their_service(shop):
 async def test_the_test_platform_binds_a_spawned_agent_too(shop, names):
     plan = shop.plan(agents=dict.fromkeys(names, CLERK), rules=[{**LARGE, "capability": "cashier.charge"}])
     async with aip.testing.platform(plan=plan) as test:
-        with pytest.raises(Denied, match="plan.rules.large"):
-            await test.call("cashier/a", "pass_on", {"how": "call", "order": shop.order(), "usd": 5000})
+        with pytest.raises(Denied, match=r"plan\.rules\.large"):
+            await test.call("cashier/a", "pass_on", how="call", order=shop.order(), usd=5000)
