@@ -1,7 +1,7 @@
 """`scripts/simulate NAME --seeds N [--first S] [--json] [--verbose SEED]`: exit 1 where a promise was broken.
 
 `programs` also takes `--family NAME`, `--api-version VERSION`, and `--against COMMIT` for a comparison with a release.
-`plans` takes `--host NAME`, `--keep FOLDER`, and `--against COMMIT` to run on that release instead.
+`plans` takes `--host NAME`, `--keep FOLDER`, `--parallel N`, and `--against COMMIT` to run on that release instead.
 """
 
 from __future__ import annotations
@@ -101,6 +101,13 @@ LISTINGS_MAX = 3  # The files of so many failed jobs are printed. The others get
     type=click.Path(file_okay=False, path_type=Path),
     help="plans: leave their files, ledgers and data directories in this new folder.",
 )
+@click.option(
+    "--parallel",
+    default=1,
+    show_default=True,
+    type=click.IntRange(1),
+    help="plans: batches of seeds that run at a time.",
+)
 def main(
     name: str,
     seeds: int,
@@ -113,6 +120,7 @@ def main(
     api_version: str | None,
     host: str | None,
     keep: Path | None,
+    parallel: int,
 ) -> None:
     if name == "plans":
         if family or api_version or replicas != "1":
@@ -120,10 +128,10 @@ def main(
                 "--family, --api-version and --replicas are not for the simulation `plans`"
             )
         chosen = range(first, first + seeds) if verbose_seed is None else [verbose_seed]
-        row = plans(hosts.shares_of(host or "bulk", chosen), against, keep, verbose_seed)
+        row = plans(hosts.shares_of(host or "bulk", chosen), against, keep, verbose_seed, parallel)
         report(name, row, as_json)
-    if host or keep:
-        raise click.UsageError("--host and --keep are for the simulation `plans`")
+    if host or keep or parallel > 1:
+        raise click.UsageError("--host, --keep and --parallel are for the simulation `plans`")
     run: Callable[..., simulate.Result] = SIMULATIONS[name]
     if family or against:
         if name != "programs":
@@ -159,7 +167,7 @@ def main(
 
 
 def plans(
-    shares: list[hosts.Share], against: str | None, keep: Path | None, verbose_seed: int | None
+    shares: list[hosts.Share], against: str | None, keep: Path | None, verbose_seed: int | None, parallel: int
 ) -> dict[str, Any]:
     """Run generated plans, show their faults on stderr, and return their row."""
     if keep and keep.exists():
@@ -169,7 +177,7 @@ def plans(
         click.echo("\n".join(shown), err=True)
     try:
         with releases.checkout_of(against) if against else nullcontext(hosts.ROOT) as checkout:
-            row, wrong = hosts.simulate(shares, checkout, keep)
+            row, wrong = hosts.simulate(shares, checkout, keep, parallel)
     except (releases.Unavailable, hosts.WorkerFailed) as error:
         raise click.ClickException(str(error)) from None
     for number, job in enumerate(wrong):

@@ -10,6 +10,7 @@ import sys
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -24,7 +25,7 @@ from .writer import files_of
 ROOT = Path(__file__).resolve().parents[2]
 HOSTS = ("testing", "embedded", "ray")
 CHOICES = ("bulk", *HOSTS, "all")
-BATCH_SEEDS = {"testing": 250, "embedded": 100, "ray": 200}
+BATCH_SEEDS = {"testing": 250, "embedded": 100, "ray": 100}
 # `bulk` runs the calls of each seed on `aip.testing.platform`, and the rest of one in so many on the embedded host.
 EMBEDDED_EVERY = 10
 BATCH_S_MAX = 3_600
@@ -72,7 +73,7 @@ class _Counts:
     """What one host has run."""
 
     seeds: int = 0
-    seconds: float = 0.0
+    seconds: int = 0
     jobs: Counter[str] = field(default_factory=Counter)
     jobs_not_run: int = 0
     faults: Counter[str] = field(default_factory=Counter)
@@ -96,35 +97,42 @@ def shares_of(choice: str, seeds: Sequence[int]) -> list[Share]:
 
 
 def simulate(
-    shares: Sequence[Share], checkout: Path = ROOT, keep: Path | None = None
+    shares: Sequence[Share], checkout: Path = ROOT, keep: Path | None = None, batches_at_once: int = 1
 ) -> tuple[dict[str, Any], list[Wrong]]:
     """Run each share on its host. Return the row that `--json` prints, and the jobs that have gone wrong.
 
     `keep` is a folder in which the code, the ledger and the data directory of each batch stay.
     """
-    wrong, events, counts = list[Wrong](), 0, dict[str, _Counts]()
-    earlier = defaultdict[str, list[tuple[str, Observed]]](list)
+    batches: list[tuple[str, list[Program], str]] = []
     for host, seeds, part in shares:
-        began_s, count = time.monotonic(), _Counts(len(seeds))
-        chosen = [program for seed in seeds if (program := generate(seed, part)).jobs]
-        for first in range(0, len(chosen), BATCH_SEEDS[host]):
-            programs = chosen[first : first + BATCH_SEEDS[host]]
-            lines = _run_batch(host, programs, part, checkout, keep)
+        chosen, size = (
+            [program for seed in seeds if (program := generate(seed, part)).jobs],
+            BATCH_SEEDS[host],
+        )
+        batches += [(host, chosen[first : first + size], part) for first in range(0, len(chosen), size)]
+    wrong, events = list[Wrong](), 0
+    counts = {share.host: _Counts(len(share.seeds)) for share in shares}
+    earlier = defaultdict[str, list[tuple[str, Observed]]](list)
+    with ThreadPoolExecutor(batches_at_once) as pool:
+        results = pool.map(lambda batch: _run_batch(batch[0], batch[1], batch[2], checkout, keep), batches)
+        for (host, programs, _), (lines, seconds) in zip(batches, results, strict=True):
+            count, seen, service = counts[host], observed(lines), service_of(programs[0].seed)
             events += len(lines)
+            count.seconds += round(seconds)
             count.faults.update(
                 line[2] if line[0] == "fault" else line[0] for line in lines if _is_fault(line)
             )
-            seen, service = observed(lines), service_of(programs[0].seed)
             for seed, job in [(program.seed, job) for program in programs for job in program.jobs]:
                 count.jobs[job.kind] += 1
                 earlier[job.id].append((host, seen[job.id]))
                 if faults := [*faults_of(job, seen[job.id]), *disagreement(job, earlier[job.id])]:
                     wrong.append(Wrong(seed, host, service, job, faults, seen[job.id].lines))
                     count.wrong_jobs[f"{job.kind} {faults[0][0]}"] += 1
-        count.seconds = round(time.monotonic() - began_s, 1)
-        count.jobs_not_run = sum(len(generate(seed).jobs) for seed in seeds) - count.jobs.total()
-        count.wrong_seeds = len({job.seed for job in wrong if job.host == host})
-        counts[host] = count
+    for host, seeds, _ in shares:
+        counts[host].jobs_not_run = (
+            sum(len(generate(seed).jobs) for seed in seeds) - counts[host].jobs.total()
+        )
+        counts[host].wrong_seeds = len({job.seed for job in wrong if job.host == host})
     failed = {job.seed for job in wrong}
     return {
         "seeds": len({seed for share in shares for seed in share.seeds}),
@@ -150,8 +158,9 @@ def _row(count: _Counts) -> dict[str, Any]:
 
 def _run_batch(
     host: str, programs: Sequence[Program], part: str, checkout: Path, keep: Path | None
-) -> list[list[Any]]:
-    """Return the lines of the batch's ledger."""
+) -> tuple[list[list[Any]], float]:
+    """Return the lines of the batch's ledger, and the seconds that it has taken."""
+    began_s = time.monotonic()
     place = (
         nullcontext(keep / f"{host}-{programs[0].seed}") if keep else TemporaryDirectory(prefix="aip-plans-")
     )
@@ -199,4 +208,4 @@ def _run_batch(
         finally:
             if host == "ray":
                 run([sys.executable, "-P", "-m", "aip", "down"])
-        return ledger.lines()
+        return ledger.lines(), time.monotonic() - began_s
