@@ -327,7 +327,7 @@ def choose(session: Session, address: str, keep: str, project: str) -> None:
         for row in rows:
             outcome = "state" if not keep else "kept" if row["is_kept"] else "deleted"
             session.write(
-                text.line(f"{row['agent']}  {row['of']}  {outcome}: ") + text.compact_json(row["state"])
+                text.line(f"{row['agent']}  {row['of']}  {outcome}:") + " " + text.compact_json(row["state"])
             )
         if not rows:
             session.say("no agent has two states")

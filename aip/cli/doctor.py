@@ -181,7 +181,7 @@ def _twins(home: Home) -> list[Finding]:
             "twins",
             Status.WARN,
             f"{conflict}, so it does not start",
-            f"keep one of the states: {conflict.command}",
+            f"compare the states, then add --keep own or --keep twin: {conflict.command}",
         )
         for conflict in conflicts[:TWINS_SHOWN]
     ]
