@@ -30,6 +30,8 @@ jobs:
           - branches
           - programs-v2
           - releases
+          - plans
+          - plans-hosts
           - acceptance
           - conformance
           - restores
