@@ -2,9 +2,12 @@
 
 import pytest
 from children_kit import ORDER, THRICE, call, opened, runs, until
+from click.testing import CliRunner
 
 from aip.actors.runs.child_runs import ChildRuns
 from aip.actors.runs.run import ActiveRun
+from aip.cli.framework.session import Session
+from aip.cli.main import aip as command_line
 from aip.orchestration.run_messages import Tick
 
 
@@ -264,6 +267,8 @@ def test_a_child_cleans_up_before_its_parent_ends(shop, expire, end):
     state = "succeeded" if tolerant else "cancelled" if "cancel" in end else "failed"
     assert shop.ended(run)["state"] == state
     assert shop.ledger(order) == ["charge", "hold", "release", "refund"]
+    replayed = CliRunner().invoke(command_line, ["run", "replay", run], obj=Session(home=shop.platform.home))
+    assert replayed.exit_code == 0, replayed.output
 
 
 def test_a_cancelled_child_that_has_asked_a_person_asks_again_after_a_retry(shop):

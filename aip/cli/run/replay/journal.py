@@ -17,6 +17,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
+
 from aip.actors.records.run_spec import RunSpec, folder, read_spec
 
 from ....errors import AIPError, NotFound
@@ -116,7 +118,13 @@ def replay_run(stored: StoredRun) -> JournalReplay:
             for again in run.order:
                 scopes.forget(again)
         if isinstance(event, AttemptStarted):
-            _check_arguments(result, index, scopes, run.tasks[event.task], event)
+            task, sent = run.tasks[event.task], event
+            if work := task.cleans:  # A clean-up sends the arguments of the attempt that it cancels.
+                task, sent = (
+                    run.tasks[work.task],
+                    msgspec.structs.replace(event, unit=work.unit, attempt=work.number),
+                )
+            _check_arguments(result, index, scopes, task, sent)
     folded = {**view(machine), "outputs": machine.outputs() if str(run.state) == "succeeded" else None}
     _check_view(result, stored.view, folded)
     _check_end(result, stored)
