@@ -158,7 +158,7 @@ class _Author:
     def __init__(self, id: str, accounts: tuple[Account, ...]) -> None:
         self._id, self._accounts, self._rng = id, accounts, random.Random(f"{id} job")
         self._numbers, self._failures_left = itertools.count(), FAILURES_MAX
-        self._deliveries = ("call", "call", "call")
+        self._deliveries: tuple[str, ...] = ("call", "call", "call")
 
     def job(self, kind: str) -> Job:
         rng, first = self._rng, self._rng.choice(self._accounts[:2])

@@ -201,7 +201,7 @@ class _Operator:
             return await self._ending(id, job.id, answer)
         for _ in range(ATTEMPTS_MAX):
             try:
-                given = await asyncio.to_thread(
+                given: Any = await asyncio.to_thread(
                     platform.call,
                     target,
                     capability,
@@ -211,8 +211,8 @@ class _Operator:
                     on_question=lambda question: answer_to(question.text),
                 )
             except AIPError as error:
-                if id := error.details.get("message_id"):
-                    return await self._ending(id, job.id, answer)
+                if message := error.details.get("message_id"):
+                    return await self._ending(message, job.id, answer)
                 if job.kind == "cancel" and isinstance(error, aip.errors.Cancelled):
                     return "cancelled"
                 if not tries_again(self._ledger, job.id, error.code, error.message):
