@@ -45,6 +45,33 @@ class ScriptedError(Exception):
     """Raised by an agent whose script says so."""
 
 
+class _Act:
+    """The action of one effect. It is an object, since `aip/v2` refuses an inner function that uses local variables."""
+
+    def __init__(self, turn: CellTurn, uid: str, key: str, how: str, idempotent: bool) -> None:
+        self._turn, self._world = turn, WORLD.get()
+        self._uid, self._key, self._how, self._idempotent = uid, key, how, idempotent
+
+    def _begin(self) -> Callable[[str], None]:
+        turn, key = self._turn, self._key
+        durable = self._world.is_intent_durable(turn.agent, f"outside:{key}")
+        return self._world.checker.action(
+            _place(turn), turn.agent, key, turn.envelope, idempotent=self._idempotent, durable=durable
+        )
+
+    def at_once(self) -> str:
+        self._begin()("done")
+        return self._uid
+
+    async def slowly(self) -> str:
+        ended = self._begin()
+        await asyncio.sleep(EFFECT_PAUSE_S * (50 if self._how == "slow" else 1))
+        ended("raised" if self._how == "raises" else "done")
+        if self._how == "raises":
+            raise ScriptedError(self._key)
+        return self._uid
+
+
 class Subject(Agent):
     """A simulated agent that handles one message at a time."""
 
@@ -143,27 +170,10 @@ class Subject(Agent):
         checker.saved(place, ctx.agent, value)
 
     async def _effect(self, ctx: Context, uid: str, key: str, how: str, idempotent: bool) -> None:
-        turn, world = cell_turn(ctx), WORLD.get()
-
-        def begin() -> Callable[[str], None]:
-            durable = world.is_intent_durable(ctx.agent, f"outside:{key}")
-            return world.checker.action(
-                _place(turn), ctx.agent, key, turn.envelope, idempotent=idempotent, durable=durable
-            )
-
-        def at_once() -> str:
-            begin()("done")
-            return uid
-
-        async def slowly() -> str:
-            ended = begin()
-            await asyncio.sleep(EFFECT_PAUSE_S * (50 if how == "slow" else 1))
-            ended("raised" if how == "raises" else "done")
-            if how == "raises":
-                raise ScriptedError(key)
-            return uid
-
-        await ctx.effect("outside", at_once if how == "sync" else slowly, key=key, idempotent=idempotent)
+        act = _Act(cell_turn(ctx), uid, key, how, idempotent)
+        await ctx.effect(
+            "outside", act.at_once if how == "sync" else act.slowly, key=key, idempotent=idempotent
+        )
 
     async def _spawn(self, ctx: Context, uid: str, key: str) -> None:
         await ctx.spawn("subject", key)
