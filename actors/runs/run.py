@@ -128,6 +128,7 @@ class ActiveRun:
         self._stopped = asyncio.Event()  # Set while the run has ended, or waits for people or calls.
         self._has_cells = asyncio.Event()
         self._is_leaving = False
+        self._answering_retry = asyncio.Lock()
         self._version = 0
         # Caches the run's status as read from the journal, with the index of the journal's last record.
         self._journaled: tuple[int, RunView] | None = None
@@ -495,6 +496,9 @@ class ActiveRun:
         report = report_evidence(
             self.site.home, self.run, self.policy.credentials.owner, self._registry, self.feed
         )
+        # A client whose retry got no answer before the run left its process would send that retry again.
+        async with self._answering_retry:
+            pass
         await asyncio.gather(asyncio.sleep(LINGER_S), report)
         if command.state is RunState.SUCCEEDED:
             await self._family.tell_parent(until_done=True)
@@ -849,7 +853,8 @@ class ActiveRun:
         ):
             await asyncio.wait([self.task(self.feed.flush(durable=True))], timeout=1.0)
         if verb == "retry":
-            await asyncio.wait([self.task(self._family.tell_parent())], timeout=PARENT_S)
+            async with self._answering_retry:
+                await asyncio.wait([self.task(self._family.tell_parent())], timeout=PARENT_S)
         return self._current_view()
 
     def _refuse_if_away(self) -> None:

@@ -102,8 +102,8 @@ TRAIL_AGAIN_S = 60.0
 # The journal format, now at version 10. The versions added: (2) webhooks, subscriptions and conversations; (3) approvals and
 # timers; (4) chats; (5) several waits per message; (6) paged conversations with branches; (7) clean-up messages; (8) outside
 # events, the effects of turns, and decided requests; (9) returning a claimed event to its queue, and chat turns that overtake
-# waiting turns; (10) holding and releasing messages restored from a backup.
-FORM = Form((Lift(),) * 9)
+# waiting turns; (10) holding and releasing messages restored from a backup; (11) the idempotency keys that senders have chosen.
+FORM = Form((Lift(),) * 10)
 
 Written = tuple[int, bytes]
 _MESSAGE, _PROGRESS, _FORGOTTEN, _SAID, _CLEAN_UP, _RELEASED = 1, 2, 3, 4, 5, 6

@@ -1,4 +1,4 @@
-"""An agent of a plan has one address, on the embedded host and in a test (R13, R14)."""
+"""An agent of a plan has one address, on the embedded host and in a test (A8, R13, R14)."""
 
 import itertools
 import sys

@@ -1,4 +1,4 @@
-"""A child run is part of its parent's work: retries resume it, and cancellations clean it up (R3, R4, R5, R6, R8)."""
+"""A child run is part of its parent's work: retries resume it, and cancellations clean it up (R3, R3′, R4, R5, R6, R8)."""
 
 import pytest
 from children_kit import ORDER, THRICE, call, opened, runs, until

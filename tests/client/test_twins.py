@@ -1,4 +1,4 @@
-"""A service's agents take over the twins in a data directory that the release 4a47d73b has written (A5, E1, R14, W1)."""
+"""A service's agents take over the twins in a data directory that the release 4a47d73b has written (A5, A9, E1, R14, W1)."""
 
 import os
 import subprocess

@@ -414,6 +414,32 @@ async def test_durable_work_spends_and_spawns_once():
     assert [usd for _, usd in set(book)] == [101] * 3
 
 
+async def test_the_messages_of_a_reentrant_agent_begin_in_order_while_its_log_is_read(monkeypatch):
+    class Open(Account):
+        reentrant = True
+
+        @aip.capability
+        async def enter(self, number: int, ctx: aip.Context) -> None:
+            book.append(number)
+            await ctx.update(Books.add, 1)
+
+    async def slowly(self, *arguments):
+        for _ in range(next(delays)):
+            await asyncio.sleep(0)
+        return await read(self, *arguments)
+
+    read, delays = MemoryCheckpoints.read_acts, itertools.count(50, -10)
+    monkeypatch.setattr(MemoryCheckpoints, "read_acts", slowly)
+    async with accounts(Open) as p:
+        keys = "first", "second", "", "fourth", "fifth"
+        calls = [
+            p.call("open/a", "enter", number=n, fields={"idempotency_key": key}) for n, key in enumerate(keys)
+        ]
+        await calls[0]
+        await asyncio.gather(*calls[1:])
+    assert book == [0, 1, 2, 3, 4]
+
+
 async def withdraw(usd: int, ctx: aip.Context) -> int:
     """Take money from the account."""
     left = await ctx.update(Books.add, -usd)

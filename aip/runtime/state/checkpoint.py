@@ -932,8 +932,9 @@ def _with_successors(state: bytes) -> bytes:
 # The format versions of the shard's journal. Version 3 adds the shares of canary upgrades, which an earlier AIP would mistake
 # for full upgrades. Version 4 adds deleted and paged-out agents. Version 5 lists effects in doubt, and 6 may compress the
 # directory of paged-out agents. Version 7 adds the archive of effects, and stores with each state which changes of durable work
-# it includes (`durable/state_marks.py`). Version 8 adds the effect status `made`.
-FORM = Form((Lift(state=_with_successors), *(Lift(),) * 6))
+# it includes (`durable/state_marks.py`). Version 8 adds the effect status `made`. Version 9 adds logs of acts, effects that
+# replicas and runs share, and twins that were taken over.
+FORM = Form((Lift(state=_with_successors), *(Lift(),) * 7))
 
 
 def _kept(old: bytes, new: bytes) -> tuple[int, int]:

@@ -61,6 +61,7 @@ class Activation:
     server: asyncio.Task[None] | None = None
     started: asyncio.Future[None] | None = None  # Resolved when STARTING ends. Created lazily.
     gone: asyncio.Future[None] | None = None  # Resolved when the state becomes GONE. Created lazily.
+    loading: asyncio.Event | None = None  # Set when the latest turn that waits for a log of acts has begun.
     saving: asyncio.Lock | None = None  # Serialises checkpoints. Created lazily.
     acting: asyncio.Lock | None = None  # Serialises the agent's calls to its own effect capabilities.
     # Tracks the state's data labels, if several conversations or runs share the agent.

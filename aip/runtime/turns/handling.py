@@ -149,13 +149,9 @@ async def _begin(
     turn: CellTurn, instance: Agent, spec: Capability | None, terms: Terms, sent: bytes
 ) -> bytes:
     """Make one attempt at the capability, within the log of what earlier attempts have done (`acts.py`)."""
-    turn.running, envelope = terms, turn.envelope
-    if (
-        envelope.capability in turn.activation.logging
-        and envelope.idempotency_key
-        and (acts := acts_of(turn))
-    ):
-        await acts.load()
+    turn.running = terms
+    if turn.activation.logging:
+        await _load_acts(turn)
     try:
         answer = await _attempt(turn, instance, spec, terms, sent)
         if (acts := turn.acts) is None:
@@ -174,6 +170,25 @@ async def _begin(
         await turn.keys.at_end()
     await acts.succeeded(answer)
     return answer
+
+
+async def _load_acts(turn: CellTurn) -> None:
+    """Read the log of the turn's work, if it may have one. The turns of a reentrant agent still begin in their order (O1)."""
+    activation, envelope = turn.activation, turn.envelope
+    acts = acts_of(turn) if envelope.capability in activation.logging and envelope.idempotency_key else None
+    before = activation.loading
+    if acts is None and before is None:
+        return
+    own = activation.loading = asyncio.Event()
+    try:
+        if acts is not None:
+            await acts.load()
+        if before is not None:
+            await before.wait()
+    finally:
+        own.set()
+        if activation.loading is own:
+            activation.loading = None
 
 
 def _attempt(

@@ -220,6 +220,11 @@ def test_stored_checkpoints_are_read(folder: Path) -> None:
     found = [table.decide_begin(ada, 2, key, False)[0].status for key in ("paid", "open", "new")]
     assert found == ["done", "doubt", "go"]
     version = int(folder.name.split("-")[1])
+    if version >= 9:
+        assert [act.what for act in table.acts("till@000000000000/shop", 1, "aip.acts:sell:w-1")] == [
+            "update take"
+        ]
+        assert table.state(f"wallet@000000000000/r-{'1' * 18}.wallet:bob") == b"coins"
     if version >= 7:
         till = "till@000000000000/shop"
         sales = [table.decide_begin(till, 1, f"sale-{number}", False)[0].result for number in range(4)]

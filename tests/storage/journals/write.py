@@ -64,6 +64,7 @@ from aip.runtime.journal.log import Journal
 from aip.runtime.journal.records import Form, Record
 from aip.runtime.journal.state_journal import JournaledState, replay
 from aip.runtime.new_message import Timer
+from aip.runtime.ports import Act, Attempted
 from aip.runtime.spending import Charge
 from aip.runtime.state import checkpoint, passivated_agents
 from aip.runtime.state.checkpoint import CheckpointTable
@@ -273,6 +274,12 @@ def archived(journal: Journal) -> None:
     keep(table.decide_day(100_000.0))
     keep(table.decide_save(agent, 1, b"\xc1marks"))
     keep(table.decide_logged("scale@000000000000/shop", "sale-9", is_done=True))
+    log = Attempted(agent, "aip.acts:sell:w-1", "first", 0)
+    keep(*table.decide_acts(agent, 1, log, [Act("made", "one", what="update take", place=(0, 1))]))
+    twin, own = "wallet@000000000000/bob", f"wallet@000000000000/r-{'1' * 18}.wallet:bob"
+    keep(table.decide_activate(twin, "cell-0-0", 7, False)[1])
+    keep(table.decide_save(twin, 1, b"coins"))
+    keep(checkpoint.TakeOverRecord(own, [twin], twin))
 
 
 def steps(journal: Journal) -> None:
@@ -333,7 +340,10 @@ def letters(journal: Journal) -> None:
 
     for number in range(1, 6):
         to, key = "clerk@000000000000/ada", f"key {number}"
-        keep(*held.accept(Message(f"m-{number}", "client/eve", to, "read", b"\x80", 1_000.0 + number, key)))
+        message = Message(
+            f"m-{number}", "client/eve", to, "read", b"\x80", 1_000.0 + number, key, given_key=str(number)
+        )
+        keep(*held.accept(message))
     keep(held.begin("m-1", 1_010.0))
     keep(held.done("m-1", b"\x01", 1_011.0))
     keep(held.begin("m-2", 1_012.0))
