@@ -31,7 +31,7 @@ T = TypeVar("T")
 JOBS_AT_ONCE = 80
 LOOK_EVERY_S = 0.3
 STUCK_S = 120.0  # Without any change for so long, the rest is stuck. The broker's longest pause is 60 s.
-PARENT_WAIT_S = 20.0  # A failed parent gets so long to go on after its child has succeeded.
+PARENT_WAIT_S = 90.0  # A failed parent gets so long to go on after its child has succeeded.
 CALL_TIMEOUT_S = 600.0
 SEEDS_PER_DEATH = 35
 RETRIES_MAX = 8  # A person retries one message or run at most so many times.
@@ -131,11 +131,13 @@ class _Operator:
         while True:
             began_s = time.monotonic()
             await self._kill_victims()
-            for row in await self._ask(
+            rows = await self._ask(
                 platform.approvals, all=True, kinds=["approval", "question", "doubt", "event"]
-            ):
-                with suppress(NotFound, UsageError):  # The work may have gone on since the list was made.
-                    await self._decide(row)
+            )
+            for outcome in await asyncio.gather(*map(self._decide, rows), return_exceptions=True):
+                # The work may have gone on since the list was made.
+                if outcome is not None and not isinstance(outcome, NotFound | UsageError):
+                    raise outcome
             self._messages = {row["message"]: row for row in await self._ask(platform.messages)}
             self._runs = {row["run"]: row for row in await self._ask(platform.runs)}
             states = [row["state"] for row in (*self._messages.values(), *self._runs.values())]
