@@ -134,7 +134,7 @@ async def test_each_call_counts_once_for_a_sum_at_any_depth(
 
 
 @pytest.mark.parametrize(  # `sync-graph` has no `note`.
-    ("kind", "version"), zip([one for one in KINDS if one != "sync-graph"], itertools.cycle(VERSIONS))
+    ("kind", "version"), list(zip([one for one in KINDS if one != "sync-graph"], itertools.cycle(VERSIONS)))
 )
 async def test_a_rule_reads_the_result_of_an_earlier_tool_or_says_that_it_cannot(
     kind: str, version: str, tmp_path: Path
