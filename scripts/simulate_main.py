@@ -41,9 +41,9 @@ def programs(seed: int, *, api_version: str = "", **options: Any) -> simulate.Re
 
 
 SIMULATIONS: dict[str, Callable[..., simulate.Result]] = {
-    "platform": simulate.simulate,
-    "road": simulate.simulate,
-    "lifecycle": partial(simulate.simulate, lifecycle=True),
+    "platform": partial(simulate.simulate, both_versions=True),
+    "road": partial(simulate.simulate, both_versions=True),
+    "lifecycle": partial(simulate.simulate, lifecycle=True, both_versions=True),
     "durable": partial(simulate.simulate, durable=True),
     "programs": programs,
     "tools": tools.simulate,
@@ -142,7 +142,7 @@ def main(
     if api_version or against:
         run = partial(run, api_version=api_version or spelling.V1)
     if replicas != "1":
-        if run is not simulate.simulate:
+        if name not in ("platform", "road"):
             raise click.UsageError("--replicas is for the simulation `platform`")
         run = partial(run, replicas=int(replicas))
     try:

@@ -192,7 +192,7 @@ class ShardSteps(ShardCheckpoints):
 class DurableWorld(World):
     def __init__(self, seed: int, loop: VirtualLoop) -> None:
         super().__init__(seed, loop)
-        self.profile = CRASHES
+        self.profile, self.is_explicit = CRASHES, seed % 2 == 0
         self.network.conditions = CALM
         self.checker.strict, self.checker.doubtful = False, False
         self.runs_wanted = []
@@ -201,9 +201,6 @@ class DurableWorld(World):
         self._disks["steps"] = SimulatedDisk(self._stream("disk steps"))
         self._crashes_left = self.rng.randint(1, CRASHES.faults_max)
         self._caller: CellProcess | None = None
-
-    def _options(self) -> dict[str, Any]:
-        return super()._options() | {"is_explicit": self.seed % 2 == 0}
 
     def start(self, name: str, generation: int) -> Process:
         if name == "checkpoint-0":

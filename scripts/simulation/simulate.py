@@ -16,6 +16,7 @@ from .clock import Stalled, VirtualLoop
 from .durable import DurableWorld
 from .invariants import Violation
 from .lifecycle import LifecycleWorld
+from .scenario import PROFILES
 from .world import World
 
 
@@ -44,11 +45,12 @@ def simulate(
     replicas: int = 1,
     lifecycle: bool = False,
     durable: bool = False,
+    both_versions: bool = False,
 ) -> Result:
     """One world from its seed to its end, or to its first violation. With `many_clocks` its cells have a clock each.
 
     With `lifecycle` nothing fails, and users stop the platform, upgrade agents and end cells instead. With `durable`
-    processes crash at the steps of a model's loop.
+    processes crash at the steps of a model's loop. With `both_versions`, half of the seeds of each profile run under `aip/v2`.
     """
     collecting = gc.isenabled()
     gc.disable()  # A collection closes forgotten generators, at a moment that depends on what ran before.
@@ -60,6 +62,8 @@ def simulate(
         world = DurableWorld(seed, loop)
     else:
         world = World(seed, loop, many_clocks=many_clocks, replicas=replicas)
+    if both_versions:
+        world.is_explicit = seed // len(PROFILES) % 2 == 0
     if verbose:
         world.checker.tail = deque()
     loop.set_exception_handler(world.uncaught)
