@@ -108,6 +108,22 @@ class Account(aip.Agent):
         await ctx.effect("ship", note, ledger, f"{order} shipped", key=ctx.key("ship"))
         return order
 
+    @aip.capability
+    async def tip(self, ctx: aip.Context) -> None:
+        await ctx.update(Balance.add, 1)
+        await ctx.question("Go on?")
+
+    @aip.capability(durable=True)
+    async def sign(self, ledger: str, ctx: aip.Context) -> None:
+        await ctx.effect("sign", note, ledger, f"signed by {ctx.agent}")
+        await ctx.call("account/registry", "enter", {"who": ctx.agent})
+        await ctx.question("Go on?")
+        await ctx.send(ctx.agent, {"usd": 1}, "deposit")
+
+    @aip.capability
+    async def enter(self, who: str) -> None:
+        pass
+
     @aip.capability(durable=True)
     async def hold(self, ledger: str, ctx: aip.Context) -> None:
         try:

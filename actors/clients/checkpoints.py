@@ -34,6 +34,7 @@ class ShardCheckpoints:
             shard.read_acts,
             shard.add_acts,
         )
+        self._stand_for_twin = shard.stand_for_twin
         self._begin, self._end = (shard.begin_soon, shard.end_soon) if soon else (shard.begin, shard.end)
         self._activations = Batcher(shard.activate, lambda item: len(item[0]))
         self._begins = Batcher(self._begin_all, lambda item: len(item[0]) + len(item[2]))
@@ -79,6 +80,9 @@ class ShardCheckpoints:
         self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
     ) -> None:
         await self._add_acts(agent, incarnation, to, acts, syncs)
+
+    async def stand_for_twin(self, agent: str, incarnation: int, heir: str) -> None:
+        await self._stand_for_twin(agent, incarnation, heir)
 
     async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
         return await self._doubt(doubt, is_audited)

@@ -37,6 +37,7 @@ from aip.errors import (
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.kill import Fence, KillCheck
 from aip.runtime import codec
+from aip.runtime.addresses import redirected
 from aip.runtime.delivery.calls import Listener
 from aip.runtime.delivery.peer_identity import PeerProver
 from aip.runtime.delivery.placement import Placement
@@ -268,8 +269,10 @@ class ClientCell:
         if answers:
             fields["answers"] = answers if isinstance(answers, bytes) else encode_answers(answers)
         count = chars = 0
+        last_move = None
         for move in range(MOVES_MAX + 1):
             envelope = self._envelope(Kind.STREAM, target, capability, arguments, timeout_s, fields)
+            envelope = redirected(envelope, last_move)
             try:
                 async with aclosing(self._cell.dispatch_stream(envelope)) as parts:
                     async for part in parts:
@@ -289,7 +292,7 @@ class ClientCell:
             except Upgraded as moved:  # This is raised before the first part, so a retry repeats no output.
                 if move == MOVES_MAX:
                     raise
-                target = moved.details["address"]
+                target, last_move = moved.details["address"], moved
 
     def send(self, recipient: str, payload: str | Mapping[str, Any], **fields: Any) -> asyncio.Future[str]:
         """Submit a `new_message`, and return a future for its id."""

@@ -70,7 +70,7 @@ class _NeedsPlatform(BaseException):
 
 
 class _TrialTurn:
-    restored, run = None, ""
+    restored, run, is_durable = None, "", False
 
     def __init__(self, pool: PoolSpec) -> None:
         if name := pool.data:

@@ -593,7 +593,7 @@ class ActiveRun:
         if (order := self.kill_order()) is not None:
             raise refusal(order)
         self.check_kill_order()
-        refuse_begun_before(envelope, self.spec)
+        conditions = refuse_begun_before(envelope, self.spec)
         run, state = self.run, self.machine.run.state
         if state is not RunState.SERVING and not (state is RunState.COMPENSATING and is_clean_up(envelope)):
             hint = f"aip resume {run}" if state is RunState.PAUSED else "see `aip run list`"
@@ -630,7 +630,7 @@ class ActiveRun:
             # `chain` lists the calling agents, so it must stay empty for a person's call. Otherwise the agent's questions would
             # get different ids, since they are computed differently for calls by agents.
             chain=(*envelope.chain, envelope.recipient) if envelope.chain else (),
-            labels=passed_labels(envelope, self.plan.labels, agent),
+            labels=(*conditions, *passed_labels(envelope, self.plan.labels, agent)),
             incarnation=0,
         )
 

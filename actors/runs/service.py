@@ -23,7 +23,7 @@ from typing import Any, ClassVar, Protocol
 import msgspec
 
 from aip.agent import Agent, Context
-from aip.base.ids import CALLER, PLAN_RULES, WORKSPACE, base_type, plain_type, project_of
+from aip.base.ids import CALLER, FOR_TWIN, PLAN_RULES, WORKSPACE, base_type, plain_type, project_of
 from aip.errors import (
     AgentLost,
     AIPError,
@@ -44,7 +44,7 @@ from aip.runtime.guard.sessions import PLAN_SETTING, RELAYED
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.ports import Act, Activated, Attempted, EffectGrant
 from aip.runtime.terms import V2
-from aip.runtime.transcripts.lifetime import FIRST_DUE, ServiceEnded
+from aip.runtime.transcripts.lifetime import FIRST_DUE, ONLY_CONTINUE, ServiceEnded
 from aip.runtime.turns.agent_type import AgentType
 from aip.runtime.turns.caller_log import LogReader
 from aip.runtime.turns.turn import CURRENT
@@ -123,6 +123,7 @@ def passed_labels(envelope: Envelope, of_plan: Mapping[str, str], agent: str) ->
     """
     incoming = dict(envelope.labels)
     incoming.pop(PLAN_RULES, None)  # The policy rules of the caller's plan do not apply to this service.
+    incoming.pop(ONLY_CONTINUE[0], None)
     labels = {**incoming, **of_plan, "task": agent}
     if incoming.get(PLAN_SETTING) == "deny":  # The caller's `untrusted: deny` overrides the service's.
         labels[PLAN_SETTING] = "deny"
@@ -144,13 +145,19 @@ def is_clean_up(envelope: Envelope) -> bool:
     return envelope.origin.startswith(BROKER) and CANCEL in dict(envelope.labels)
 
 
-def refuse_begun_before(envelope: Envelope, spec: RunSpec) -> None:
-    """Raise `ServiceEnded` for a durable message that was first due before the service's current run was submitted."""
+def refuse_begun_before(envelope: Envelope, spec: RunSpec) -> tuple[tuple[str, str], ...]:
+    """Raise `ServiceEnded` for a durable message that was first due before the service's current run was submitted.
+
+    A twin may have begun such a message, which only the agent can tell. Return the labels that ask the agent to check.
+    """
     first_due = dict(envelope.labels).get(FIRST_DUE) if envelope.origin.startswith(BROKER) else None
-    if first_due and float(first_due) < spec.submitted_at:
-        raise ServiceEnded(
-            f"cannot continue: this message began in a run of the service {spec.plan} that has ended"
-        )
+    if not first_due or float(first_due) >= spec.submitted_at:
+        return ()
+    if (FOR_TWIN, spec.run) in envelope.labels:
+        return (ONLY_CONTINUE,)
+    raise ServiceEnded(
+        f"cannot continue: this message began in a run of the service {spec.plan} that has ended"
+    )
 
 
 class ServedRun(Protocol):

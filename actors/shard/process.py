@@ -21,7 +21,7 @@ import asyncio
 from collections.abc import Sequence
 from operator import methodcaller
 
-from aip.base.ids import is_guarded, project_of
+from aip.base.ids import is_guarded, project_of, served_parts
 from aip.errors import AIPError, to_record
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER, VISITOR
@@ -32,7 +32,7 @@ from aip.runtime.journal.disk_space import with_room
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.ports import Act, Activated, Attempted, CellLost, NotSent
 from aip.runtime.state.checkpoint import FORM, Record, ShardState, encode_record
-from aip.runtime.state.twins import may_have_twins
+from aip.runtime.state.twins import decide_heir, may_have_twins
 from aip.runtime.state.version_routing import ALL, Upgrade
 from aip.storage import stores
 
@@ -226,9 +226,21 @@ class CheckpointShard(Process):
         if syncs or (records and self.replicas is not None):
             await self._journal.durable()
 
+    @handles(ShardClient.stand_for_twin)
+    async def _stand_for_twin(self, agent: str, incarnation: int, heir: str) -> None:
+        self._table.check(agent, incarnation)
+        _only(agent, self._table.holder(agent))
+        if (run := served_parts(heir)[0]) and agent.partition("/")[2].startswith(f"{run}."):
+            self._keep(decide_heir(self._table, heir))
+        if (
+            heir != agent
+        ):  # An agent's own changes follow in this journal, but a message goes to the broker's.
+            await self._journal.durable()
+
     @handles(ShardClient.forget)
     async def _forget(self, runs: Sequence[str] = (), conversations: Sequence[str] = ()) -> Forgotten:
         _only("forgotten agents", OrchestratorClient.process)
+        self._twins.before_forgetting(runs)  # This comes first, so that an expired conversation is found.
         before = len(self._table)
         records, held = self._table.decide_forget(runs, conversations)
         for record in records:

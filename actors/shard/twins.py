@@ -1,9 +1,9 @@
-"""Lets a service's agent take over its twins in the checkpoint shard (`aip/runtime/state/twins.py`)."""
+"""Lets a service's agent take over its twins in the checkpoint shard, and hand them back (`aip/runtime/state/twins.py`)."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from aip.errors import AIPError, PlatformUnavailable, to_record
 from aip.runtime.addresses import AddressBook
@@ -40,13 +40,22 @@ class ShardTwins:
             return Activated(refusal=to_record(error))
         if not self._table.decide_activate(agent, cell, epoch, force)[0].incarnation:
             return None  # The agent still runs elsewhere, or was upgraded.
-        decided = twins.decide_take_over(self._table, book, agent)
+        while isinstance(decided := twins.decide_hand_back(self._table, book, agent), TakeOverRecord):
+            self._take_over(decided)
+        decided = decided or twins.decide_take_over(self._table, book, agent)
         if isinstance(decided, TakeOverRecord):
             self._take_over(decided)
             return None
         if decided is not None and decided.predecessor:
             self._shard.task(self._stop(decided.predecessor, decided.held_by))
         return decided
+
+    def before_forgetting(self, runs: Sequence[str]) -> None:
+        for record in twins.decide_end(self._table, runs):
+            if isinstance(record, TakeOverRecord):
+                self._take_over(record)
+            else:
+                self._keep(record)
 
     @handles(ShardClient.choose_state)
     async def _choose_state(self, agent: str, keep: str, by: str) -> None:

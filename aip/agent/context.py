@@ -81,7 +81,7 @@ class Context:
     @property
     def agent(self) -> str:
         """This agent's address, `type@digest/key`."""
-        return self._turn.agent
+        return (self._turn.is_durable and self._turn.keys.twin) or self._turn.agent
 
     @property
     def sender(self) -> str:

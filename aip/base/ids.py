@@ -58,6 +58,8 @@ PLAN_SETTING = "aip.untrusted"
 PLAN_RULES = "aip:rules"
 # The name of a label on a call that a service forwards for another run. Its value is that run's id and the task's attempt.
 CALLER = "aip:caller"
+# The name of a label on a message that was sent to a twin, and on the calls that it causes. Its value is the service's run id.
+FOR_TWIN = "aip:twin"
 _OF_RUN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.")
 _IN_PLAN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.([a-z][a-z0-9_.-]*)(?:\.[0-9]+|:([^.]+))\Z")
 _CHILD = re.compile(r":child-([0-9])-[0-9a-f]{16}\Z")

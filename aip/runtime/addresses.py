@@ -10,9 +10,9 @@ The service `bank` has the agent `wallet` of the class `Account`. One of its age
     account@…/bob               twin        senders that know only the class, and work that an earlier release stored
 
 A *twin* is an agent of the same type and key that belongs to no run. While the service runs, its twins do not start: their
-messages go to the service's agent, which takes over what they have stored (`state/twins.py`). A type has such an *owner* if the
-plan has it under the name of its class, or under one name only. If several services own a type, a twin's message goes to the
-service that sent it, and any other message reaches the twin.
+messages go to the service's agent, which takes over what they have stored until the service ends (`state/twins.py`). A type has
+such an *owner* if the plan has it under the name of its class, or under one name only. If several services own a type, a twin's
+message goes to the service that sent it, and any other message reaches the twin.
 
 A plan with tasks is no service. Its short addresses mean agents that belong to no run, and that keep their state across runs.
 
@@ -27,8 +27,18 @@ from typing import Protocol
 
 import msgspec
 
-from ..base.ids import WELL_KNOWN, is_standing, plain_type, project_of, served_key, served_parts, well_known
-from ..errors import UsageError
+from ..base.ids import (
+    FOR_TWIN,
+    WELL_KNOWN,
+    is_standing,
+    plain_type,
+    project_of,
+    served_key,
+    served_parts,
+    well_known,
+)
+from ..errors import Upgraded, UsageError
+from .envelope import Envelope
 
 _ANY_RUN = "r-" + "0" * 18
 
@@ -230,6 +240,16 @@ def of_same_code(kind: str, agent: str) -> str:
     """Return the type `kind` with the project and the code digest of `agent`."""
     _, at, digest = agent.partition("/")[0].partition("@")
     return f"{kind}{at}{digest}"
+
+
+def redirected(envelope: Envelope, moved: Upgraded | None) -> Envelope:
+    """Return the message for the address in `moved`. A twin's message gets the label `FOR_TWIN`."""
+    if moved is None:
+        return envelope
+    labels = envelope.labels
+    if (run := moved.details.get(FOR_TWIN)) and (FOR_TWIN, run) not in labels:
+        labels = ((FOR_TWIN, run), *(label for label in labels if label[0] != FOR_TWIN))
+    return msgspec.structs.replace(envelope, recipient=moved.details["address"], labels=labels)
 
 
 def ambiguous(kind: str, names: Iterable[str], hint: str) -> AmbiguousAddress:

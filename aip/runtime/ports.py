@@ -51,7 +51,7 @@ class Activated(msgspec.Struct, frozen=True, array_like=True):
     predecessor: str = ""
     written_by: str = ""
     logging: tuple[str, ...] = ()  # The agent's capabilities that have logs of acts (`state/act_log.py`).
-    twin: str = ""  # The twin that this agent of a service has taken over (`state/twins.py`).
+    twin: str = ""  # The agent that this one has taken over (`state/twins.py`).
     refusal: ErrorRecord | None = None  # Why the agent may not start now.
 
 
@@ -132,6 +132,13 @@ class Checkpoints(Protocol):
         self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
     ) -> None:
         """Add entries to a log of `agent` or of one of its callers. Raises `Superseded` if another attempt has acted."""
+
+
+class PlatformCheckpoints(Checkpoints, Protocol):
+    """The checkpoints of a platform on which services run."""
+
+    async def stand_for_twin(self, agent: str, incarnation: int, heir: str) -> None:
+        """Let the record of `heir`, which is `agent` or another agent of its service, outlast the service (`state/twins.py`)."""
 
 
 class RunningTurn(Protocol):

@@ -148,3 +148,25 @@ def test_states_effects_timers_and_waiting_work_of_twins_go_on(tmp_path, release
     if is_edited:  # The first start of the new release then updates the service.
         (app / "notes.py").write_text("VERSION = 2\n")
     run(AFTER, app, ROOT)
+
+
+SIGNING = """
+with aip.embed("bank.yaml", home="../home") as bank:
+    id = bank.send("account/bob", {"ledger": LEDGER}, "sign")
+    until(lambda: state(id) == "asking")
+    IDS.write_text(id)
+"""
+SIGNED = """
+with aip.embed("bank.yaml", home="../home") as bank:
+    (question,) = bank.approvals()
+    bank.decide_approval(question["id"], answer="yes")
+    until(lambda: state(IDS.read_text()) == "done")
+    reaches(bank, "bank.account/bob", 101)
+assert len(Path(LEDGER).read_text().splitlines()) == 1
+"""
+
+
+def test_a_twins_waiting_work_that_has_recorded_its_own_address_goes_on(tmp_path, release):
+    app = write_bank(tmp_path / "app", "agents").parent
+    run(SIGNING, app, release)
+    run(SIGNED, app, ROOT)

@@ -1,4 +1,4 @@
-"""The resolver of addresses, and the takeover of twins in the checkpoint table (A2, A5, E1, R14)."""
+"""The resolver of addresses, and the takeover of twins in the checkpoint table (A2, A5, A9, A10, E1, R14)."""
 
 import pytest
 
@@ -121,3 +121,86 @@ def test_an_agent_with_several_states_starts_only_after_a_choice(services, state
     table = take_over(table, twins.decide_choice(table, book, BOB, keep))
     assert not list(twins.conflicts(table, book))
     assert start(table, BOB).state == states.get(TWIN if keep == TWIN else BOB)
+
+
+def lent(agent: str) -> CheckpointTable:
+    """Return a table in which a service's agent has stored a state and an effect in doubt for a caller of its twin."""
+    table = CheckpointTable()
+    incarnation = start(table, agent, b"130").incarnation
+    table.apply(decode_record(encode_record(twins.decide_heir(table, agent))))
+    assert twins.decide_heir(table, agent) is None
+    assert not twins.may_have_twins(table, agent)
+    table.apply(table.decide_begin(agent, incarnation, "pay:1", False)[1])
+    table.apply(table.decide_doubt(Doubt("d-1", agent, "pay:1", "pay", 0.0, "it was cut off"))[1])
+    return table
+
+
+def forget(table: CheckpointTable, *conversations: str) -> CheckpointTable:
+    for record in twins.decide_end(table, [RUN]):
+        table.apply(decode_record(encode_record(record)))
+    for record in table.decide_forget([RUN], conversations)[0]:
+        table.apply(record)
+    return CheckpointTable.restore(table.snapshot())
+
+
+def start_as_the_shard_does(table: CheckpointTable, book: AddressBook, agent: str) -> Activated:
+    if not twins.may_have_twins(table, agent):
+        return start(table, agent)
+    while isinstance(decided := twins.decide_hand_back(table, book, agent), TakeOverRecord):
+        table.apply(decided)
+    if isinstance(decided := decided or twins.decide_take_over(table, book, agent), Activated):
+        return decided
+    if decided:
+        table.apply(decided)
+    return start(table, agent)
+
+
+@pytest.mark.parametrize("is_forgotten", [False, True])
+@pytest.mark.parametrize("has_moved", [False, True])
+@pytest.mark.parametrize("asked", [TWIN, f"{OLD}/bob", f"{NEW}/{OTHER_RUN}.account:bob"])
+def test_the_record_of_an_updated_service_goes_back_to_any_version(asked, has_moved, is_forgotten):
+    table = lent(f"{OLD}/{RUN}.wallet:bob")
+    table.apply(table.decide_succeed(f"{NEW}/{RUN}.wallet", [f"{OLD}/{RUN}.wallet"]))
+    if has_moved:
+        start(table, BOB)
+    assert start_as_the_shard_does(table, book_of(BANK), TWIN).successor == f"bank.wallet@{PUBLIC}/bob"
+    table = forget(table) if is_forgotten else table
+    started = start_as_the_shard_does(table, book_of(SHOP) if OTHER_RUN in asked else book_of(), asked)
+    assert (started.state, started.written_by) == (b"130", "" if OLD in asked else OLD)
+    table = forget(table)
+    assert table.decide_begin(asked, started.incarnation, "pay:1", False)[0].status == "doubt"
+    table.apply(table.decide_resolve("d-1", True, None))
+    assert table.decide_begin(asked, started.incarnation, "pay:1", False)[0].status == "done"
+
+
+def test_a_twin_waits_for_its_heir_which_then_does_not_start_again():
+    table = lent(BOB)
+    incarnation = start(table, BOB, stays=True).incarnation
+    assert start_as_the_shard_does(table, book_of(), TWIN).predecessor == BOB
+    table.apply(table.decide_release(BOB, incarnation))
+    assert start_as_the_shard_does(table, book_of(), TWIN).state == b"130"
+    assert start_as_the_shard_does(table, book_of(), BOB) == Activated(successor=TWIN)
+
+
+def test_an_upgrade_of_the_twin_neither_hides_its_state_nor_loses_its_heir():
+    table = CheckpointTable()
+    start(table, f"{OLDEST}/bob", b"130")
+    table.apply(table.decide_succeed(OLD, [OLDEST]))
+    book = AddressBook(Membership(1, services=(Service("bank", {"wallet": OLD}, RUN, PUBLIC),)))
+    assert start_as_the_shard_does(table, book, f"{OLD}/{RUN}.wallet:bob").state == b"130"
+    table.apply(table.decide_succeed(NEW, [OLD]))
+    assert start_as_the_shard_does(table, book_of(), TWIN).state == b"130"
+
+
+def test_nothing_that_was_erased_or_has_expired_goes_back():
+    mark = "a" * 32
+    agent, twin = f"{NEW}/{RUN}.wallet:user:ada+{mark}", f"{NEW}/user:ada+{mark}"
+    assert start(forget(lent(agent)), twin).state == b"130"
+    assert len(forget(lent(agent), mark)) == 0
+    (erased := lent(agent)).erase(lambda address: address == agent)
+    assert start(forget(erased), twin).state is None
+
+
+def test_an_agent_that_was_only_the_services_own_ends_with_it():
+    start(table := CheckpointTable(), BOB, b"130")
+    assert len(forget(table)) == 0

@@ -44,7 +44,6 @@ from ...errors import (
     from_record,
     to_record,
 )
-from ..envelope import Envelope
 from ..guard.conversations import conversation_owner
 from ..guard.credential import Claims
 from ..outages import outside_cause
@@ -76,8 +75,7 @@ from ..transcripts.transcript import (
     Work,
     decode_entry,
     encode_entry,
-    party,
-    work_id,
+    id_of_work,
 )
 from ..transcripts.transcript import CUT_OFF as CUT_OFF
 from ..transcripts.transcript import ENDS_THE_ATTEMPT as ENDS_THE_ATTEMPT
@@ -197,28 +195,20 @@ class Recorder:
         refs: References | None = None,
         sent: bytes = b"",
         cancels: bool = False,
-        as_twin: Sequence[Envelope] = (),
+        as_twin: Sequence[str] = (),
     ) -> Recorder:
         """Start an attempt at the work of this turn. `is_effect` means that the whole capability is one effect.
 
         `sent` is the original payload, if an approver has corrected it. The work's id is derived from the original, so that a
-        correction does not change the id. If the agent's twin has begun the work under one of the messages `as_twin`, that
+        correction does not change the id. If the agent's twin has begun the work under one of the ids `as_twin`, that
         work is continued.
         """
         envelope, person = turn.envelope, claims.person
         labels = dict(envelope.labels)
         name = labels.get("attempt", "")
-        # A plan may give the same idempotency key to all voters of a task, and to a manual retry. So the work's id also
-        # includes the label `attempt` without its trailing number. That text identifies the plan's task and item.
-        what = envelope.capability, turn.idempotency_key, sent or envelope.payload
-
-        def id_of(agent: str, run: str, attempt: str) -> str:
-            return work_id(envelope.tenant, person, run, attempt.rpartition(".")[0], party(agent), *what)
-
-        id = id_of(turn.agent, turn.run, name)
+        id = id_of_work(envelope, person, turn.run, turn.agent, sent or envelope.payload)
         if as_twin:
-            former = (id_of(form.recipient, form.run, dict(form.labels)["attempt"]) for form in as_twin)
-            id = await cast(PlatformSteps, steps).first_begun([id, *former]) or id
+            id = await cast(PlatformSteps, steps).first_begun([id, *as_twin]) or id
         work = Work(
             id=id,
             agent=turn.agent,

@@ -191,6 +191,7 @@ class TurnKeys:
         "model_calls",
         "refusal",
         "task",
+        "twin",
         "undecided",
     )
 
@@ -224,6 +225,7 @@ class TurnKeys:
         # The arguments of each tool call that a model requested, by idempotency key. Lists and objects that the model sent as
         # JSON strings are decoded here. The transcript keeps the arguments as the model sent them.
         self.model_calls: dict[str, dict[str, Any]] = {}
+        self.twin = ""  # The value of `ctx.agent` in durable work that the agent's twin has begun.
         self.code: Code | None = None  # Set only in durable work.
         # The turn's `aip.adapters.TurnLimits`; None until an agent framework is used.
         self.adapter: Any = None

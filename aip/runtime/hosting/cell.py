@@ -42,6 +42,7 @@ from ...errors import (
 )
 from ...storage.settings import DEFAULT_LIMITS, Limits
 from .. import codec
+from ..addresses import redirected
 from ..delivery.calls import Call, Durations, Listener, receipt_check
 from ..delivery.frames import FrameReceiver
 from ..delivery.live_text import LiveText
@@ -245,9 +246,8 @@ class Cell:
                 return await self.dispatch(envelope, listener, log)
             except Upgraded as moved:
                 envelope = msgspec.structs.replace(
-                    envelope,
+                    redirected(envelope, moved),
                     id=self.new_id(),
-                    recipient=moved.details["address"],
                     sequence=PASSED_ON,
                     idempotency_key=envelope.idempotency_key or envelope.id,
                 )

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ...base.ids import PLAN_RULES, is_standing, levels_below, project_of, type_of
+from ...base.ids import FOR_TWIN, PLAN_RULES, is_standing, levels_below, project_of, type_of
 from ...errors import (
     AgentFailed,
     AIPError,
@@ -43,6 +43,7 @@ from ...errors import (
     from_record,
 )
 from .. import codec
+from ..addresses import redirected
 from ..agent_error import agent_error, log_exception
 from ..delivery.calls import Durations, deadlock
 from ..delivery.frame_auth import BROKER, CLIENT
@@ -145,10 +146,11 @@ class Host:
         if activation is None:
             if self.closing:
                 return False  # The sender retries once the agent is assigned to another cell.
-            if owner := self._cell.locator.addresses.forwarded(recipient, envelope.run):
-                self._pass_on(
-                    envelope, Upgraded(f"{recipient} is the agent {owner} of a service", address=owner)
-                )
+            if owner := (book := self._cell.locator.addresses).forwarded(recipient, envelope.run):
+                moved = Upgraded(f"{recipient} is the agent {owner} of a service", address=owner)
+                if is_standing(owner):  # The sender is outside the service.
+                    moved.details[FOR_TWIN] = book.owners(recipient)[0][0].run
+                self._pass_on(envelope, moved)
                 return True
             kind = self.types.get(type_of(recipient))
             if kind is None:
@@ -604,8 +606,7 @@ class Host:
     def _pass_on(self, envelope: Envelope, moved: Upgraded) -> None:
         """Send a message on to the address in `moved`. A caller gets that error and resends; a one-way message is forwarded."""
         if envelope.kind == Kind.TELL:
-            successor = moved.details["address"]
-            self._router.route(msgspec.structs.replace(envelope, recipient=successor, sequence=PASSED_ON))
+            self._router.route(msgspec.structs.replace(redirected(envelope, moved), sequence=PASSED_ON))
         else:
             self._router.answer(envelope, error=moved)
 

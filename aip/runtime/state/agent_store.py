@@ -44,8 +44,8 @@ class StoredAgent(msgspec.Struct, array_like=True):
     # True if the running agent's saves are ignored, since a rollback or an erasure has replaced its state.
     forgets: bool = False
     logging: tuple[str, ...] = ()  # The capabilities that have logs of acts among `effects` (`act_log.py`).
-    twin: str = ""  # For a service's agent: the twin that it has taken over (`twins.py`).
-    heir: str = ""  # For a twin: the agent that has taken it over.
+    twin: str = ""  # The agent that this one has taken over (`twins.py`).
+    heir: str = ""  # The agent that has taken this one over, or that stands for it.
 
     @property
     def flags(self) -> int:
@@ -149,6 +149,14 @@ class AgentStore:
             if flags & flag == flag and lineage(address) in lineages:
                 yield address
 
+    def of_runs(self, runs: Sequence[str]) -> list[str]:
+        """Return the addresses of all agents of these runs."""
+        if not (wanted := set(runs)):
+            return []
+        awake = [address for address, _ in self._awake() if lineage(address).partition("/")[2] in wanted]
+        asleep = (address for run in runs for address, _ in self._sleepers.beginning(f"{run}."))
+        return [*awake, *(address for address in asleep if not is_standing(address))]
+
     def marked(self, pattern: re.Pattern[str], marks: Set[str]) -> Iterator[tuple[str, str, int]]:
         """Yield (matched text, address, flags) for each match of `pattern` in an agent's address, if the text is in `marks`."""
         awake = ((address, agent.flags) for address, agent in self._awake())
@@ -169,12 +177,7 @@ class AgentStore:
 
     def forget(self, runs: Sequence[str], agents: Sequence[str]) -> Iterator[tuple[str, int]]:
         """Remove the given agents and all agents of the given runs. Yield each address with its incarnation."""
-        going, wanted = list(agents), set(runs)
-        if wanted:
-            going += [address for address, _ in self._awake() if lineage(address).partition("/")[2] in wanted]
-            asleep = (address for run in runs for address, _ in self._sleepers.beginning(f"{run}."))
-            going += [address for address in asleep if not is_standing(address)]
-        for address in going:
+        for address in (*agents, *self.of_runs(runs)):
             agent = self._in_use.pop(address, None) or self._resting.pop(address, None)
             incarnation = self._sleepers.drop(address)
             if agent is not None:

@@ -183,11 +183,21 @@ class DayRecord(msgspec.Struct, frozen=True, array_like=True, tag="t"):
 
 
 class TakeOverRecord(msgspec.Struct, frozen=True, array_like=True, tag="twins"):
-    """Records that a service's agent takes over these twins (`twins.py`). It gets the state of `kept`, or else keeps its own."""
+    """Records that a service's agent takes over these twins, or a twin that agent (`twins.py`).
+
+    `agent` gets the state of `kept`, or else keeps its own.
+    """
 
     agent: str
     twins: list[str]
     kept: str
+
+
+class HeirRecord(msgspec.Struct, frozen=True, array_like=True, tag="heir"):
+    """Records that the service's agent `heir` stands for `twin`, which has stored nothing itself."""
+
+    twin: str
+    heir: str
 
 
 Record = (
@@ -204,6 +214,7 @@ Record = (
     | DoubtRecord
     | DayRecord
     | TakeOverRecord
+    | HeirRecord
 )
 
 _encoder = msgspec.msgpack.Encoder()
@@ -295,7 +306,7 @@ class CheckpointTable:
         return answer, ActivationRecord(agent, incarnation, cell, epoch)
 
     def decide_save(self, agent: str, incarnation: int, state: bytes) -> StateRecord | EditRecord | None:
-        stored = self._check(agent, incarnation)
+        stored = self.check(agent, incarnation)
         if stored.forgets:
             if self._succession.successor(agent):
                 return None
@@ -318,7 +329,7 @@ class CheckpointTable:
         self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str = ""
     ) -> tuple[EffectGrant, EffectRecord | None]:
         """Decide whether an effect may begin. If `cell` is given, it must hold the agent."""
-        stored = self._check(agent, incarnation)
+        stored = self.check(agent, incarnation)
         if cell and stored.cell != cell:
             raise Fenced(
                 f"cannot begin the effect: {agent} is not held by {cell}", current=stored.incarnation
@@ -353,12 +364,12 @@ class CheckpointTable:
         return None if stored is None else stored.effects.get(key) or self.archive.find(agent, key)
 
     def acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
-        self._check(agent, incarnation)
+        self.check(agent, incarnation)
         return act_log.read(lambda key: (self._entry(agent, key) or ("", None))[1], key)
 
     def decide_acts(self, agent: str, incarnation: int, to: Attempted, acts: list[Act]) -> list[EffectRecord]:
         """Return the records by which `agent` adds `acts` to a log of its own, or of one of its callers."""
-        self._check(agent, incarnation)
+        self.check(agent, incarnation)
         if (keeper := self._keeper(to.agent)) not in self._agents or not to.key.startswith(act_log.PREFIX):
             return []
         values = act_log.added(lambda key: (self._entry(keeper, key) or ("", None))[1], to, acts)
@@ -389,7 +400,7 @@ class CheckpointTable:
         Return the count and the record to journal. The record is None if the count was already high enough. The count is stored
         as if it were an effect's result, so it has the same retention period.
         """
-        self._check(agent, incarnation)
+        self.check(agent, incarnation)
         _, stored = self._entry(agent, key) or ("", None)
         count = msgspec.msgpack.decode(stored, type=int) if stored else 0
         if at_least <= count:
@@ -417,7 +428,8 @@ class CheckpointTable:
         ]
         return records, sorted(held)
 
-    def _check(self, agent: str, incarnation: int) -> StoredAgent:
+    def check(self, agent: str, incarnation: int) -> StoredAgent:
+        """Return the agent's record. Raises `Fenced` unless this incarnation may change it."""
         stored = self._agents.get(agent)
         if stored is None or stored.incarnation != incarnation:
             current = stored.incarnation if stored else 0
@@ -663,9 +675,7 @@ class CheckpointTable:
 
     def _last(self, predecessors: Sequence[str]) -> str:
         """Return the newest predecessor that has a state, or ""."""
-        return next(
-            (predecessor for predecessor in predecessors if self._agents[predecessor].state is not None), ""
-        )
+        return next((predecessor for predecessor in predecessors if self.state(predecessor) is not None), "")
 
     def _inherit(self, agent: str) -> None:
         if predecessors := self._predecessors(agent):
@@ -698,6 +708,10 @@ class CheckpointTable:
     def versions(self, agent: str) -> list[str]:
         """Return the agent's address, and its addresses under the versions that it replaces."""
         return [agent, *self._succession.predecessors(agent)]
+
+    def replaced_in_runs(self, kind: str) -> Collection[str]:
+        """Return the types that an update of a run has replaced with the type `kind`."""
+        return self._succession.in_runs.get(kind, ())
 
     def starting_state(self, agent: str) -> bytes | None:
         """Return the state with which the agent would start: its own, or that of an older version."""
@@ -787,6 +801,10 @@ class CheckpointTable:
             return
         if isinstance(record, TakeOverRecord):
             self._take_over(record)
+            return
+        if isinstance(record, HeirRecord):
+            incarnation = max(self.incarnation(record.twin), self._forgotten.incarnation(record.twin))
+            self._agents[record.twin] = StoredAgent(incarnation, effects={}, heir=record.heir)
             return
         if isinstance(record, DayRecord):
             self.archive.begin_day(record.at_s)
@@ -1030,6 +1048,9 @@ class MemoryCheckpoints:
     ) -> None:
         for record in self.table.decide_acts(agent, incarnation, to, acts):
             self._apply(record)
+
+    async def stand_for_twin(self, agent: str, incarnation: int, heir: str) -> None:
+        """Do nothing, since nothing in memory outlasts a service."""
 
     async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
         id, record = self.table.decide_doubt(doubt)

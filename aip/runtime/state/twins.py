@@ -8,19 +8,27 @@
     another service owns the twin too               the same, if the twin has a state or effects
 
 The agent then remembers the twin's address, under which its unfinished work, approvals and answers are recorded. The twin's
-record keeps only its incarnation and the address of its heir, through which an effect in doubt is resolved.
+record keeps only its incarnation and the address of its *heir*, through which an effect in doubt is resolved. A twin gets such a
+record too before the service's agent first stores something for a caller of the twin's address.
+
+The record of an heir is only lent to its service. Once the service has ended, the twin takes its heir over in the same way: when
+the twin starts, when the agent of a later service starts, or at the latest before the service's agents are deleted. The record
+moves and is never copied, so an erasure or an expiry finds it at exactly one address. If the service was updated, the record
+goes to the twin of the newest version, and moves on to the twin of an older one if that starts.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from ...base.ids import base_type, project_of, served_parts, type_of
+import msgspec
+
+from ...base.ids import base_type, is_standing, project_of, served_parts, type_of
 from ...errors import NotFound, PlatformUnavailable, UsageError, to_record
 from ..addresses import AddressBook
 from ..ports import Activated
-from .checkpoint import CheckpointTable, TakeOverRecord
+from .checkpoint import CheckpointTable, DoubtRecord, HeirRecord, TakeOverRecord
 
 OWN = "own"  # Selects the state of the service's agent itself.
 
@@ -55,9 +63,11 @@ class Conflict(NamedTuple):
 
 def may_have_twins(table: CheckpointTable, agent: str) -> bool:
     """Return whether a record exists that may be a twin's. This needs no list of services, and is false for nearly all agents."""
-    keys = served_parts(agent)[2]
-    return bool(keys) and any(
-        _is_stored(table, f"{type_of(version)}/{key}") for version in table.versions(agent) for key in keys
+    if is_standing(agent):
+        return _loan(table, agent) is not None
+    return any(
+        _is_stored(table, twin) or ((loan := _loan(table, twin)) is not None and loan.heir != agent)
+        for twin in _possible_twins(table, agent)
     )
 
 
@@ -107,10 +117,115 @@ def conflicts(table: CheckpointTable, book: AddressBook) -> Iterator[Conflict]:
     yield from filter(None, (conflict_of(table, book, agent) for agent in agents if agent))
 
 
+def _possible_twins(table: CheckpointTable, agent: str) -> list[str]:
+    keys = served_parts(agent)[2]
+    return _with_older(
+        table, (f"{type_of(version)}/{key}" for key in keys for version in table.versions(agent))
+    )
+
+
+def _with_older(table: CheckpointTable, twins: Iterable[str]) -> list[str]:
+    return list(dict.fromkeys(version for twin in twins for version in table.versions(twin)))
+
+
 def _twins(table: CheckpointTable, book: AddressBook, agent: str) -> list[str]:
-    return [twin for twin in book.twins(agent) if _is_stored(table, twin)]
+    return [twin for twin in _with_older(table, book.twins(agent)) if _is_stored(table, twin)]
 
 
 def _is_stored(table: CheckpointTable, twin: str) -> bool:
     stored = table.store.get(twin)
     return stored is not None and not stored.heir
+
+
+# Handing back -----------------------------------------------------------------------------------------------------------
+
+
+class _Loan(NamedTuple):
+    twin: str  # The address to which the record goes back.
+    heir: str
+
+
+def decide_heir(table: CheckpointTable, agent: str) -> HeirRecord | None:
+    """Return the record by which a service's agent stands for its twin; None if it does already, or will take the twin over."""
+    agent = table.successor(agent) or agent
+    twin = _possible_twins(table, agent)[0]
+    if _is_stored(table, twin) or ((heir := _heir(table, twin)) and (heir == agent or _records(table, heir))):
+        return None
+    return HeirRecord(twin, agent)
+
+
+def decide_hand_back(
+    table: CheckpointTable, book: AddressBook, agent: str
+) -> TakeOverRecord | Activated | None:
+    """Return the record by which a starting agent, or its twin, gets back what it has lent; or else the answer to its start."""
+    twins = [agent] if is_standing(agent) else book.twins(agent)
+    for twin in twins:
+        if (loan := _loan(table, twin)) is None or loan.heir in (agent, *twins):
+            continue
+        if (public := book.public(loan.heir)) != loan.heir:  # The heir's service still runs.
+            if twin == agent:
+                return Activated(successor=public)
+            continue
+        for address in _records(table, loan.heir):
+            if (stored := table.store[address]).cell:
+                return Activated(held_by=stored.cell, epoch=stored.epoch, predecessor=address)
+        return _handed_back(table, loan)
+    if not is_standing(agent) and not _twins(table, book, agent) and (heir := _heir(table, agent)):
+        # This is a late message to an agent that has handed its record back.
+        return Activated(successor=book.public(heir))
+    return None
+
+
+def decide_end(table: CheckpointTable, runs: Sequence[str]) -> Iterator[TakeOverRecord | DoubtRecord]:
+    """Yield the records that save what the agents of these runs hold for twins. Apply each before taking the next."""
+    agents = table.store.of_runs(runs)
+    for agent in dict.fromkeys(table.successor(agent) or agent for agent in agents):
+        twins = _possible_twins(table, agent)
+        if (lenders := [twin for twin in twins if _heir(table, twin) == agent]) and _records(table, agent):
+            newest = f"{type_of(agent)}/{lenders[0].partition('/')[2]}"
+            yield _handed_back(table, _loan(table, newest, agent) or _Loan(lenders[0], agent))
+    going = set(agents)
+    for doubt in list(table.doubts.values()):
+        if doubt.agent in going and (twin := _heir(table, doubt.agent)):
+            yield DoubtRecord(msgspec.structs.replace(doubt, agent=twin))
+
+
+def _loan(table: CheckpointTable, twin: str, only: str = "") -> _Loan | None:
+    """Return the loan of the record with which `twin` would start, if there is one. `only` admits no other heir."""
+    versions, key = table.versions(twin), twin.partition("/")[2]
+    lenders = {version: version for version in versions if version in table.store}
+    if not lenders:  # An update of the service may have brought the heir to this version.
+        lenders = {f"{older}/{key}": twin for older in table.replaced_in_runs(type_of(twin))}
+    elif table.state(twin) is not None:
+        return None
+    for lender, returns_to in lenders.items():
+        heir = _heir(table, lender)
+        if not heir or heir in versions or only not in ("", heir) or not _records(table, heir):
+            continue
+        if lender == returns_to or type_of(heir) == type_of(twin):
+            return _Loan(returns_to, heir)
+    return None
+
+
+def _handed_back(table: CheckpointTable, loan: _Loan) -> TakeOverRecord:
+    records = _records(table, loan.heir)
+    others = (*_possible_twins(table, loan.heir), *(table.store[address].twin for address in records))
+    lenders = [twin for twin in others if twin != loan.twin and _heir(table, twin) == loan.heir]
+    kept = next((address for address in records if table.state(address) is not None), "")
+    return TakeOverRecord(loan.twin, list(dict.fromkeys((loan.heir, *records, *lenders))), kept)
+
+
+def _heir(table: CheckpointTable, address: str) -> str:
+    """Return the current address of the agent that has taken this one over, directly or through others; or else ""."""
+    heir = ""
+    # An upgrade of a twin can lead back to an address that has lent it the record.
+    seen = {address}
+    while (stored := table.store.get(address)) is not None and stored.heir:
+        if (address := table.successor(stored.heir) or stored.heir) in seen:
+            return address
+        seen.add(heir := address)
+    return heir
+
+
+def _records(table: CheckpointTable, agent: str) -> list[str]:
+    return [version for version in table.versions(agent) if _is_stored(table, version)]

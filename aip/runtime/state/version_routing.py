@@ -122,6 +122,10 @@ class Succession:
             for successor in self._predecessors
             if "." in (of_run := successor.partition("/")[2])
         }
+        self.in_runs: dict[str, dict[str, None]] = {}  # The types that each type has replaced within a run.
+        for old, new in self.successors.items():
+            if "/" in new:
+                self.in_runs.setdefault(type_of(new), {})[type_of(old)] = None
         # Maps each previous version to the canary that runs beside it.
         self._trials = {
             upgrade.before: successor for successor, upgrade in self.upgrades.items() if upgrade.share < ALL

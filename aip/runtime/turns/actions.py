@@ -28,6 +28,7 @@ from ...errors import (
     UsageError,
 )
 from .. import codec
+from ..addresses import redirected
 from ..agent_error import sendable
 from ..durable.open_calls import OpenCall
 from ..durable.step_request import kind_of
@@ -264,6 +265,7 @@ class Actions:
             given_key=sendable(given_key),
         )
         if not (new.timer and new.timer.cancels):
+            await turn.stand_for_twin(target)  # A durable message does not inherit this turn's labels.
             await services.note_started(cause, new.capability or "an agent")
         return await services.send(new)
 
@@ -290,8 +292,10 @@ class Actions:
             asked, key = acts.ask(id, f"call {capability}"), f"{turn.idempotency_key}:aip.stream.{id}"
         if not is_placed(target):
             target = await turn.find(target, capability, key)
+        last_move = None
         for move in range(MOVES_MAX + 1):
             envelope = turn.new_envelope(Kind.STREAM, target, capability, arguments, timeout_s, key)
+            envelope = redirected(envelope, last_move)
             waiting: AbstractContextManager[None] = nullcontext()
             if acts and asked:
                 envelope = acts.labelled(envelope, asked)
@@ -307,7 +311,7 @@ class Actions:
             except Upgraded as moved:
                 if move == MOVES_MAX:
                     raise
-                target = moved.details["address"]
+                target, last_move = moved.details["address"], moved
             except AIPError as error:
                 note_callee(error, target, capability)
                 if not falls_back or (fallback := turn.fallback(envelope, timeout_s)) is None:
@@ -453,7 +457,7 @@ class Actions:
         turn = self.turn
         turn.cell.services.check_live("ctx.kill")
         if "/" in target:
-            target = await turn.completed(target)
+            target = turn.agent if target == turn.keys.twin else await turn.completed(target)
         fence, now = turn.cell.guard.fence, turn.cell.clock()
         await turn.cell.threads.run(CURRENT.get(), lambda: fence.stop(turn.agent, target, reason, now))
 
@@ -471,6 +475,7 @@ class Actions:
         try:
             # Serialise concurrent saves, so that an earlier one cannot overwrite a later one (A5).
             async with activation.saving:
+                await turn.stand_for_twin(turn.agent)
                 await turn.cell.checkpoints.save(turn.agent, activation.incarnation, data)
         except Fenced as error:
             turn.cell.fence_out(activation, error)

@@ -87,11 +87,19 @@ class Acts:
 
     async def load(self) -> None:
         turn = self._turn
-        reading = turn.cell.checkpoints.read_acts(turn.agent, turn.activation.incarnation, self._log.key)
-        entries = await _fenced(turn, reading)
-        self._log = msgspec.structs.replace(self._log, known=len(entries))
+        entries: list[Act] = []
+        for work in (self.work, *turn.ids_as_twin(turn.sent)):  # The agent's twin may have begun the work.
+            key = log_key(turn.envelope.capability, work)
+            reading = turn.cell.checkpoints.read_acts(turn.agent, turn.activation.incarnation, key)
+            if entries := await _fenced(turn, reading):
+                self.work, self._log = work, msgspec.structs.replace(self._log, key=key, known=len(entries))
+                break
         self.earlier = EarlierActs(entries, self.is_durable)
         self._failed = set(self.earlier.failures)
+
+    @property
+    def has_log(self) -> bool:
+        return self._log.known > 0
 
     def numbered(self, *about: Any) -> str:
         """Return an id for what `about` describes. The second equal thing of an attempt gets another id than the first."""

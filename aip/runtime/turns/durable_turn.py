@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...base.ids import served_parts, type_of
+from ...base.ids import is_standing, served_parts, type_of
 from ...errors import AIPError, ApprovalNeeded, Cancelled, Killed, Sleeping, UsageError
 from .. import codec
 from ..agent_error import agent_error
@@ -68,7 +68,7 @@ async def attempt(
     envelope, agent = turn.envelope, turn.activation.instance
     player = None if cell.player_of is None else cell.player_of(envelope)
     refs = cell.extension.references(envelope) if cell.extension else None
-    release = Actions(turn).release_events
+    release, as_twin = Actions(turn).release_events, turn.ids_as_twin(sent)
     recorder = turn.recorder = player or await Recorder.open(
         turn,
         cell.steps,
@@ -79,9 +79,12 @@ async def attempt(
         refs,
         sent,
         cancels,
-        turn.as_twin(),
+        as_twin,
     )
     if isinstance(recorder, Recorder):
+        # Steps may have the twin's address in their arguments. It stays valid, since the twin's messages are forwarded.
+        if recorder.id in as_twin and is_standing(twin := turn.activation.twin):
+            turn.keys.twin = f"{type_of(turn.agent)}/{twin.partition('/')[2]}"
         turn.envelope = msgspec.structs.replace(turn.envelope, trace=recorder.trace.for_callees())
     code = Branches(turn.keys, agent, None if player else DurableTurn(turn, recorder).timer)
     try:
@@ -514,7 +517,10 @@ class DurableTurn:
         own, recorder = party(address), self._recorder
         if not (isinstance(recorder, Recorder) and recorder.words) or self._has_step(own, capability):
             return own
-        twins = (party(f"{type_of(address)}/{key}") for key in served_parts(address)[2])
+        keys, (run, name, _) = served_parts(address)[2], served_parts(self.turn.activation.twin)
+        if run and is_standing(address):  # The agent has got its record back from a service's agent.
+            keys = (f"{run}.{name}:{address.partition('/')[2].replace('.', '=2E')}",)
+        twins = (party(f"{type_of(address)}/{key}") for key in keys)
         return next((twin for twin in twins if self._has_step(twin, capability)), own)
 
     def _has_step(self, whom: str, capability: str) -> bool:

@@ -59,6 +59,7 @@ async def sharing(turn: CellTurn, key: str) -> str:
 async def keyed_effect(turn: CellTurn, name: str, key: str | None) -> AsyncIterator[str | None]:
     """Enclose an effect, and yield its key in the ledger. Raises `StepsDiverged` if the turn may not perform it."""
     is_keyless = bool(key) and is_derived(turn.idempotency_key, (key or "").rpartition("#")[0] or key or "")
+    await turn.stand_for_twin(turn.agent)
     key = await _ledger_key(turn, name, key)
     turn.check_may_act(name, key or turn.idempotency_key)
     async with acting(turn, id_of(name, key), f"effect {name}", is_logged=is_keyless):

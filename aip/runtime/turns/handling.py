@@ -7,7 +7,9 @@ import functools
 import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
-from typing import Any
+from typing import Any, cast
+
+import msgspec
 
 from ...agent import Agent, Capability, Context, unknown_capability
 from ...agent.files import answer_with_files, load_files
@@ -24,7 +26,8 @@ from ..guard import approval
 from ..new_message import GIVEN_KEY
 from ..outages import PROBE
 from ..terms import Terms
-from ..transcripts.transcript import AGAIN
+from ..transcripts.lifetime import ONLY_CONTINUE, ServiceEnded
+from ..transcripts.transcript import AGAIN, PlatformSteps
 from ..waits import CANCEL, cancelled
 from .actions import Actions
 from .acts import acts_of
@@ -153,6 +156,8 @@ async def _begin(
     if turn.activation.logging:
         await _load_acts(turn)
     try:
+        if ONLY_CONTINUE in turn.envelope.labels:
+            await _check_twin_has_begun(turn, sent)
         answer = await _attempt(turn, instance, spec, terms, sent)
         if (acts := turn.acts) is None:
             return answer
@@ -170,6 +175,21 @@ async def _begin(
         await turn.keys.at_end()
     await acts.succeeded(answer)
     return answer
+
+
+async def _check_twin_has_begun(turn: CellTurn, sent: bytes) -> None:
+    """Raise `ServiceEnded` unless the agent has records of this work, which an earlier service may have begun otherwise (W13)."""
+    labels = tuple(label for label in turn.envelope.labels if label != ONLY_CONTINUE)
+    turn.envelope = msgspec.structs.replace(
+        turn.envelope, labels=labels
+    )  # Its calls must not inherit the label.
+    if turn.acts is not None and turn.acts.has_log:
+        return
+    steps, ids = cast(PlatformSteps | None, turn.cell.steps), turn.ids_as_twin(sent)
+    if not (steps and ids and await steps.first_begun(ids)):
+        raise ServiceEnded(
+            "cannot continue: this message is older than its service, and may have begun in an earlier one"
+        )
 
 
 async def _load_acts(turn: CellTurn) -> None:

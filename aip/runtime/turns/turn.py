@@ -16,21 +16,23 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
+from typing import TYPE_CHECKING, Any, Protocol, TypeGuard, cast
 
 import msgspec
 
 from ...base.ids import (
     CALLER,
+    FOR_TWIN,
     SERVERS,
     WORKSPACE,
     is_standing,
     is_well_known,
     name_in_plan,
     served_key,
+    served_parts,
     type_of,
 )
-from ...errors import AIPError, ApprovalNeeded, InputDeclined, NotFound, UsageError
+from ...errors import AIPError, ApprovalNeeded, Fenced, InputDeclined, NotFound, UsageError
 from .. import codec
 from ..addresses import of_same_code
 from ..agent_error import agent_error, sendable
@@ -44,8 +46,9 @@ from ..guard.credential import person_of
 from ..guard.question import Question
 from ..guard.sessions import agent_session
 from ..outages import RESTARTS, outside_cause
-from ..ports import Audit
+from ..ports import Audit, PlatformCheckpoints
 from ..terms import STATED_VERSION, V2
+from ..transcripts.transcript import id_of_work
 from .activation import Activation
 
 if TYPE_CHECKING:
@@ -235,21 +238,43 @@ class CellTurn:
     def run(self) -> str:
         return self.envelope.run or self.activation.works_for
 
+    async def stand_for_twin(self, heir: str) -> None:
+        """Let the record of the service's agent `heir` outlast the service, if this turn works for a caller of a twin (A10)."""
+        activation, is_own = self.activation, heir == self.agent
+        if (is_own and activation.stands_for_twin) or not (run := served_parts(heir)[0]):
+            return
+        if (FOR_TWIN, run) not in self.envelope.labels or not self.cell.locator.addresses.twins(heir):
+            return
+        try:
+            checkpoints = cast(PlatformCheckpoints, self.cell.checkpoints)
+            await checkpoints.stand_for_twin(self.agent, activation.incarnation, heir)
+        except Fenced as error:
+            self.cell.fence_out(activation, error)
+            raise
+        activation.stands_for_twin |= is_own
+
     def as_twin(self) -> list[Envelope]:
         """Return the forms in which the agent's twin may have received this turn's message, if the agent has taken one over.
 
         Work that the twin began is recorded under one of them. Its message came from the service, or from another run or none.
+        After the service has ended, the roles are reversed.
         """
         if not (twin := self.activation.twin):
             return []
         message, (run, _, attempt) = self.envelope, self.labels.get(CALLER, "").partition(" ")
-        forms = dict.fromkeys([(self.run, ""), ("", ""), (run, attempt)])
+        forms = dict.fromkeys([(self.run, ""), (served_parts(twin)[0], ""), (run, attempt)])
         return [
             msgspec.structs.replace(
                 message, recipient=twin, run=run, labels=(*message.labels, ("attempt", attempt))
             )
             for run, attempt in forms
         ]
+
+    def ids_as_twin(self, sent: bytes) -> list[str]:
+        """Return the ids under which the agent's twin may have begun this work. `sent` is the original payload."""
+        forms, payload = self.as_twin(), sent or self.envelope.payload
+        person = self.cell.services.acting_for(self.envelope) if forms else ""
+        return [id_of_work(form, person, form.run, form.recipient, payload) for form in forms]
 
     @property
     def idempotency_key(self) -> str:
