@@ -58,7 +58,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...base.ids import base_type, lineage, type_of
+from ...base.ids import base_type, is_standing, lineage, type_of
 from ...errors import Corrupt, Fenced, NotFound, UsageError
 from ..journal.records import Form, Lift
 from ..journal.records import Record as JournalRecord
@@ -461,7 +461,9 @@ class CheckpointTable:
     def _keeper(self, agent: str) -> str:
         """Return the address that holds this agent's effects: its own, its successor's after an upgrade, or a twin's heir."""
         if (stored := self._agents.get(agent)) is None:
-            return self._succession.successor(agent) or agent
+            successor = self._succession.successor(agent)
+            # The successor of a service's agent may have handed its record back.
+            return self._keeper(successor) if successor and not is_standing(agent) else successor or agent
         return self._keeper(stored.heir) if stored.heir else agent
 
     def doubt_of(self, agent: str, key: str) -> Doubt | None:

@@ -178,15 +178,15 @@ def decide_hand_back(
 
 def decide_end(table: CheckpointTable, runs: Sequence[str]) -> Iterator[TakeOverRecord | DoubtRecord]:
     """Yield the records that save what the agents of these runs hold for twins. Apply each before taking the next."""
-    agents = table.store.of_runs(runs)
-    for agent in dict.fromkeys(table.successor(agent) or agent for agent in agents):
+    agents = dict.fromkeys(table.successor(agent) or agent for agent in table.store.of_runs(runs))
+    for agent in agents:
         twins = _possible_twins(table, agent)
         if (lenders := [twin for twin in twins if _heir(table, twin) == agent]) and _records(table, agent):
             newest = f"{type_of(agent)}/{lenders[0].partition('/')[2]}"
             yield _handed_back(table, _loan(table, newest, agent) or _Loan(lenders[0], agent))
-    going = set(agents)
     for doubt in list(table.doubts.values()):
-        if doubt.agent in going and (twin := _heir(table, doubt.agent)):
+        agent = table.successor(doubt.agent) or doubt.agent
+        if agent in agents and (twin := _heir(table, agent)):
             yield DoubtRecord(msgspec.structs.replace(doubt, agent=twin))
 
 
