@@ -37,11 +37,10 @@ from aip.errors import (
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.kill import Fence, KillCheck
 from aip.runtime import codec
-from aip.runtime.addresses import redirected
 from aip.runtime.delivery.calls import Listener
 from aip.runtime.delivery.peer_identity import PeerProver
 from aip.runtime.delivery.placement import Placement
-from aip.runtime.envelope import Envelope, Kind
+from aip.runtime.envelope import Envelope, Kind, redirected
 from aip.runtime.guard.checks import Guard
 from aip.runtime.guard.credential import CALL, Claims, Credentials, condition, end_after, person_of
 from aip.runtime.guard.question import encode_answers

@@ -28,7 +28,6 @@ from typing import Protocol
 import msgspec
 
 from ..base.ids import (
-    FOR_TWIN,
     WELL_KNOWN,
     is_standing,
     plain_type,
@@ -37,8 +36,7 @@ from ..base.ids import (
     served_parts,
     well_known,
 )
-from ..errors import Upgraded, UsageError
-from .envelope import Envelope
+from ..errors import UsageError
 
 _ANY_RUN = "r-" + "0" * 18
 
@@ -240,16 +238,6 @@ def of_same_code(kind: str, agent: str) -> str:
     """Return the type `kind` with the project and the code digest of `agent`."""
     _, at, digest = agent.partition("/")[0].partition("@")
     return f"{kind}{at}{digest}"
-
-
-def redirected(envelope: Envelope, moved: Upgraded | None) -> Envelope:
-    """Return the message for the address in `moved`. A twin's message gets the label `FOR_TWIN`."""
-    if moved is None:
-        return envelope
-    labels = envelope.labels
-    if (run := moved.details.get(FOR_TWIN)) and (FOR_TWIN, run) not in labels:
-        labels = ((FOR_TWIN, run), *(label for label in labels if label[0] != FOR_TWIN))
-    return msgspec.structs.replace(envelope, recipient=moved.details["address"], labels=labels)
 
 
 def ambiguous(kind: str, names: Iterable[str], hint: str) -> AmbiguousAddress:

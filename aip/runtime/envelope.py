@@ -28,7 +28,8 @@ from enum import IntEnum
 
 import msgspec
 
-from ..errors import ErrorRecord
+from ..base.ids import FOR_TWIN
+from ..errors import ErrorRecord, Upgraded
 
 # The recipient that the guard sees for an effect that an agent performs itself. No agent has this address.
 OWN = "own"
@@ -256,3 +257,13 @@ def record(envelope: Envelope, person: str = "", salt: Salt | None = None) -> by
             labels=labels and tuple(label for label in labels if label[0] != "approved"),
         )
     )
+
+
+def redirected(envelope: Envelope, moved: Upgraded | None) -> Envelope:
+    """Return the message for the address in `moved`. A twin's message gets the label `FOR_TWIN`."""
+    if moved is None:
+        return envelope
+    labels = envelope.labels
+    if (run := moved.details.get(FOR_TWIN)) and (FOR_TWIN, run) not in labels:
+        labels = ((FOR_TWIN, run), *(label for label in labels if label[0] != FOR_TWIN))
+    return msgspec.structs.replace(envelope, recipient=moved.details["address"], labels=labels)

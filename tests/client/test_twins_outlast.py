@@ -118,3 +118,15 @@ def test_work_that_an_earlier_service_began_does_not_begin_again_in_the_next(ban
     serve(bank, plan)
     assert [answer(bank, message) for message in messages] == ["refused", "refused"]
     assert [bank.call(f"account/{key}", "balance") for key in ("eve", "joe")] == [101, 111]
+
+
+def test_a_state_goes_back_under_the_code_to_which_the_service_was_updated(bank, plan):
+    run = serve(bank, plan)
+    for key in ("bob", "eve"):
+        bank.call(f"account/{key}", "deposit", {"usd": 1})
+    plan.with_name("notes.py").write_text("VERSION = 2\n")
+    assert bank.submit(plan, {}, update=True) == run
+    bank.call("bank.account/bob", "deposit", {"usd": 1})
+    cancel(bank, run)
+    remove(bank, run)
+    assert [pay(bank, plan, f"account/{key}") for key in ("bob", "eve")] == [104, 102]

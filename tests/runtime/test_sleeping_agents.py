@@ -22,7 +22,7 @@ from aip.runtime.journal.records import Form
 from aip.runtime.journal.simulated_disk import Crash, SimulatedDisk
 from aip.runtime.journal.state_journal import StateJournal, replay
 from aip.runtime.ports import Activated
-from aip.runtime.state import agent_store, passivated_agents
+from aip.runtime.state import agent_store, passivated_agents, twins
 from aip.runtime.state.checkpoint import FORM, CheckpointTable, Record, ShardState, encode_record
 from aip.storage.at_rest.conversion import open_files, seal_home
 from aip.storage.settings import Home
@@ -394,3 +394,20 @@ async def test_pages_are_encrypted_replicated_and_read_beside_their_writer(
     open_files(home, convert_journals)
     assert b"state 0." in files()
     assert states() == list(map(state_of, range(30)))
+
+
+async def test_a_sleeping_agent_hands_its_record_back_to_its_twin_also_in_a_replay() -> None:
+    shard = Shard(disk := new_disk())
+    agents = [f"{CLERK}/{RUNS[0]}.clerk:{key}" for key in range(100, 120)]
+    for key, agent in enumerate(agents):
+        await shard.visit(agent, state_of(key, b"lent" if key % 2 else b"private"))
+        shard.keep(twins.decide_heir(shard.table, agent) if key % 2 else None)
+    await shard.fill(30)
+    assert shard.table.store.contents()[0].keys().isdisjoint(agents[:10])
+    for record in twins.decide_end(shard.table, RUNS[:1]):
+        shard.keep(record)
+    shard.keep(*shard.table.decide_forget(RUNS[:1], ())[0])
+    for table in (shard.table, Shard(disk).table):
+        assert not table.store.of_runs(RUNS)
+        states = [table.state(f"{CLERK}/{100 + key}") for key in range(20)]
+        assert states == [state_of(key, b"lent") if key % 2 else None for key in range(20)]

@@ -42,7 +42,6 @@ from ...errors import (
 )
 from ...storage.settings import DEFAULT_LIMITS, Limits
 from .. import codec
-from ..addresses import redirected
 from ..delivery.calls import Call, Durations, Listener, receipt_check
 from ..delivery.frames import FrameReceiver
 from ..delivery.live_text import LiveText
@@ -68,6 +67,7 @@ from ..envelope import (
     Waited,
     decode_frame,
     encode,
+    redirected,
 )
 from ..executor import Tasks, Threads
 from ..guard.checks import RULED, Guard

@@ -43,13 +43,12 @@ from ...errors import (
     from_record,
 )
 from .. import codec
-from ..addresses import redirected
 from ..agent_error import agent_error, log_exception
 from ..delivery.calls import Durations, deadlock
 from ..delivery.frame_auth import BROKER, CLIENT
 from ..delivery.mailbox import PASSED_ON, Delivery, Mailbox, is_late
 from ..delivery.placement import EpochWaiter
-from ..envelope import Cancel, Claim, Envelope, HandOver, Kind, Taken
+from ..envelope import Cancel, Claim, Envelope, HandOver, Kind, Taken, redirected
 from ..guard.sessions import PLAN_SETTING, is_served_apart, plan_rules
 from ..outages import PROBED
 from ..ports import AgentQuota

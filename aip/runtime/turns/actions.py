@@ -28,11 +28,10 @@ from ...errors import (
     UsageError,
 )
 from .. import codec
-from ..addresses import redirected
 from ..agent_error import sendable
 from ..durable.open_calls import OpenCall
 from ..durable.step_request import kind_of
-from ..envelope import WAITED_S_MAX, Envelope, Kind, Progress, work_ids
+from ..envelope import WAITED_S_MAX, Envelope, Kind, Progress, redirected, work_ids
 from ..guard import question
 from ..guard.credential import MAY, condition, end_after
 from ..guard.sessions import plan_setting
