@@ -1,4 +1,4 @@
-"""A service's agents keep their one address on Ray: in sandboxes, from child plans and across updates (R13, R14)."""
+"""A service's agents keep their one address on Ray: in sandboxes, from child plans and across updates (A10, R13, R14)."""
 
 from __future__ import annotations
 
@@ -49,7 +49,14 @@ def test_state_and_waiting_work_follow_the_addresses_through_updates(
     until(lambda: platform.message(waiting)["state"] == "done")
     assert platform.call("thrift.gold/eve", "balance") == 116
     assert ledger.read_text().splitlines() == ["a17 booked", "a17 shipped"]
+
+    def pay(to: str) -> int:
+        return platform.result(platform.submit(plan.with_name("payday.yaml"), {"to": to}))["usd"]
+
+    assert pay("account/joe") == 101
     platform.cancel(run)
+    until(lambda: not any(row["type"].startswith("thrift.") for row in platform.types()))
+    assert [pay(f"account/{key}") for key in ("bob", "joe", "buyer")] == [108, 102, 101]
 
 
 @contained

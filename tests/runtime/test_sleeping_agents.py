@@ -407,6 +407,7 @@ async def test_a_sleeping_agent_hands_its_record_back_to_its_twin_also_in_a_repl
     for record in twins.decide_end(shard.table, RUNS[:1]):
         shard.keep(record)
     shard.keep(*shard.table.decide_forget(RUNS[:1], ())[0])
+    await shard.settle()
     for table in (shard.table, Shard(disk).table):
         assert not table.store.of_runs(RUNS)
         states = [table.state(f"{CLERK}/{100 + key}") for key in range(20)]
