@@ -336,7 +336,8 @@ class Broker(Process):
         Return an encoded list with each subscriber's address, and its copy's id or the error. Each copy has an idempotency key,
         so a retry sends no duplicates.
         """
-        subscribers = self.store.project(message.tenant).messages.topics.of(message.recipient)
+        topics = self.store.project(message.tenant).messages.topics
+        subscribers = topics.recipients(message.recipient, self.store.guard.placement.addresses.public)
         await self.store.types.read(subscriber.to for subscriber in subscribers)
         copies: list[Message | AIPError] = []
         for subscriber in subscribers:

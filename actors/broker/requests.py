@@ -13,7 +13,7 @@ from aip.errors import AIPError, NotFound, UsageError
 from aip.messaging import NewMessage, Webhook, queues, views
 from aip.messaging.addresses import is_url
 from aip.messaging.states import Message, Progress, State
-from aip.messaging.topics import Subscription
+from aip.messaging.topics import Public, Subscription
 from aip.results.messages import (
     MessagePage,
     MessageRow,
@@ -226,15 +226,20 @@ class BrokerRequests:
         if type_of(check_address(topic)) != TOPIC:
             raise UsageError(f"not a {TOPIC}: {topic[:80]!r}", hint=f"write {TOPIC}/NAME")
         project, wanted = self._store.project(tenant), Subscription(topic, to, capability, by)
-        await project.commit(*project.messages.topics.subscribe(wanted))
+        public = await self._public()
+        await project.commit(*project.messages.topics.subscribe(wanted, public))
         return views.subscription(wanted)
 
     @handles(BrokerClient.unsubscribe)
     async def _unsubscribe(self, topic: str, to: str, tenant: str = "") -> None:
-        project = self._store.project(tenant)
-        if not (written := project.messages.topics.unsubscribe(topic, to)):
+        project, public = self._store.project(tenant), await self._public()
+        if not (written := project.messages.topics.unsubscribe(topic, to, public)):
             raise NotFound(f"{to} has not subscribed to {topic}", hint="see `aip messages subscriptions`")
         await project.commit(*written)
+
+    async def _public(self) -> Public:
+        async with self._store.joined():  # The broker learns which services run from its client cell.
+            return self._store.guard.placement.addresses.public
 
     @handles(BrokerClient.subscriptions)
     async def _subscriptions(self, topic: str = "", tenant: str = "") -> list[SubscriptionView]:

@@ -44,7 +44,7 @@ async def read(turn: Turn) -> Any:
     """Return a copy of the state, without any unsaved update."""
     memory, lock = _memory(turn)
     async with lock:
-        return _loaded(turn, memory.declared)
+        return _loaded(turn.instance, turn.agent, memory.declared)
 
 
 async def update(
@@ -70,7 +70,7 @@ async def update(
             if mark in memory.updates:
                 await _save(turn, memory, memory.declared)
                 return typed_values.unpack(memory.updates[mark]) if branches else memory.updates[mark]
-            state = _loaded(turn, memory.declared)
+            state = _loaded(turn.instance, turn.agent, memory.declared)
             result = function(state, *args, **kwargs)
             if result is not state and isinstance(result, type(state)):
                 raise UsageError(
@@ -150,6 +150,11 @@ def _memory(turn: Turn) -> tuple[Memory, asyncio.Lock]:
     return memory, memory.updating
 
 
+def is_state(instance: object, agent: str, data: bytes) -> bool:
+    """Return whether the agent's `State` equals the one that `data` encodes."""
+    return bool(_loaded(instance, agent, data) == _loaded(instance, agent, memory_of(instance).declared))
+
+
 def check_checkpoint(turn: Turn) -> None:
     """Raise `UsageError` if `ctx.checkpoint` would overwrite the agent's declared `State`."""
     kind = type(turn.instance)
@@ -168,10 +173,10 @@ def _adapter(state_class: type) -> Any:
     return TypeAdapter(state_class)
 
 
-def _loaded(turn: Turn, data: bytes | None) -> Any:
+def _loaded(instance: object, agent: str, data: bytes | None) -> Any:
     from pydantic import ValidationError
 
-    kind: Any = type(turn.instance)
+    kind: Any = type(instance)
     saved = codec.decode(data or b"\xc0")
     try:
         # Forbid extra fields, so that a field renamed in new code does not silently reset to its default.
@@ -183,7 +188,7 @@ def _loaded(turn: Turn, data: bytes | None) -> Any:
             f"{'.'.join(map(str, item['loc'])) or 'it'}: {item['msg']}" for item in error.errors()[:5]
         ]
         raise UsageError(
-            f"the state of {turn.agent} does not fit {kind.__name__}.State: {'; '.join(problems)}",
+            f"the state of {agent} does not fit {kind.__name__}.State: {'; '.join(problems)}",
             hint="give each field a default and a type that its values have; convert an older state in `on_upgrade`",
         ) from None
 
@@ -192,5 +197,5 @@ def _encoded(turn: Turn, state: Any) -> bytes:
     """Encode the state for its checkpoint. Raises `UsageError` if it could not be loaded again."""
     kind: Any = type(turn.instance)
     data = codec.encode(_adapter(kind.State).dump_python(state, round_trip=True, warnings=False))
-    _loaded(turn, data)
+    _loaded(turn.instance, turn.agent, data)
     return data

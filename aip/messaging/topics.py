@@ -6,6 +6,8 @@ which the sender sent them. A subscriber receives only messages that are sent af
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 
 from ..errors import UsageError
@@ -16,6 +18,7 @@ SUBSCRIPTIONS_MAX = 1_000  # The maximum number of subscribers per topic. Each g
 TOPICS_MAX = 10_000  # The maximum number of topics with subscribers in one project.
 
 Written = tuple[int, bytes]
+Public = Callable[[str], str]  # Returns the one address that stands for all addresses of an agent.
 SUBSCRIBED, UNSUBSCRIBED = 24, 25  # The journal record kinds for subscription changes.
 
 
@@ -40,15 +43,19 @@ class Topics:
     def of(self, topic: str) -> list[Subscription]:
         return list(self._by_topic.get(topic, {}).values())
 
+    def recipients(self, topic: str, public: Public = str) -> list[Subscription]:
+        """Return one subscription for each subscriber, which may have subscribed under several of its addresses."""
+        return list({unversioned(public(entry.to)): entry for entry in self.of(topic)}.values())
+
     def all(self) -> list[Subscription]:
         return [sub for subs in self._by_topic.values() for sub in subs.values()]
 
-    def subscribe(self, wanted: Subscription) -> list[Written]:
+    def subscribe(self, wanted: Subscription, public: Public = str) -> list[Written]:
         """Add a subscription, replacing any for another version of the same subscriber. Raises `UsageError` at the limit."""
         subscribers = self._by_topic.get(wanted.topic, {})
         if subscribers.get(wanted.to) == wanted:
             return []
-        replaced = self.unsubscribe(wanted.topic, wanted.to)
+        replaced = self.unsubscribe(wanted.topic, wanted.to, public)
         if len(subscribers) - len(replaced) >= SUBSCRIPTIONS_MAX or (
             not subscribers and len(self._by_topic) >= TOPICS_MAX
         ):
@@ -57,10 +64,14 @@ class Topics:
             )
         return [*replaced, (SUBSCRIBED, _encode(wanted))]
 
-    def unsubscribe(self, topic: str, to: str) -> list[Written]:
-        """End the subscription, whichever version of the agent it names."""
-        subscribers, meant = self._by_topic.get(topic, {}), unversioned(to)
-        return [(UNSUBSCRIBED, _encode((topic, name))) for name in subscribers if unversioned(name) == meant]
+    def unsubscribe(self, topic: str, to: str, public: Public = str) -> list[Written]:
+        """End the subscription, whichever version or address of the agent it names."""
+        subscribers, meant = self._by_topic.get(topic, {}), unversioned(public(to))
+        return [
+            (UNSUBSCRIBED, _encode((topic, name)))
+            for name in subscribers
+            if unversioned(public(name)) == meant
+        ]
 
     def apply(self, record: Record) -> None:
         if record.kind == SUBSCRIBED:

@@ -93,6 +93,7 @@ class Act(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     # The order in which acts were asked for: the length of the log that the attempt has read, and a count within the attempt.
     place: tuple[int, int] = (0, 0)
     is_concurrent: bool = False  # True if another asyncio task than the capability's own has asked for it.
+    until: int = 0  # For a wait that has ended its attempt: the count within the attempt at that end.
 
 
 class Attempted(msgspec.Struct, frozen=True, array_like=True):

@@ -72,6 +72,22 @@ def test_replicas_share_a_key_and_runs_do_only_if_it_says_so(platform, charged, 
     assert charged() == list(expected)
 
 
+def test_a_message_of_work_under_a_key_across_runs_pays_once(platform, charged):
+    for _ in range(2):
+        sent = platform.result(platform.submit(PLANS / "sending.yaml", {}))["sent"]
+        assert ended(platform, sent)["answer"] == "receipt for A"
+    assert charged() == ["A"]
+
+
+def test_an_agent_that_has_subscribed_under_two_addresses_gets_one_copy(platform, charged):
+    for address in ("shop.till/bob", "till/bob"):
+        platform.subscribe("topic/orders", address, "charge")
+    (copy,) = ended(platform, platform.send("topic/orders", {"order": "A"}))["answer"]
+    ended(platform, copy["message"])
+    platform.unsubscribe("topic/orders", "shop.till/bob")
+    assert (charged(), platform.subscriptions()) == (["A"], [])
+
+
 def test_replicas_share_one_doubt(platform, charged):
     run = platform.submit(PLANS / "tasks.yaml", {"how": "in doubt"})
     doubts = until(lambda: len(doubts := platform.get(platform.shard.doubts())) >= 2 and doubts)

@@ -279,6 +279,89 @@ async def test_an_act_in_the_handler_of_a_wait_is_not_owed():
         assert await attempt(p, program) == 91
 
 
+@pytest.mark.parametrize("key", ["work", ""])
+async def test_updates_that_the_handler_of_a_wait_has_undone_are_made_again(key):
+    async def program(ctx):
+        await ctx.update(Books.add, -30)
+        try:
+            await ctx.call_own("ship")
+        except Exception:
+            await ctx.update(Books.add, 30)
+            raise
+
+    async with accounts() as p:
+        await attempt(p, program, key=key)
+        assert (book, await p.call("account/ada", "look")) == (["ship"], 70)
+
+
+@pytest.mark.parametrize("key", ["", "order"])
+async def test_work_does_not_go_on_after_the_handler_of_its_wait_has_refunded(key):
+    async def program(ctx):
+        await ctx.call("account/bob", "deposit", {"usd": -30})
+        try:
+            await ctx.call_own("ship", idempotency_key=key)
+        except Exception:
+            await ctx.call("account/bob", "deposit", {"usd": 30})
+            raise
+
+    async with accounts() as p:
+        with pytest.raises(StepsDiverged, match="`except` or `finally` has acted"):
+            await attempt(p, program)
+        assert (book, await p.call("account/bob", "look")) == ([], 100)
+
+
+async def test_a_retry_does_not_pay_under_a_key_whose_failure_was_refunded():
+    async def program(ctx):
+        await ctx.update(Books.add, -30)
+        try:
+            await ctx.effect("card", decline_once, key=ctx.key("card"))
+        except aip.EffectFailed:
+            book.append("refund")
+            await ctx.update(Books.add, 30)
+            raise
+
+    async with accounts() as p:
+        for _ in range(2):
+            with pytest.raises(aip.EffectFailed):
+                await attempt(p, program)
+        assert ("by card" in book, await p.call("account/ada", "look")) == (False, 100)
+
+
+@pytest.mark.parametrize("key", ["work", ""])
+async def test_a_branch_that_outlives_its_attempt_acts_once(key):
+    async def program(ctx):
+        async def fee():
+            await has_waited.wait()
+            await ctx.update(Books.add, -10)
+            await ctx.spend(credits=5)
+            has_paid.set()
+
+        await asyncio.gather(fee(), wait(ctx))
+
+    has_waited, has_paid = asyncio.Event(), asyncio.Event()
+    async with accounts(budget={"credits": 100}) as p:
+        with pytest.raises(InputNeeded):
+            await attempt(p, program, key=key)
+        has_waited.set()
+        await has_paid.wait()
+        p.answers["go"] = True
+        (waiting,) = p._waiting.values()
+        await attempt(p, program, key=waiting.fields["idempotency_key"])
+        assert (await p.call("account/ada", "look"), p.spent["credits"]) == (90, 5)
+
+
+async def test_two_callers_under_one_key_each_update_their_callee():
+    async def program(ctx):
+        return await ctx.call("account/bank", "deposit", {"usd": 3})
+
+    async with accounts() as p:
+        assert [await attempt(p, program, agent=f"account/{name}") for name in ("ada", "bob", "ada")] == [
+            103,
+            106,
+            103,
+        ]
+
+
 async def test_parents_of_two_types_with_one_key_spawn_different_children():
     async with accounts(Account, configured(Account, "wallet"), configured(Account, "helper")) as p:
         spawning = lambda ctx: ctx.spawn("helper")  # noqa: E731

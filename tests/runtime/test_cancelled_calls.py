@@ -25,6 +25,9 @@ class Airline(aip.Agent):
         try:
             if how == "runs":
                 await ctx.step("slow", _until_cancelled)
+            if how == "dozes":
+                begun[-1].set()
+                await asyncio.sleep(600)
             await ctx.wait_for_event("confirmed")
             return "booked"
         finally:
@@ -171,17 +174,34 @@ _FAILURES = []
 
 
 @pytest.mark.parametrize("capability", ["work", "plain"])
-async def test_a_callee_that_is_cancelled_while_it_runs_cleans_up(capability, monkeypatch):
+@pytest.mark.parametrize("how", ["runs", "dozes"])
+async def test_a_callee_that_is_cancelled_while_it_runs_cleans_up(capability, how, monkeypatch):
     monkeypatch.setattr(clean_up, "RUNNING_S_MAX", 600)
 
     async def program(ctx):
-        booking = asyncio.create_task(ctx.call("airline/a", "book", {"how": "runs"}))
+        booking = asyncio.create_task(ctx.call("airline/a", "book", {"how": how}))
         await begun[-1].wait()
         booking.cancel()
         await asyncio.wait([booking])
 
     async with airlines() as p:
         await attempt(p, program, capability=capability)
+        assert book == ["hold", "release"]
+
+
+@pytest.mark.parametrize("capability", ["work", "plain"])
+async def test_a_callee_whose_call_has_timed_out_cleans_up_when_its_caller_returns(capability, monkeypatch):
+    monkeypatch.setattr(clean_up, "RUNNING_S_MAX", 600)
+
+    async def program(ctx):
+        with suppress(aip.errors.DeadlineExceeded):
+            await ctx.call("airline/a", "book", {"how": "runs"}, timeout_s=30)
+
+    async with airlines() as p:
+        calling = asyncio.create_task(attempt(p, program, capability=capability))
+        await begun[-1].wait()
+        await p.clock.reach(p.clock() + 31)
+        await calling
         assert book == ["hold", "release"]
 
 

@@ -40,6 +40,7 @@ class CancelledCall:
     identity: Identity
     events: list[Event]
     place: float = 0
+    has_timed_out: bool = False  # True if the call has instead ended at its deadline.
 
     def keep(self) -> None:
         """Let a retry keep the cancellation, since the callee's clean-up has acted on it."""

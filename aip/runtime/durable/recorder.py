@@ -328,9 +328,10 @@ class Recorder:
             self._sequencer.close(goes_on=True)
             await self._code.settle()
 
-    def take_cancelled_calls(self) -> list[CancelledCall]:
+    def take_cancelled_calls(self, has_returned: bool) -> list[CancelledCall]:
+        """Return the calls whose clean-ups are due. Work that has not returned may still repeat a call that has timed out."""
         calls, self._cancelled_calls = self._cancelled_calls, {}
-        return list(calls.values())
+        return [call for call in calls.values() if has_returned or not call.has_timed_out]
 
     @property
     def has_cancelled_calls(self) -> bool:
@@ -811,7 +812,7 @@ class Recorder:
         place = found.place
         if is_new and not self._writer.is_closed:
             place, _ = self._writer.write_in(lane, StepSeen(found.begun.number))
-        self._note_end(slot, place, ended)
+        self._note_end(slot, asked, place, ended)
         if is_new:
             await self._sequencer.deliver(slot, None)
 
@@ -919,7 +920,7 @@ class Recorder:
                 self._writer.write_begun(slot, asked, error is None)
             place, written = self._writer.write_in(slot.lane, ended)
             if replays:
-                self._note_end(slot, place, ended)
+                self._note_end(slot, asked, place, ended)
                 if error is not None:
                     self._keyless.release(slot.begun.key)
             if isinstance(error, AIPError) and not self._is_for_code(slot, error):
@@ -928,11 +929,27 @@ class Recorder:
         except AIPError as failure:
             await self._park(slot, failure)
 
-    def _note_end(self, slot: Slot, place: float, ended: StepEnded) -> None:
+    def _note_end(self, slot: Slot, asked: StepRequest, place: float, ended: StepEnded) -> None:
         error, slot.given = ended.error, place
         slot.lane.events.append(Event(slot.asked, place=place, is_setback=error is not None, error=error))
         if error is None or slot.begun is None:
             return
+        if (
+            slot.asked.kind == "call"
+            and not slot.has_code
+            and error.code == DeadlineExceeded.code
+            and self._turn.keys.is_explicit
+        ):
+            begun = slot.begun
+            target = (
+                ""
+                if party(begun.target) == party(self._turn.agent)
+                else _same_replica(asked.target, begun.target)
+            )
+            call = OpenCall(target, begun.capability, asked.payload, begun.key)
+            self._cancelled_calls[slot.asked.family, begun.key] = CancelledCall(
+                call, slot.asked, slot.lane.events, place, True
+            )
         # A call without an explicit idempotency key must be retried at the same replica of the agent. Only that replica's
         # ledger lists the effects of the first call.
         is_keyless = slot.asked.kind == "call" and self._keyless.covers(slot.begun.key)

@@ -37,6 +37,7 @@ from ..guard.credential import MAY, condition, end_after
 from ..guard.sessions import plan_setting
 from ..new_message import NewMessage, Timer
 from ..outages import note_callee
+from ..state.shared_keys import ACROSS_RUNS
 from ..state.version_routing import MOVES_MAX
 from ..terms import Approval, Function
 from ..waits import WAITS
@@ -79,6 +80,15 @@ def cell_turn(ctx: Context) -> CellTurn:
 def _unversioned(target: str) -> str:
     """Return an address as it is written, but without a code digest, so that a key made from it survives an upgrade."""
     return f"{base_type(target)}/{target.partition('/')[2]}"
+
+
+def _across_runs(turn: CellTurn, id: str) -> str:
+    """Return the idempotency key for the message `id` if its sender's key holds across runs, and otherwise ""."""
+    return (
+        f"{turn.idempotency_key}:aip.sent.{id[:32]}"
+        if id and turn.idempotency_key.startswith(ACROSS_RUNS)
+        else ""
+    )
 
 
 def _is_final(error: BaseException) -> bool:
@@ -156,18 +166,20 @@ class Actions:
             )
         return codec.decode(await call(action))
 
-    async def tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None:
+    async def tell(self, target: str, capability: str, arguments: Mapping[str, Any], key: str = "") -> None:
         turn, id = self.turn, ""
         turn.check_in_order()
         if acts := plain_acts_of(turn):
             id = acts.numbered(
                 "tell", _unversioned(target), capability, codec.encode(arguments, turn.cell.limits)
             )
+        # Durable work passes a key of its own, since its replays skip the tells that are recorded.
+        key = _across_runs(turn, key or id)
         async with acting(turn, id, f"tell {capability}", has_failed=lambda _: True) as logged:
             if logged is None:
-                await self._tell(target, capability, arguments)
+                await self._tell(target, capability, arguments, key)
 
-    async def _tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None:
+    async def _tell(self, target: str, capability: str, arguments: Mapping[str, Any], key: str) -> None:
         turn = self.turn
         if not is_placed(target):
             target = await turn.find(target, capability)
@@ -175,7 +187,7 @@ class Actions:
         # number, since a later await could reorder messages.
         if turn.envelope.labels:
             await turn.cell.services.note_started(turn.envelope, capability)
-        envelope = turn.new_envelope(Kind.TELL, target, capability, arguments, None, "")
+        envelope = turn.new_envelope(Kind.TELL, target, capability, arguments, None, key)
         if turn.has_rules():
             judge_tell(turn, envelope)
         await turn.cell.dispatch_tell(envelope)
@@ -261,7 +273,9 @@ class Actions:
             session=turn.session(),
             untrusted=plan_setting(cause),
             causes=work_ids(cause.labels, turn.run),
-            given_key=sendable(given_key),
+            given_key=sendable(
+                given_key or ("" if timer and Timer(**timer).repeats else _across_runs(turn, key))
+            ),
         )
         if not (new.timer and new.timer.cancels):
             await turn.stand_for_twin(target)  # A durable message does not inherit this turn's labels.

@@ -21,16 +21,18 @@ import asyncio
 import hashlib
 import itertools
 import logging
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from typing import Any, TypeVar
 
 import msgspec
 
+from ...agent.state import is_state
 from ...errors import (
     MAY_HAVE_ACTED,
     AIPError,
+    DeadlineExceeded,
     EffectFailed,
     ErrorRecord,
     Fenced,
@@ -38,13 +40,14 @@ from ...errors import (
     from_record,
     to_record,
 )
-from ..durable.keyless import is_derived
+from ..durable.keyless import KEYLESS, is_derived
 from ..durable.open_calls import OpenCall
+from ..durable.state_marks import memory_of
 from ..envelope import Envelope, Kind
 from ..ports import Act, Attempted
 from ..state.act_log import log_key
 from ..transcripts import typed_values
-from ..transcripts.transcript import ENDS_THE_ATTEMPT, StepsDiverged, id_of_work
+from ..transcripts.transcript import ENDS_THE_ATTEMPT, StepsDiverged, id_of_work, party
 from ..waits import OF_DURABLE_WORK, WAITS
 from .earlier_acts import EarlierActs
 from .turn import DIVERGED, CellTurn, PartTurn
@@ -71,8 +74,11 @@ class Acts:
     def __init__(self, turn: CellTurn, is_durable: bool) -> None:
         envelope, person = turn.envelope, turn.cell.services.acting_for(turn.envelope)
         self.work = id_of_work(envelope, person, turn.run, turn.agent, turn.sent)
+        # Two callers under one key derive equal keys for their calls.
+        if KEYLESS in envelope.idempotency_key:
+            self.work = id_of(self.work, *map(party, envelope.chain))
         self.is_durable = is_durable
-        self.writes_ahead = bool(envelope.idempotency_key)
+        self.writes_ahead = bool(envelope.idempotency_key) or turn.has_failed
         self.earlier = EarlierActs((), is_durable)
         self._turn = turn
         self._log = Attempted(turn.agent, log_key(envelope.capability, self.work), envelope.id, 0)
@@ -80,6 +86,11 @@ class Acts:
         self._waits: list[Act] = []  # The entries for what has had to wait in this attempt, or was cut off.
         self._handed: set[str] = set()  # The ids of the calls whose waits the code has got in this attempt.
         self._failed: set[str] = set()  # The ids whose latest entry is a failure.
+        # The keys of this attempt's equal calls, in their order, by the digest of callee and arguments.
+        self._equal_calls: defaultdict[str, dict[str, int]] = defaultdict(dict)
+        # The entries of the updates that this attempt has made, and the `State` before the first of them.
+        self._updates: list[Act] = []
+        self._state_before: bytes | None = None
         self._asked = itertools.count(1)
         self._counts: Counter[str] = Counter()
         self._has_moved = asyncio.Event()
@@ -108,13 +119,13 @@ class Acts:
 
     # Asking ---------------------------------------------------------------------------------------------------------
 
-    def ask(self, id: str, what: str) -> Act:
+    def ask(self, id: str, what: str, data: bytes = b"") -> Act:
         """Note that the code asks for `id`, and return the entry that logs it as made."""
         place, is_concurrent = (
             (self._log.known, next(self._asked)),
             asyncio.current_task() is not self._turn.task,
         )
-        asked = Act("made", id, what=what, place=place, is_concurrent=is_concurrent)
+        asked = Act("made", id, data, what=what, place=place, is_concurrent=is_concurrent)
         if self.earlier.reach(asked) and self.is_durable:
             self._unwritten.append(Act("adopted", id))
         self._has_moved.set()
@@ -132,11 +143,7 @@ class Acts:
                 continue
             if (failure := self.earlier.failures.get(asked.id)) is None:
                 raise self._turn.keys.broken(self._diverged(owed, asked))
-            _log.warning(
-                "%s fails as before, since the %s has followed its error; give it a key to try it anew",
-                asked.what,
-                owed.what,
-            )
+            _log.warning("%s fails as before, since the %s has followed its error", asked.what, owed.what)
             record, packed = msgspec.msgpack.decode(failure, type=tuple[ErrorRecord, bytes | None])
             raise typed_values.unpack_error(packed) if packed else from_record(record)
 
@@ -147,6 +154,10 @@ class Acts:
             else "lacks `durable=True`, so it has started again"
         )
         instead = "ends" if asked is None else f"asks for a new {asked.what}"
+        if asked is not None and asked.id in self.earlier.unwound:
+            instead = (
+                f"would go on after the wait of its {asked.what}, whose `except` or `finally` has acted,"
+            )
         return StepsDiverged(
             f"{self._turn.envelope.capability} {how}, and now {instead} without the {owed.what} that an earlier attempt has made",
             hint=BEGIN_ANEW if self.is_durable else BE_DURABLE + BEGIN_ANEW,
@@ -183,20 +194,28 @@ class Acts:
             self._failed.remove(id)
 
     async def call(self, envelope: Envelope, is_own: bool, send: Callable[[Envelope], Awaitable[T]]) -> T:
-        """Make a call by awaiting `send`. A call with a key of its own is known by that key alone, and is never refused."""
+        """Make a call by awaiting `send`. A call with a key of its own is known by that key alone, and is not logged as made."""
         turn, key, capability = self._turn, envelope.idempotency_key, envelope.capability
-        asked = self.ask(id_of(capability, key), f"call {capability}")
+        id, is_keyless = id_of(capability, key), is_derived(turn.idempotency_key, key)
+        if is_keyless:
+            # The key covers the address as it is written, which an update of the code may change. So the log has the first key.
+            equal = self._equal_calls[
+                digest := id_of(party(envelope.recipient), capability, envelope.payload)
+            ]
+            id = f"{digest}-{equal.setdefault(key, len(equal))}"
+            if (made := self.earlier.made.get(id)) and (
+                key := made.data.decode()
+            ) != envelope.idempotency_key:
+                envelope = msgspec.structs.replace(envelope, idempotency_key=key)
+        asked = self.ask(id, f"call {capability}", key.encode())
         call = OpenCall("" if is_own else envelope.recipient, capability, envelope.payload, key)
-        if not is_derived(turn.idempotency_key, key):
-            with self.waiting(asked, call):
-                return await send(envelope)
         is_sent = False
-        if self.earlier.owed(asked) is not None:
+        if (is_keyless or self.earlier.has_answered(id)) and self.earlier.owed(asked) is not None:
             with suppress(StepsDiverged), self.waiting(asked, call):
                 return await send(self.labelled(envelope, asked))
             await self.admit(asked)
             is_sent = True
-        if is_sent or (self.writes_ahead and self._unwritten):
+        if is_sent or (is_keyless and self.writes_ahead and self._unwritten):
             await self.write()
             # Other messages may have been sent meanwhile, which this one must not seem to precede.
             envelope = msgspec.structs.replace(
@@ -204,8 +223,11 @@ class Acts:
             )
         try:
             with self.waiting(asked, call):
-                answer = await send(self.labelled(envelope, asked))
+                answer = await send(self.labelled(envelope, asked) if is_keyless else envelope)
         except AIPError as error:
+            # A deadline cuts the callee off too.
+            if isinstance(error, DeadlineExceeded) and not self.is_durable:
+                self.earlier.open_calls[id] = call
             self.ended(asked.id, error)
             raise
         self.ended(asked.id, None)
@@ -272,22 +294,41 @@ class Acts:
             return self.earlier.answer
         if self.writes_ahead:  # No act has followed the failures that are still unwritten.
             self._unwritten = [act for act in self._unwritten if act.status != "failed" or not act.data]
+        if isinstance(error, WAITS):
+            self._take_back_updates()
         for act in self._waits:
-            # The acts after a wait of the capability's own task are in handlers, which the next attempt need not come to.
+            # The acts after a wait of the capability's own task are in the handlers of that wait.
             is_last = isinstance(error, WAITS) and not act.is_concurrent and act.place != (0, 0)
-            place = (self._log.known, next(self._asked)) if is_last else act.place
-            self._unwritten.append(msgspec.structs.replace(act, place=place))
+            self._unwritten.append(msgspec.structs.replace(act, until=next(self._asked) if is_last else 0))
+        # The capability's other asyncio tasks may go on, and no later flush would write their acts.
+        has_key, self.writes_ahead = self.writes_ahead, True
         if self._unwritten:
             # Work without a key must not wait without its log, since its next attempt would repeat its acts.
-            with suppress(AIPError) if self.writes_ahead else nullcontext():
-                await self._flush(syncs=not self.writes_ahead)
+            with suppress(AIPError) if has_key else nullcontext():
+                await self._flush(syncs=not has_key)
         raise error
+
+    def updates(self, entry: Act) -> None:
+        """Note that this attempt is about to make an update."""
+        if not self._updates:
+            self._state_before = memory_of(self._turn.instance).declared
+        self._updates.append(entry)
+
+    def _take_back_updates(self) -> None:
+        """Let the next attempt make this one's updates again, if the handlers of a wait have restored the `State`."""
+        first_wait = min((act.place for act in self._waits if act.place != (0, 0)), default=None)
+        if first_wait is None or not self._updates or self._updates[-1].place < first_wait:
+            return
+        if self._state_before is not None and is_state(
+            self._turn.instance, self._turn.agent, self._state_before
+        ):
+            self._unwritten += [Act("undone", act.id, token=act.token) for act in self._updates]
 
 
 def acts_of(turn: CellTurn) -> Acts | None:
     """Return the log of the work that `turn` does; None unless a user's capability runs under `aip/v2`, and may run again."""
     turn = _whole(turn)
-    if turn.running is None:
+    if turn.running is None or _is_in_on_failure(turn):
         return None
     if turn.acts is None and turn.is_explicit and turn.envelope.kind != Kind.TELL and turn.is_authors:
         turn.acts = Acts(turn, turn.running.durable and turn.cell.steps is not None)
@@ -313,12 +354,12 @@ async def acting(
 ) -> AsyncIterator[bytes | None]:
     """Enclose an act, and log it for this work and for the calls that have led to it. Yields its logged result, if it has one.
 
-    An act that a key of its own identifies has `is_logged` false. `has_failed` tells which exceptions show that the act has
-    changed nothing.
+    An act that a key of its own identifies has `is_logged` false, and one that only the callers log has no `id`. `has_failed`
+    tells which exceptions show that the act has changed nothing.
     """
-    acts = plain_acts_of(turn) if is_logged or _whole(turn).acts else None
-    asked = acts.ask(id, what) if acts else None
-    if acts and asked and is_logged:
+    acts = plain_acts_of(turn) if id else None
+    asked = acts.ask(id, what, data) if acts else None
+    if acts and asked and (is_logged or acts.earlier.has_answered(id)):
         await acts.admit(asked)
         if id in acts.earlier.results:
             await acts.write()
@@ -329,8 +370,11 @@ async def acting(
     for log, call in callers:
         await _add(turn, log, [msgspec.structs.replace(call, token=token)], syncs)
     is_new = bool(acts and is_logged and not acts.is_durable and id not in acts.earlier.made)
-    if acts and asked:
-        await acts.write(*[msgspec.structs.replace(asked, token=token, data=data)] * is_new, syncs=syncs)
+    if acts and asked and is_logged:
+        entry = msgspec.structs.replace(asked, token=token)
+        if is_new and what.startswith("update "):
+            acts.updates(entry)
+        await acts.write(*[entry] * is_new, syncs=syncs)
     try:
         with acts.waiting(asked) if acts and asked else nullcontext():
             yield None
@@ -341,9 +385,10 @@ async def acting(
                     await _add(turn, log, [Act("undone", call.id, token=token)], False)
                 if acts and is_new:
                     await acts.write(Act("undone", id, token=token))
+                if acts and (is_new or not is_logged):
                     acts.ended(id, error)
         raise
-    if acts and is_logged:
+    if acts:
         acts.ended(id, None)
 
 
@@ -355,6 +400,11 @@ def _whole(turn: CellTurn) -> CellTurn:
     return turn.whole if isinstance(turn, PartTurn) else turn
 
 
+def _is_in_on_failure(turn: CellTurn) -> bool:
+    """Return whether `on_failure` is the caller, and not an asyncio task that has outlived the failed capability."""
+    return turn.has_failed and asyncio.current_task() is turn.task
+
+
 def _was_refused(error: BaseException) -> bool:
     return isinstance(error, Refused | EffectFailed | StepsDiverged) and not error.details.get(MAY_HAVE_ACTED)
 
@@ -362,7 +412,9 @@ def _was_refused(error: BaseException) -> bool:
 def _callers(turn: CellTurn) -> Iterator[tuple[Attempted, Act]]:
     """Yield the log and the entry of each call in the turn's chain that its caller wants logged."""
     envelope = turn.envelope
-    for name, value in envelope.labels if envelope.chain and turn.running is not None else ():
+    for name, value in (
+        envelope.labels if envelope.chain and turn.running is not None and not _is_in_on_failure(turn) else ()
+    ):
         if name.startswith(CALLER):
             log, act = _label.decode(value)
             # A tell inherits its sender's labels, but begins a chain of its own.

@@ -77,12 +77,15 @@ def raise_unfinished(outcomes: Sequence[bool | AIPError | None]) -> None:
         raise next((error for error in errors if not isinstance(error, WAITS)), None) or combined(errors)
 
 
-async def cancel_recorded_calls(turn: CellTurn, recorder: Recorder, is_failing: bool) -> None:
-    """Run the clean-ups of the calls that durable code has cancelled. Raises the error of one that waits or fails."""
+async def cancel_recorded_calls(turn: CellTurn, recorder: Recorder, error: BaseException | None) -> None:
+    """Run the clean-ups of the calls that an attempt has cancelled, before it ends with `error`. Raises their error."""
+    is_failing = error is not None and not isinstance(error, WAITS)
     # The log names the clean-ups that have ended, so that a long loop does not send all of them in each attempt.
     log = acts_of(turn)
     ended = log.earlier.results if log else {}
-    cancelled = {f"cancel {call.call.key} {call.place}": call for call in recorder.take_cancelled_calls()}
+    cancelled = {
+        f"cancel {call.call.key} {call.place}": call for call in recorder.take_cancelled_calls(error is None)
+    }
     due = [id for id in cancelled if id not in ended]
     outcomes = await cancel_calls(turn, [cancelled[id].call for id in due]) if due else []
     has_acted = {id: bool(ended[id]) for id in cancelled if id in ended}

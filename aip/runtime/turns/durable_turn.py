@@ -25,6 +25,7 @@ from ..durable.turn_keys import Action, Code, Scope
 from ..envelope import Kind
 from ..guard import approval, question
 from ..guard.question import Question, decode_answers
+from ..state.shared_keys import ACROSS_RUNS
 from ..terms import Approval, Function, Terms
 from ..transcripts.transcript import (
     CUT_OFF,
@@ -38,6 +39,7 @@ from ..transcripts.transcript import (
 )
 from ..waits import CANCEL, OF_DURABLE_WORK, WAITS, cancelled, combined, stop_of
 from .actions import SENT, Actions
+from .acts import id_of
 from .clean_up import cancel_recorded_calls
 from .repeated_tools import result_on_record
 from .turn import DIVERGED, CellTurn, PartTurn
@@ -109,7 +111,7 @@ async def attempt(
         if turn.stopped is not None:  # The code has swallowed its cancellation.
             raise turn.stopped
         if isinstance(recorder, Recorder) and recorder.has_cancelled_calls:
-            await cancel_recorded_calls(turn, recorder, is_failing=False)
+            await cancel_recorded_calls(turn, recorder, None)
     except BaseException as raised:
         if cell.tasks.ends(raised, turn.task):
             recorder.abandon()
@@ -135,7 +137,7 @@ async def _end_calls(turn: CellTurn, recorder: Recorder, raised: BaseException) 
     )
     if recorder.has_cancelled_calls and not is_cut_off:
         try:
-            await cancel_recorded_calls(turn, recorder, is_failing=not isinstance(error, WAITS))
+            await cancel_recorded_calls(turn, recorder, error)
         except AIPError as unfinished:
             waits = [error] if isinstance(error, WAITS) and isinstance(unfinished, WAITS) else []
             error = turn.stopped = combined([*waits, unfinished])
@@ -284,7 +286,10 @@ class DurableTurn:
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None:
         turn = self.turn
         asked = await self._message(turn.keys.scope(), target, capability, arguments, "", "tell")
-        await self._step(asked, lambda to, *_: self._actions.tell(to, capability, _raw(asked)))
+        key = ""
+        if turn.idempotency_key.startswith(ACROSS_RUNS):
+            key = id_of(turn.keys.numbered(id_of(asked.name, asked.payload)))
+        await self._step(asked, lambda to, *_: self._actions.tell(to, capability, _raw(asked), key))
 
     async def send(
         self,

@@ -29,6 +29,9 @@ class EarlierActs:
             str, OpenCall
         ] = {}  # The calls whose callees may have durable work to clean up.
         self.has_succeeded, self.answer = False, b""
+        self.unwound: set[str] = (
+            set()
+        )  # The ids of what has waited, and has been followed by the acts of handlers.
         self._places: dict[str, Place] = {}
         # The latest places that this attempt has come to: in any asyncio task, and in the capability's own.
         self._passed = self._passed_in_order = (0, 0)
@@ -36,6 +39,9 @@ class EarlierActs:
         for act in entries:
             if act.status != "made" or (act.id, act.token) not in undone:
                 self._apply(act)
+        for act in entries:
+            if act.status == "waits":
+                self._place_wait(act)
         adopted = {act.id for act in entries if act.status == "adopted"}
         # Durable work identifies its messages by their keys alone.
         ignored = ("send ", "tell ") if is_durable else ()
@@ -53,18 +59,33 @@ class EarlierActs:
             case "result":
                 self.results[act.id] = act.data
                 self.failures.pop(act.id, None)
+            case "undone" if act.id not in self.made:
+                self.results.pop(act.id, None)
             case "failed" if act.data:
                 self.failures[act.id] = act.data
             case "failed":
                 self.failures.pop(act.id, None)
-            case "waits":
-                if act.place > self._places.get(act.id, (0, 0)):
-                    self._places[act.id] = act.place
-                if act.data:
-                    self.open_calls[act.id] = msgspec.msgpack.decode(act.data, type=OpenCall)
+            case "waits" if act.data:
+                self.open_calls[act.id] = msgspec.msgpack.decode(act.data, type=OpenCall)
             case "succeeded":
                 self.has_succeeded, self.answer = True, act.data
                 self.open_calls.clear()
+
+    def _place_wait(self, wait: Act) -> None:
+        """Let an attempt go on from what has waited, and pass the acts in the handlers of that wait.
+
+        Such a handler may have undone an earlier act, as a refund does. The work may then not go on, so the wait gets no place.
+        """
+        place = (wait.place[0], wait.until) if wait.until else wait.place
+        places = [act.place for act in self.made.values()] if wait.until else []
+        if any(wait.place < other < place for other in places) and min(places) < wait.place:
+            self.unwound.add(wait.id)
+        elif place > self._places.get(wait.id, (0, 0)):
+            self._places[wait.id] = place
+
+    def has_answered(self, id: str) -> bool:
+        """Return whether a later act may be the code's answer to an error of `id`."""
+        return id in self.failures or id in self.unwound
 
     def reach(self, asked: Act) -> bool:
         """Note that the attempt asks for this, and return whether it is an act that the attempt has not asked for yet."""
@@ -76,7 +97,7 @@ class EarlierActs:
 
     def owed(self, asked: Act | None = None) -> Act | None:
         """Return an act of an earlier attempt in whose place `asked`, or else the end of the capability, might be."""
-        if asked is not None and asked.id in self._places and asked.id not in self.failures:
+        if asked is not None and asked.id in self._places and not self.has_answered(asked.id):
             return None
         for act in self._unreached.values():
             is_alike = asked is not None and act.what == asked.what

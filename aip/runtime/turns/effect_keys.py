@@ -62,7 +62,7 @@ async def keyed_effect(turn: CellTurn, name: str, key: str | None) -> AsyncItera
     await turn.stand_for_twin(turn.agent)
     key = await _ledger_key(turn, name, key)
     turn.check_may_act(name, key or turn.idempotency_key)
-    async with acting(turn, id_of(name, key), f"effect {name}", is_logged=is_keyless):
+    async with acting(turn, id_of(name, key) if key else "", f"effect {name}", is_logged=is_keyless):
         yield key
 
 

@@ -166,11 +166,13 @@ async def _begin(
             acts.check_complete()
         await _cancel_calls(turn, acts.cancelled_calls())
     except BaseException as raised:
+        # Other asyncio tasks may go on, as those of a `gather` do. The next attempt must know their acts too.
+        turn.has_failed = turn.runs_unrecorded
         if turn.acts is None or turn.cell.tasks.ends(raised, turn.task):
             raise
         return bytes(await turn.acts.failed(raised))
     finally:
-        turn.running = None
+        turn.running = terms if turn.has_failed else None
     if not acts.is_durable and turn.keys.at_end is not None:
         await turn.keys.at_end()
     await acts.succeeded(answer)

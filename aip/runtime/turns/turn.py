@@ -155,6 +155,7 @@ class CellTurn:
         "cell",
         "credited",
         "envelope",
+        "has_failed",
         "has_given_key",
         "parts",
         "questions",
@@ -180,6 +181,7 @@ class CellTurn:
         self.running: Terms | None = None  # The terms of the capability, while it runs.
         self.acts: Any = None  # The `Acts` of the work, from their first use on (`acts.py`).
         self.has_given_key = False  # True if a durable message runs under the key that its sender chose.
+        self.has_failed = False  # True once a capability that is not durable has ended in an error or a wait.
         self.restored: Any = None
         self.started = self.waited_until = cell.clock()
         self.stopped: AIPError | None = None

@@ -38,6 +38,10 @@ class Till(aip.Agent):
         return await ctx.send("tills", {"order": order}, "charge", idempotency_key=order)
 
     @aip.capability
+    async def pass_on(self, order: str, ctx: aip.Context) -> str:
+        return await ctx.send("shop.till/main", {"order": order}, "charge")
+
+    @aip.capability
     async def relay(self, ctx: aip.Context) -> None:
         await ctx.call("till/airline", "book")
 
