@@ -76,6 +76,7 @@ from ..transcripts.transcript import (
     decode_entry,
     encode_entry,
     id_of_work,
+    party,
 )
 from ..transcripts.transcript import CUT_OFF as CUT_OFF
 from ..transcripts.transcript import ENDS_THE_ATTEMPT as ENDS_THE_ATTEMPT

@@ -42,7 +42,7 @@ from ..state.version_routing import MOVES_MAX
 from ..terms import Approval, Function
 from ..waits import WAITS
 from . import own_effect
-from .acts import acting, acts_of, plain_acts_of
+from .acts import acting, acts_of, id_of, plain_acts_of
 from .audit_note import PREFIX, audit_note
 from .call_order import in_order
 from .chat_charges import note_charge
@@ -85,9 +85,7 @@ def _unversioned(target: str) -> str:
 def _across_runs(turn: CellTurn, id: str) -> str:
     """Return the idempotency key for the message `id` if its sender's key holds across runs, and otherwise ""."""
     return (
-        f"{turn.idempotency_key}:aip.sent.{id[:32]}"
-        if id and turn.idempotency_key.startswith(ACROSS_RUNS)
-        else ""
+        f"{turn.idempotency_key}:aip.sent.{id}" if id and turn.idempotency_key.startswith(ACROSS_RUNS) else ""
     )
 
 
@@ -259,6 +257,11 @@ class Actions:
             timer = {**timer, "key": name}
         # The key omits the timer's time, which a retry may compute differently.
         key = hashlib.sha256(msgspec.msgpack.encode(about if timer is None else (*about, name))).hexdigest()
+        if turn.idempotency_key.startswith(ACROSS_RUNS) and not (
+            given_key or (timer and Timer(**timer).repeats)
+        ):
+            # The recipient is left out, since its address may name the run.
+            given_key = _across_runs(turn, id_of(work, counted, capability, payload))
         new = NewMessage(
             turn.agent,
             sendable(target),
@@ -273,9 +276,7 @@ class Actions:
             session=turn.session(),
             untrusted=plan_setting(cause),
             causes=work_ids(cause.labels, turn.run),
-            given_key=sendable(
-                given_key or ("" if timer and Timer(**timer).repeats else _across_runs(turn, key))
-            ),
+            given_key=sendable(given_key),
         )
         if not (new.timer and new.timer.cancels):
             await turn.stand_for_twin(target)  # A durable message does not inherit this turn's labels.
