@@ -362,6 +362,19 @@ async def test_two_callers_under_one_key_each_update_their_callee():
         ]
 
 
+@pytest.mark.parametrize("capability", ["plain", "durable"])
+async def test_two_callers_under_one_key_are_warned_that_they_share_an_effect(capability, caplog):
+    async def program(ctx):
+        return await ctx.call("account/bank", "pay", {"reference": "fee"})
+
+    async with accounts() as p:
+        for name in ("ada", "ada", "bob"):
+            assert "runs once" not in caplog.text
+            await attempt(p, program, agent=f"account/{name}", capability=capability)
+    assert book == ["fee"]
+    assert "pay runs once for account/ada and account/bob" in caplog.text
+
+
 async def test_parents_of_two_types_with_one_key_spawn_different_children():
     async with accounts(Account, configured(Account, "wallet"), configured(Account, "helper")) as p:
         spawning = lambda ctx: ctx.spawn("helper")  # noqa: E731

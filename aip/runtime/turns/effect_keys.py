@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
@@ -15,12 +16,16 @@ from ..envelope import Envelope
 from ..new_message import GIVEN_KEY
 from ..state.shared_keys import ACROSS_RUNS, SHARED, is_further_replica
 from ..terms import PLAIN, Terms
+from ..transcripts.transcript import party
 from .acts import acting, id_of
 from .effect_attempts import count
 from .turn import CellTurn
 
 if TYPE_CHECKING:
     from ...agent import Capability
+
+FIRST_CALLERS_MAX = 256  # For how many effects an activation remembers the caller.
+_log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 
 
 async def under_given_key(turn: CellTurn, spec: Capability | None) -> Envelope:
@@ -62,8 +67,28 @@ async def keyed_effect(turn: CellTurn, name: str, key: str | None) -> AsyncItera
     await turn.stand_for_twin(turn.agent)
     key = await _ledger_key(turn, name, key)
     turn.check_may_act(name, key or turn.idempotency_key)
+    if KEYLESS in turn.idempotency_key and turn.is_explicit and (is_keyless or not key):
+        _warn_of_second_caller(turn, name, key or turn.idempotency_key)
     async with acting(turn, id_of(name, key) if key else "", f"effect {name}", is_logged=is_keyless):
         yield key
+
+
+def _warn_of_second_caller(turn: CellTurn, name: str, key: str) -> None:
+    """Warn if two agents that work under one idempotency key share an effect of their callee.
+
+    That is right for a client that fails over from one agent to another, and wrong for one that has meant two payments.
+    """
+    callers = turn.activation.first_callers = turn.activation.first_callers or {}
+    caller = " > ".join(map(party, turn.envelope.chain))
+    if (first := callers.setdefault(hash((name, key)), caller)) != caller:
+        _log.warning(
+            "%s runs once for %s and %s, which work under one idempotency key; to have it run for each, give them two keys",
+            name,
+            first,
+            caller,
+        )
+    if len(callers) > FIRST_CALLERS_MAX:
+        del callers[next(iter(callers))]
 
 
 async def _ledger_key(turn: CellTurn, name: str, key: str | None) -> str | None:

@@ -225,6 +225,7 @@ def test_stored_checkpoints_are_read(folder: Path) -> None:
             "update take"
         ]
         assert table.state(f"wallet@000000000000/r-{'1' * 18}.wallet:bob") == b"coins"
+        assert table.store.get("wallet@000000000000/eve").heir.endswith(".wallet:eve")
     if version >= 7:
         till = "till@000000000000/shop"
         sales = [table.decide_begin(till, 1, f"sale-{number}", False)[0].result for number in range(4)]

@@ -280,6 +280,7 @@ def archived(journal: Journal) -> None:
     keep(table.decide_activate(twin, "cell-0-0", 7, False)[1])
     keep(table.decide_save(twin, 1, b"coins"))
     keep(checkpoint.TakeOverRecord(own, [twin], twin))
+    keep(checkpoint.HeirRecord("wallet@000000000000/eve", own.replace(":bob", ":eve")))
 
 
 def steps(journal: Journal) -> None:
