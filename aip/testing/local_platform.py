@@ -153,7 +153,11 @@ class LocalPlatform:
             self.add_cell(name)
 
     def serve(self, *services: Service) -> None:
-        """Resolve addresses through the plan that `services` describes."""
+        """Resolve addresses as if these services were running.
+
+        Args:
+            services: The services, each with the names and types of its agents.
+        """
         self.membership = msgspec.structs.replace(self.membership, services=services)
         self.placement.addresses = AddressBook(self.membership)
 
