@@ -99,7 +99,7 @@ class Acts:
     async def load(self) -> None:
         turn = self._turn
         entries: list[Act] = []
-        for work in (self.work, *turn.ids_as_twin(turn.sent)):  # The agent's twin may have begun the work.
+        for work in (self.work, *ids_as_twin(turn, turn.sent)):  # The agent's twin may have begun the work.
             key = log_key(turn.envelope.capability, work)
             reading = turn.cell.checkpoints.read_acts(turn.agent, turn.activation.incarnation, key)
             if entries := await _fenced(turn, reading):
@@ -390,6 +390,13 @@ async def acting(
         raise
     if acts:
         acts.ended(id, None)
+
+
+def ids_as_twin(turn: CellTurn, sent: bytes) -> list[str]:
+    """Return the ids under which the agent's twin may have begun the turn's work. `sent` is the original payload."""
+    forms, payload = turn.as_twin(), sent or turn.envelope.payload
+    person = turn.cell.services.acting_for(turn.envelope) if forms else ""
+    return [id_of_work(form, person, form.run, form.recipient, payload) for form in forms]
 
 
 def id_of(*about: Any) -> str:

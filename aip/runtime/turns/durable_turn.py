@@ -39,7 +39,7 @@ from ..transcripts.transcript import (
 )
 from ..waits import CANCEL, OF_DURABLE_WORK, WAITS, cancelled, combined, stop_of
 from .actions import SENT, Actions
-from .acts import id_of
+from .acts import id_of, ids_as_twin
 from .clean_up import cancel_recorded_calls
 from .repeated_tools import result_on_record
 from .turn import DIVERGED, CellTurn, PartTurn
@@ -70,7 +70,7 @@ async def attempt(
     envelope, agent = turn.envelope, turn.activation.instance
     player = None if cell.player_of is None else cell.player_of(envelope)
     refs = cell.extension.references(envelope) if cell.extension else None
-    release, as_twin = Actions(turn).release_events, turn.ids_as_twin(sent)
+    release, as_twin = Actions(turn).release_events, ids_as_twin(turn, sent)
     recorder = turn.recorder = player or await Recorder.open(
         turn,
         cell.steps,

@@ -30,7 +30,7 @@ from ..transcripts.lifetime import ONLY_CONTINUE, ServiceEnded
 from ..transcripts.transcript import AGAIN, PlatformSteps
 from ..waits import CANCEL, cancelled
 from .actions import Actions
-from .acts import acts_of
+from .acts import acts_of, ids_as_twin
 from .effect_keys import under_given_key
 from .own_effect import of_capability
 from .review import Review
@@ -187,7 +187,7 @@ async def _check_twin_has_begun(turn: CellTurn, sent: bytes) -> None:
     )  # Its calls must not inherit the label.
     if turn.acts is not None and turn.acts.has_log:
         return
-    steps, ids = cast(PlatformSteps | None, turn.cell.steps), turn.ids_as_twin(sent)
+    steps, ids = cast(PlatformSteps | None, turn.cell.steps), ids_as_twin(turn, sent)
     if not (steps and ids and await steps.first_begun(ids)):
         raise ServiceEnded(
             "cannot continue: this message is older than its service, and may have begun in an earlier one"

@@ -48,7 +48,6 @@ from ..guard.sessions import agent_session
 from ..outages import RESTARTS, outside_cause
 from ..ports import Audit, PlatformCheckpoints
 from ..terms import STATED_VERSION, V2
-from ..transcripts.transcript import id_of_work
 from .activation import Activation
 
 if TYPE_CHECKING:
@@ -271,12 +270,6 @@ class CellTurn:
             )
             for run, attempt in forms
         ]
-
-    def ids_as_twin(self, sent: bytes) -> list[str]:
-        """Return the ids under which the agent's twin may have begun this work. `sent` is the original payload."""
-        forms, payload = self.as_twin(), sent or self.envelope.payload
-        person = self.cell.services.acting_for(self.envelope) if forms else ""
-        return [id_of_work(form, person, form.run, form.recipient, payload) for form in forms]
 
     @property
     def idempotency_key(self) -> str:
