@@ -2,10 +2,12 @@
 
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import aip
+from aip.actors.retention import catalog
 from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.state.shared_keys import SHARED
 
@@ -86,6 +88,24 @@ def test_an_agent_that_has_subscribed_under_two_addresses_gets_one_copy(platform
     ended(platform, copy["message"])
     platform.unsubscribe("topic/orders", "shop.till/bob")
     assert (charged(), platform.subscriptions()) == (["A"], [])
+
+
+def test_an_application_starts_after_a_crash_during_a_submission(tmp_path, charged, monkeypatch):
+    def crash(*_):
+        raise OSError("the process has died")
+
+    with (
+        aip.embed(PLANS / "service.yaml", home=tmp_path / "home") as platform,
+        monkeypatch.context() as patch,
+    ):
+        patch.setattr(catalog, "write_spec", crash)
+        patch.setattr(catalog, "shutil", SimpleNamespace(rmtree=lambda *_, **__: None))
+        with pytest.raises(aip.errors.AIPError):
+            platform.submit(PLANS / "sending.yaml", {})
+    assert [run for run in (tmp_path / "home/runs").glob("r-*") if not any(run.iterdir())]
+    with aip.embed(PLANS / "service.yaml", home=tmp_path / "home") as platform:
+        ended(platform, platform.result(platform.submit(PLANS / "sending.yaml", {}))["sent"])
+    assert charged() == ["A"]
 
 
 def test_replicas_share_one_doubt(platform, charged):

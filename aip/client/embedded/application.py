@@ -7,7 +7,7 @@ import logging
 import os
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,7 @@ from aip.actors.records.run_spec import RunSpec, read_spec
 from ...agent import Agent
 from ...compute.bundle import pack, renewed
 from ...compute.imported_code import ImportedCode
-from ...errors import Unavailable, UsageError
+from ...errors import NotFound, Unavailable, UsageError
 from ...orchestration.parse import parse
 from ...orchestration.stored_runs.index import RunIndex
 from ...runtime.transcripts.typed_values import RECORDED_MODULES
@@ -54,8 +54,13 @@ class Application:
         )
 
     def _unfinished_runs(self) -> list[RunSpec]:
-        rows = RunIndex(self.home).rows()
-        return [read_spec(self.home, row["run"]) for row in rows if row["finished_at_s"] is None]
+        specs: list[RunSpec] = []
+        for row in RunIndex(self.home).rows():
+            if row["finished_at_s"] is None:
+                # A crash during a submission leaves a folder without a specification. That run was never accepted.
+                with suppress(NotFound):
+                    specs.append(read_spec(self.home, row["run"]))
+        return specs
 
     def _templates(self) -> list[RunSpec]:
         """Return the specifications from which schedules and published plans start their runs."""
