@@ -1,4 +1,4 @@
-"""What a run knows about its child runs. `Run` updates this as it applies the events of the tasks that run another plan.
+"""This module tracks a run's child runs. `Run` updates them as it applies the events of the tasks that run another plan.
 
 The error of such a task's attempt says what became of the child:
 

@@ -1,4 +1,4 @@
-"""What a person decides about the generated work, alike on all hosts."""
+"""This module makes a person's decisions about the generated work, alike on all hosts."""
 
 from __future__ import annotations
 

@@ -70,7 +70,7 @@ class Wrong:
 
 @dataclass(slots=True)
 class _Counts:
-    """What one host has run."""
+    """These counts describe the seeds and jobs that one host has run."""
 
     seeds: int = 0
     seconds: int = 0

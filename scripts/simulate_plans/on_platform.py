@@ -59,7 +59,7 @@ def run(host: str, programs: Sequence[Program], service: str, plan: Path, home: 
 
 
 class _Stuck(Exception):
-    """Nothing has changed for `STUCK_S`."""
+    """The platform has made no progress for `STUCK_S`."""
 
 
 class _Operator:

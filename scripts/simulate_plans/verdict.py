@@ -32,7 +32,7 @@ Fault = tuple[str, str]  # Its row and its text.
 
 @dataclass(slots=True)
 class Observed:
-    """What the ledger says of one job."""
+    """This record holds the lines and outcomes that the ledger has for one job."""
 
     outcome: Outcome = field(default_factory=Outcome)
     lines: list[list[Any]] = field(default_factory=list)

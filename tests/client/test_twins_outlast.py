@@ -1,4 +1,4 @@
-"""What belongs to an agent outside a service outlasts the service that has stood for that agent (A9, A10, E1, W13, W30)."""
+"""A standing agent's state and keys outlast the service that has stood for that agent (A9, A10, E1, W13, W30)."""
 
 import sys
 
