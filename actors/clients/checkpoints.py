@@ -35,6 +35,7 @@ class ShardCheckpoints:
             shard.add_acts,
         )
         self._stand_for_twin = shard.stand_for_twin
+        self.make_way = shard.make_way
         self._begin, self._end = (shard.begin_soon, shard.end_soon) if soon else (shard.begin, shard.end)
         self._activations = Batcher(shard.activate, lambda item: len(item[0]))
         self._begins = Batcher(self._begin_all, lambda item: len(item[0]) + len(item[2]))

@@ -291,6 +291,10 @@ class OrchestratorClient(Client):
         """Record that a run has ended, or is passivated until `wake_at` or until a person acts."""
 
     @idempotent
+    async def service_paused(self, run: str, is_paused: bool) -> None:
+        """Tell all cells whether a person has paused a service, which decides who answers for its twins."""
+
+    @idempotent
     async def run_with_key(self, key: str) -> str:
         """Return the run that was submitted with this idempotency key, or "" if there is none."""
 

@@ -6,9 +6,10 @@ import asyncio
 import hashlib
 import random
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+from aip.base.ids import ANY, type_of
 from aip.errors import AIPError, NotFound, from_record, to_record
 from aip.identity.reputation import Beta
 from aip.runtime import codec
@@ -35,6 +36,19 @@ def choose(candidates: Mapping[Beta, list[str]], rng: random.Random) -> list[str
     return candidates[max(candidates, key=lambda evidence: evidence.sample(rng))]
 
 
+def without(candidates: Mapping[Beta, list[str]], waiting: Sequence[str]) -> Mapping[Beta, list[str]]:
+    """Leave out the agents that wait for the call. If no other agent is running, offer `type/any` in their place."""
+    others = {
+        evidence: free
+        for evidence, addresses in candidates.items()
+        if (free := [address for address in addresses if address not in waiting])
+    }
+    return others or {
+        evidence: [f"{type_of(address)}/{ANY}" for address in addresses]
+        for evidence, addresses in candidates.items()
+    }
+
+
 class RegistryResolver:
     """Implements `Resolver`. Registry answers are cached for a few seconds, and a run's addresses until the run is updated."""
 
@@ -53,7 +67,7 @@ class RegistryResolver:
             str, asyncio.Task[Names | AIPError]
         ] = {}  # The request in flight for each run's agent addresses, which all agents of the cell share.
 
-    async def resolve(self, capability: str, person: str = "") -> str:
+    async def resolve(self, capability: str, person: str = "", waiting: Sequence[str] = ()) -> str:
         cached = self._known.get((capability, person))
         if cached is None or cached[0] < time.monotonic():
             candidates: dict[Beta, list[str]] = {}
@@ -62,7 +76,7 @@ class RegistryResolver:
             if len(self._known) >= RESOLVED_MAX:
                 self._known.clear()
             cached = self._known[capability, person] = (time.monotonic() + RESOLVED_FOR_S, candidates)
-        return self._rng.choice(choose(cached[1], self._rng))
+        return self._rng.choice(choose(without(cached[1], waiting), self._rng))
 
     async def named(self, run: str, name: str, key: str = "") -> str:
         plan = self._plans.get(run)

@@ -53,6 +53,9 @@ class ShardClient(Client):
     @idempotent
     async def stand_for_twin(self, agent: str, incarnation: int, heir: str) -> None: ...
 
+    @idempotent
+    async def make_way(self, twin: str) -> Activated | None: ...
+
     @at_most_once
     async def choose_state(self, agent: str, keep: str, by: str) -> None:
         """Durably let a service's agent go on with its own state or a twin's. Raises `NotFound` and `UsageError`."""

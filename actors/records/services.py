@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from aip.orchestration.run_lifecycle import BY_KILL_ORDER
+from aip.orchestration.stored_runs import last_view
 from aip.runtime.addresses import Service
-from aip.storage.settings import DEFAULT_LIMITS
+from aip.storage.settings import DEFAULT_LIMITS, Home
 
 from .pool import service_pool_name
 from .run_spec import Addresses, RunSpec
@@ -19,3 +21,16 @@ def service_of(spec: RunSpec) -> Service:
         plan = parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS)
         addresses = tuple(map(Addresses(spec, plan).of, keyed))
     return Service(spec.plan, types, spec.run, service_pool_name(spec.project, spec.plan), addresses)
+
+
+def rests_paused(home: Home, run: str) -> bool:
+    """Return whether the run has left its process while a person had paused it."""
+    try:
+        view = last_view(home, run)
+    except ValueError:  # A power cut can tear the view, which is not synced.
+        return False
+    return (
+        view is not None
+        and view["state"] == "paused"
+        and view.get("moved_by") not in (BY_KILL_ORDER, "budget")
+    )

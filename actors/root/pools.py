@@ -36,7 +36,7 @@ from ..nodes.cluster import ClusterNodes, slots_of
 from ..records.declarations import Declarations, Kind
 from ..records.pool import CELL_START_S, Pool, PoolSpec, make_room, node_of_cell
 from ..records.run_spec import PoolUse, RunSpec, read_spec
-from ..records.services import service_of
+from ..records.services import rests_paused, service_of
 from ..retention.code import CodeRemover
 from ..runs.service import refuse_taken
 from ..runs.service_update import older_types
@@ -227,7 +227,17 @@ class Pools:
         """Describe the service for the resolver of addresses, from the specification that its run uses."""
         # A run without a readable specification cannot start, and reports that itself.
         with contextlib.suppress(NotFound, Corrupt):
-            pool.service = service_of(read_spec(self.process.site.home, run))
+            home, known = self.process.site.home, pool.service
+            is_paused = known.is_paused if known and known.run == run else rests_paused(home, run)
+            pool.service = msgspec.structs.replace(service_of(read_spec(home, run)), is_paused=is_paused)
+
+    @handles(OrchestratorClient.service_paused)
+    async def _service_paused(self, run: str, is_paused: bool) -> None:
+        check_sender(run_process(run))
+        for pool in self.served_by(run):
+            if pool.service is not None and pool.service.is_paused != is_paused:
+                pool.service = msgspec.structs.replace(pool.service, is_paused=is_paused)
+                await self.membership.publish()
 
     async def end_service(self, pool: Pool) -> None:
         """Remove the agent types of a service whose run has ended, so that their names can be used again."""

@@ -823,6 +823,9 @@ class ActiveRun:
         else:
             raise UsageError(f"unknown action for a run: {verb[:80]!r}")
         inputs: list[msg.Input] = [input]
+        # This comes before the resumption, so that no crash leaves a serving run whose twins answer.
+        if verb == "resume" and self.spec.serves:
+            await self._orchestrator.service_paused(self.run, False)
         # Replace the kill order's pause with the person's, which outlasts the order.
         if self._is_suspended and verb == "pause":
             inputs.insert(0, msg.Resume(by, {}))
@@ -852,6 +855,8 @@ class ActiveRun:
             "cancel",
         ):
             await asyncio.wait([self.task(self.feed.flush(durable=True))], timeout=1.0)
+        if verb == "pause" and self.spec.serves and self.machine.run.state is RunState.PAUSED:
+            await self._orchestrator.service_paused(self.run, True)
         if verb == "retry":
             async with self._answering_retry:
                 await asyncio.wait([self.task(self._family.tell_parent())], timeout=PARENT_S)

@@ -27,7 +27,15 @@ import httpx2
 import msgspec
 
 from ..compute.bundle import packed
-from ..errors import AIPError, ErrorRecord, NotFound, Unavailable, Undelivered, from_record
+from ..errors import (
+    AIPError,
+    ErrorRecord,
+    NotFound,
+    PlatformUnavailable,
+    Unavailable,
+    Undelivered,
+    from_record,
+)
 from ..file import File, links_in
 from ..governance.kill.reset import LIFE_DEFAULT_S, SignedReset
 from ..runtime import codec
@@ -96,7 +104,7 @@ class Outage:
     def end(self) -> None:
         self._began_s = None
 
-    def is_too_long(self, error: httpx2.TransportError) -> bool:
+    def is_too_long(self, error: Exception) -> bool:
         self._began_s = self._began_s or time.monotonic()
         lasted_s = time.monotonic() - self._began_s
         if self._limit_s is None:
@@ -207,8 +215,8 @@ class RemotePlatform(PlatformAPI):
                     for event in httpx2.EventSource(answer, PART_BYTES_MAX):
                         if event.event == "end":
                             return
-                        outage.end()
                         after, value = event.id or after, event_value(event)
+                        outage.end()
                         is_last = last and value["type"] == last
                         yield value
                         if is_last:
@@ -216,6 +224,9 @@ class RemotePlatform(PlatformAPI):
             except httpx2.TransportError as error:
                 if outage.is_too_long(error):
                     raise self._unreachable(error) from error
+            except PlatformUnavailable as error:  # The gateway has lost a process that is being restarted.
+                if "peer" not in error.details or outage.is_too_long(error):
+                    raise
             time.sleep(PAUSE_S)
 
     # State ----------------------------------------------------------------------------------------------------------

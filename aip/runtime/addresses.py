@@ -12,7 +12,8 @@ The service `bank` has the agent `wallet` of the class `Account`. One of its age
 A *twin* is an agent of the same type and key that belongs to no run. While the service runs, its twins do not start: their
 messages go to the service's agent, which takes over what they have stored until the service ends (`state/twins.py`). A type has
 such an *owner* if the plan has it under the name of its class, or under one name only. If several services own a type, a twin's
-message goes to the service that sent it, and any other message reaches the twin.
+message goes to the service that sent it, and any other message reaches the twin. While a person has paused a service, a twin
+answers outside senders again, unless the service's agent has stored something.
 
 A plan with tasks is no service. Its short addresses mean agents that belong to no run, and that keep their state across runs.
 
@@ -56,6 +57,7 @@ class Service(msgspec.Struct, frozen=True):
     pool: str = ""  # The pool in the service's public addresses.
     keyed: tuple[str, ...] = ()  # The addresses of the plan's agents with a `key`, which are no twins.
     classes: dict[str, str] = {}  # The type of each agent's class, where `types` does not show it.
+    is_paused: bool = False  # A person has paused the service.
 
     def own_address(self, name: str, key: str) -> str:
         """Return the address under which the agent runs. Raises `UsageError` if `key` is too long."""
@@ -160,11 +162,17 @@ class AddressBook:
             for service, name in owners:
                 if service.run == run:
                     return service.own_address(name, key)
-            return owners[0][0].public_address(owners[0][1], key) if len(owners) == 1 else ""
+            service, name = owners[0]
+            return service.public_address(name, key) if len(owners) == 1 and not service.is_paused else ""
         except UsageError:
             return (
                 ""  # The key is too long for an agent of the service, so this is the only agent that has it.
             )
+
+    def paused_owner(self, twin: str) -> str:
+        """Return the own address of the agent to which a twin's messages would go if its service were not paused, or ""."""
+        owners = self.owners(twin)
+        return self.forwarded(twin, owners[0][0].run) if len(owners) == 1 and owners[0][0].is_paused else ""
 
     def twins(self, agent: str) -> list[str]:
         """Return the twins of a service's agent under all versions of its code, newest first."""
@@ -179,6 +187,8 @@ class AddressBook:
         run, name, keys = served_parts(address)
         if run in self._by_run and name in self._by_run[run].types:
             return self._by_run[run].public_address(name, keys[0])
+        if own := self.paused_owner(address):
+            return self.public(own)
         return self.forwarded(address, "") or address
 
     def owned_types(self) -> set[str]:

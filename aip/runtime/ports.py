@@ -141,6 +141,9 @@ class PlatformCheckpoints(Checkpoints, Protocol):
     async def stand_for_twin(self, agent: str, incarnation: int, heir: str) -> None:
         """Let the record of `heir`, which is `agent` or another agent of its service, outlast the service (`state/twins.py`)."""
 
+    async def make_way(self, twin: str) -> Activated | None:
+        """Return the answer that keeps a twin from starting while its service is paused, or None if it may start."""
+
 
 class RunningTurn(Protocol):
     """The interface of a turn (`turns/turn.py`) that lower layers can use."""
@@ -192,10 +195,10 @@ class Resolver(Protocol):
     @property
     def workspaces(self) -> Workspaces: ...
 
-    async def resolve(self, capability: str, person: str = "") -> str:
+    async def resolve(self, capability: str, person: str = "", waiting: Sequence[str] = ()) -> str:
         """Return the address of an agent with this capability, chosen by its reputation with `person` ("" for the owner).
 
-        Raises `NotFound`.
+        The agents in `waiting` wait for the call, so they are avoided. Raises `NotFound`.
         """
 
     async def named(self, run: str, name: str, key: str = "") -> str:

@@ -191,7 +191,7 @@ class LocalResolver:
         self._files = {} if files is None else files
         self.workspaces = workspaces or local_workspaces(self._files)
 
-    async def resolve(self, capability: str, person: str = "") -> str:
+    async def resolve(self, capability: str, person: str = "", waiting: Sequence[str] = ()) -> str:
         for kind in self._kinds:
             if capability in kind.load().capabilities:
                 return f"{kind.name}/any"

@@ -82,6 +82,21 @@ async def test_registry_lookups_by_capability_are_cached(one_cell: Processes) ->
     assert one_cell.costs["find"] == 1
 
 
+async def test_a_call_by_capability_avoids_the_agents_that_wait_for_it(
+    one_cell: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cell = next(one for one in one_cell._opened if isinstance(one, CellProcess))
+    resolver, running = RegistryResolver(cell.peers, random.Random(1)), [f"{ECHO}/a", f"{ECHO}/b"]
+    [(_, evidence)] = await resolver._registry.find("echo", "")
+
+    async def find(capability: str, person: str):
+        return [(address, evidence) for address in running]
+
+    monkeypatch.setattr(resolver._registry, "find", find)
+    assert {await resolver.resolve("echo", "", running[:1]) for _ in range(50)} == {f"{ECHO}/b"}
+    assert await resolver.resolve("echo", "", running) == f"{ECHO}/any"
+
+
 def test_good_agents_get_the_work_and_new_ones_a_chance() -> None:
     rng = random.Random(1)
     candidates = {Beta(30, 0): ["good"], Beta(5, 25): ["bad"], Beta(): ["new", "another"]}

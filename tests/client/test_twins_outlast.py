@@ -130,3 +130,21 @@ def test_a_state_goes_back_under_the_code_to_which_the_service_was_updated(bank,
     cancel(bank, run)
     remove(bank, run)
     assert [pay(bank, plan, f"account/{key}") for key in ("bob", "eve")] == [104, 102]
+
+
+def test_a_twin_answers_during_a_pause_only_if_the_services_agent_has_stored_nothing(bank, plan):
+    run = serve(bank, plan)
+    bank.call("bank.account/ada", "deposit", {"usd": 1})
+    reaches(bank, "bank.account/eve", 100)
+    bank.pause(run)
+
+    with pytest.raises(aip.errors.Unavailable, match="is paused"):
+        bank.call("account/ada", "deposit", {"usd": 1})
+    bank.send("account/ada", {"usd": 1}, "deposit")
+    for key in ("eve", "new"):
+        bank.call(f"account/{key}", "deposit", {"usd": 5})
+
+    bank.resume(run)
+    for key, usd in {"ada": 102, "eve": 105, "new": 105}.items():
+        reaches(bank, f"bank.account/{key}", usd)
+        reaches(bank, f"account/{key}", usd)

@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from enum import IntEnum
 from functools import cached_property
 from math import inf
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import msgspec
 
@@ -51,7 +51,7 @@ from ..delivery.placement import EpochWaiter
 from ..envelope import Cancel, Claim, Envelope, HandOver, Kind, Taken, redirected
 from ..guard.sessions import PLAN_SETTING, is_served_apart, plan_rules
 from ..outages import PROBED
-from ..ports import AgentQuota
+from ..ports import Activated, AgentQuota, PlatformCheckpoints
 from ..state.canary import Tally
 from ..turns.activation import Activation, State
 from ..turns.turn import CURRENT, CellPort, CellTurn, note_refusal
@@ -464,9 +464,7 @@ class Host:
                 loading.add_done_callback(lambda _: self._imports.pop(kind.name))
             await asyncio.shield(loading)  # Agents of one type share a single import.
         force, until = False, cell.clock() + PREDECESSOR_WAIT_S
-        while (
-            granted := await cell.checkpoints.activate(address, cell.name, cell.locator.epoch, force)
-        ).held_by:
+        while (granted := await self._ask_incarnation(address, force)).held_by:
             # Wait until this cell's list of live cells is recent enough, since an older list might omit the cell that holds the
             # agent.
             await self._epochs.reached(granted.epoch, HAND_OVER_WAIT_S)
@@ -608,6 +606,14 @@ class Host:
             self._router.route(msgspec.structs.replace(redirected(envelope, moved), sequence=PASSED_ON))
         else:
             self._router.answer(envelope, error=moved)
+
+    async def _ask_incarnation(self, address: str, force: bool) -> Activated:
+        cell = self._cell
+        if cell.locator.addresses.paused_owner(address) and (
+            hindrance := await cast(PlatformCheckpoints, cell.checkpoints).make_way(address)
+        ):
+            return hindrance
+        return await cell.checkpoints.activate(address, cell.name, cell.locator.epoch, force)
 
     async def _release_incarnation(self, activation: Activation) -> None:
         try:

@@ -119,12 +119,12 @@ class TurnServices:
         if self._labels is not None:
             self._labels.restore_labels(envelope)
 
-    async def resolve(self, capability: str, person: str) -> str:
+    async def resolve(self, capability: str, person: str, waiting: Sequence[str]) -> str:
         if self._resolver is None:
             raise UsageError(
                 "this cell has no registry to find an agent by capability: name the agent to call"
             )
-        return await self._resolver.resolve(capability, person)
+        return await self._resolver.resolve(capability, person, waiting)
 
     async def named(self, run: str, name: str, key: str = "") -> str:
         """Return the address of the agent that has this name in the plan of `run`."""

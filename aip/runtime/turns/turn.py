@@ -609,7 +609,8 @@ class CellTurn:
         """Resolve a target to a full address: by capability, by its name in the plan, or by a type without a digest."""
         self._check(capability)
         if target is None:
-            return await self.cell.services.resolve(capability, person_of(self.envelope.credential))
+            person, waiting = person_of(self.envelope.credential), (*self.envelope.chain, self.agent)
+            return await self.cell.services.resolve(capability, person, waiting)
         if "/" in target:
             return self.under_orders(await self.completed(target), capability)
         address = await self.cell.services.named(self.run, target, key)
