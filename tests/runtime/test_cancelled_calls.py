@@ -12,8 +12,10 @@ from replay_kit import attempt, book, desks, note
 
 import aip
 from aip.errors import AgentFailed, Cancelled, Sleeping
+from aip.runtime.durable import sequencer
 from aip.runtime.turns import clean_up
 
+NAPS_S = {"naps": 9, "blinks": 0.5}
 begun = []
 blocked = threading.Event()
 
@@ -28,6 +30,10 @@ class Airline(aip.Agent):
             if how == "dozes":
                 begun[-1].set()
                 await asyncio.sleep(600)
+            if how in NAPS_S:
+                begun[-1].set()
+                await asyncio.sleep(NAPS_S[how])
+                return "rested"
             await ctx.wait_for_event("confirmed")
             return "booked"
         finally:
@@ -174,7 +180,7 @@ _FAILURES = []
 
 
 @pytest.mark.parametrize("capability", ["work", "plain"])
-@pytest.mark.parametrize("how", ["runs", "dozes"])
+@pytest.mark.parametrize("how", ["runs", "dozes", "naps"])
 async def test_a_callee_that_is_cancelled_while_it_runs_cleans_up(capability, how, monkeypatch):
     monkeypatch.setattr(clean_up, "RUNNING_S_MAX", 600)
 
@@ -187,6 +193,21 @@ async def test_a_callee_that_is_cancelled_while_it_runs_cleans_up(capability, ho
     async with airlines() as p:
         await attempt(p, program, capability=capability)
         assert book == ["hold", "release"]
+
+
+async def test_a_replay_that_gets_past_the_cancelled_await_names_the_skipped_act(monkeypatch, caplog):
+    monkeypatch.setattr(clean_up, "RUNNING_S_MAX", 600)
+    monkeypatch.setattr(sequencer, "MARGIN_S", 600)
+
+    async def program(ctx):
+        booking = asyncio.create_task(ctx.call("airline/a", "book", {"how": "blinks"}))
+        await begun[-1].wait()
+        booking.cancel()
+        await asyncio.wait([booking])
+
+    async with airlines() as p:
+        await attempt(p, program)
+    assert "the effect release was cancelled instead" in caplog.text
 
 
 @pytest.mark.parametrize("capability", ["work", "plain"])

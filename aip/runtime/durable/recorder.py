@@ -23,6 +23,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
 from typing import Any, NoReturn, cast
@@ -268,7 +269,8 @@ class Recorder:
         recorder.state = state_records(id, before, recorder._records[""], is_retry)
         recorder.trace = AttemptTrace(work, before, bool(last and last.state == "succeeded" and not is_retry))
         if cancels or CANCELLED in recorder._records[""].timers:
-            recorder._sequencer.cancel_after_replay(recorder._records[""], recorder._cancel)
+            outside_s = before.outside_s if turn.keys.is_explicit else math.inf
+            recorder._sequencer.cancel_after_replay(recorder._records[""], recorder._cancel, outside_s)
         return recorder
 
     def note_state(self, note: bytes) -> None:

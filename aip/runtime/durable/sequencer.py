@@ -25,6 +25,7 @@ Source: Temporal's Python SDK also applies the results from a workflow's history
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -55,6 +56,12 @@ MARGIN_S = 1.0
 # A new entry can be placed in the replay order between two existing positions. It uses less than 1/INSERTIONS of the gap
 # between them, which leaves room for more entries.
 INSERTIONS = 1_000
+
+PASSED = (
+    "%s was cancelled during an await that is no step, and its replay got past that await: the %s was cancelled instead, "
+    "even if it belongs to a clean-up; wait with ctx.sleep or in ctx.step"
+)
+_log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 
 # The states of a step (see the module docstring). A streaming step is also `paused` while the agent's code handles one of the
 # stream's parts.
@@ -154,6 +161,7 @@ class Sequencer:
         self._turn = turn
         self._cancel: Callable[[], bool] | None = None  # Set while a cancellation of the code is pending.
         self._top: Records | None = None
+        self._outside_s = math.inf
         self._loop = asyncio.get_running_loop()
         self._entering = 0
         # The time at which each step began a wait that may suspend the work.
@@ -250,8 +258,9 @@ class Sequencer:
         if self.is_over:
             raise error
 
-    def cancel_after_replay(self, top: Records, cancel: Callable[[], bool]) -> None:
-        self._top, self._cancel = top, cancel
+    def cancel_after_replay(self, top: Records, cancel: Callable[[], bool], outside_s: float) -> None:
+        """Cancel the code once it is where it was stopped, which was `outside_s` after its last step at the latest."""
+        self._top, self._cancel, self._outside_s = top, cancel, outside_s
         self._start()
 
     @property
@@ -279,7 +288,8 @@ class Sequencer:
         """Cancel the code if it has reached the end of its records. Return whether it was cancelled."""
         if self._cancel is None or self._is_ending:
             return False
-        slots, is_patient = self._slots(), self._loop.time() - self._active_s < self._limit_s(PATIENCE_S)
+        most_s = min(PATIENCE_S, max(self._outside_s, 0) + MARGIN_S)
+        slots, is_patient = self._slots(), self._loop.time() - self._active_s < self._limit_s(most_s)
         if not (self._is_cancel_due() or (is_stalled and any(slot.state == "doomed" for slot in slots))):
             return False
         is_busy = any(
@@ -290,6 +300,9 @@ class Sequencer:
         if is_busy or (is_patient and (working or not slots)) or not self._cancel():
             return False
         self._cancel, self._active_s = None, self._loop.time()
+        for slot in slots if self._outside_s < math.inf else ():
+            if slot.state == "doomed" and slot.record is None and slot.asked.kind in ACTS:
+                _log.warning(PASSED, self._turn.agent, slot.asked.family)
         return True
 
     async def outlast_acts(self, slot: Slot) -> None:

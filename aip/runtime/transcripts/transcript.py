@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal, Protocol
@@ -487,6 +488,10 @@ class Transcript:
         # The first report of each ungoverned request over all attempts, keyed by (what was requested, whether it was refused).
         self.ungoverned: dict[tuple[str, bool], Ungoverned] = {}
         self.starts: list[int] = []  # The index of each attempt's first entry.
+        # How long the work had been outside of any step when it was stopped, or infinity if that is not known.
+        self.outside_s = math.inf
+        self._left_step_s = -math.inf
+        self._is_cancelled = False
         self._count = 0
         # In an old-format attempt, the steps that have failed since the last step began.
         self._errors: list[Step] = []
@@ -500,6 +505,7 @@ class Transcript:
 
     def apply(self, entry: Entry) -> None:
         place, self._count = getattr(entry, "place", 0) or self._count, self._count + 1
+        self._follow_time_outside(entry)
         match entry:
             case Attempt():
                 if self.attempts and not self.attempts[-1].is_ordered:
@@ -531,6 +537,24 @@ class Transcript:
             case Outcome():
                 self.outcomes[len(self.attempts) - 1] = entry
                 self._forget(set(entry.again))
+
+    def _follow_time_outside(self, entry: Entry) -> None:
+        """Keep `outside_s` up to date. A clean-up leaves it as it is, so that all its attempts cancel the code alike."""
+        if self._is_cancelled and not isinstance(entry, Outcome):
+            return
+        match entry:
+            case TimerFired():
+                self._is_cancelled = entry.name == CANCELLED
+            case Attempt() | StepEnded(replays=True):
+                self._left_step_s = entry.at_s
+            case StepBegun() | StepEnded():
+                self.outside_s, self._left_step_s = math.inf, -math.inf
+            case Outcome() if self._is_cancelled:
+                self._is_cancelled = not any(
+                    timer.name == CANCELLED and place in entry.again for place, timer in self.timers.items()
+                )
+            case Outcome():
+                self.outside_s = math.inf if entry.state == "waiting" else entry.at_s - self._left_step_s
 
     def _begin(self, entry: StepBegun, place: float) -> None:
         self._errors.clear()  # The work continued after these errors, so a replay must raise them again.
