@@ -304,7 +304,9 @@ class _Operator:
         error = next((task["error"] for task in deepest["tasks"].values() if task["error"]), deepest["error"])
         if error and not tries_again(self._ledger, job.id, error["code"], error["message"]):
             return f"{error['code']}: {error['message']}"
-        view = deepest if job.retried_at == "child" else await self._ask(platform.run, id)
+        # The parent may follow its child, and end again, before the retry has answered.
+        parent = await self._ask(platform.run, id)
+        view, failed_at_s = deepest if job.retried_at == "child" else parent, parent["finished_at_s"]
         for name in [name for name, task in view["tasks"].items() if task["state"] == "failed"]:
             self._ledger.write("retry", job.id, view["plan"], name)
             began = len(self._ledger.lines())
@@ -315,7 +317,6 @@ class _Operator:
                     raise
         if view["run"] == id:
             return ""
-        failed_at_s = self._runs[id]["finished_at_s"]
         await self._next_look()
         await self._until(lambda: all(row["state"] in RUN_ENDS for row in family()))
         until_s = time.monotonic() + PARENT_WAIT_S
