@@ -17,10 +17,10 @@ from aip.errors import AIPError
 from aip.governance.audit.lookup import about_run
 from aip.governance.audit.segments import log_path
 from aip.orchestration import run_events as ev
-from aip.orchestration.run_lifecycle import TaskState
+from aip.orchestration.plan import Role
 from aip.orchestration.run_state import Run
-from aip.orchestration.run_tasks import COMPENSATION_SUFFIX, DONE
-from aip.orchestration.run_values import Scopes, default_key
+from aip.orchestration.run_tasks import DONE, TaskRun
+from aip.orchestration.run_values import Scopes, default_key, key_after_undoing
 from aip.orchestration.stored_journal import events_in, journaled_run, loader
 from aip.orchestration.stored_runs import has_begun
 from aip.results.runs import MadeEffect
@@ -50,8 +50,7 @@ def repeated_effect(home: Home, run_id: str, retry: ev.RunRetried) -> MadeEffect
     starts = [start for start in starts if start.task in again]
     for effect in effects_of(home, run, starts):
         task, unit = run.tasks[effect["task"]], effect["unit"]
-        undo = run.tasks.get(task.name + COMPENSATION_SUFFIX)
-        if undo is not None and undo.state is TaskState.SUCCEEDED:
+        if run.is_undone(task):
             continue
         phases = task.units.phases if task.units else bytearray()
         is_done = DONE in (phases if unit is None else phases[unit : unit + 1])
@@ -60,6 +59,30 @@ def repeated_effect(home: Home, run_id: str, retry: ev.RunRetried) -> MadeEffect
         if (task.name not in keeping) if is_done else (task.spec.plan is None and is_keyless(effect)):
             return effect
     return None
+
+
+def skipped_effect(home: Home, run_id: str) -> tuple[MadeEffect | None, bool]:
+    """Return an undone effect that the run would skip if it went on, and whether all of the run's effects are undone.
+
+    Such an effect has a key that does not follow from its task's key, so the agent would take it for done.
+    """
+    run, starts = read_journal(home, run_id)
+    if not any(map(run.is_undone, run.order)):
+        return None, False
+    effects = list(effects_of(home, run, starts))
+    undone = [effect for effect in effects if run.is_undone(run.tasks[effect["task"]])]
+    for effect in undone:
+        task = run.tasks[effect["task"]]
+        units = [start.unit for start in starts if start.task == task.name]
+        keys = (key for unit in units for key in _keys(home, run, task, unit))
+        if (
+            task.spec.plan is None
+            and not is_keyless(effect)
+            and not any(key in effect["key"] for key in keys)
+        ):
+            lasting = (other for other in effects if run.tasks[other["task"]].spec.role is Role.WORK)
+            return effect, all(other in undone for other in lasting)
+    return None, False
 
 
 def read_journal(home: Home, run_id: str) -> tuple[Run, list[ev.AttemptStarted]]:
@@ -135,12 +158,20 @@ def _children(
     }
     for start in units.values():
         task = run.tasks[start.task]
-        keys = [default_key(run.id, task.name, start.unit, number + 1) for number in range(task.generation)]
-        if task.spec.idempotency_key is not None:
-            scopes, keys = Scopes(run, loader(home.artifacts), DEFAULT_LIMITS), []
-            with suppress(AIPError):  # A task whose key cannot be evaluated has started no child.
-                keys = [scopes.idempotency_key(task, start.unit, scopes.unit(task, start.unit, 1))]
+        keys = _keys(home, run, task, start.unit)
         for key in keys[-1:] if only_current else keys:
             for number in child_numbers(home, run.id, key, task.spec.retry.attempts):
                 if has_begun(home, child := child_id(run.id, f"{key}#{number}")):
                     yield start, child
+
+
+def _keys(home: Home, run: Run, task: TaskRun, unit: int) -> list[str]:
+    """Return the idempotency keys that a task's item has had, oldest first."""
+    if task.spec.idempotency_key is None:
+        return [default_key(run.id, task.name, unit, number + 1) for number in range(task.generation)]
+    scopes, times = Scopes(run, loader(home.artifacts), DEFAULT_LIMITS), run.times_undone.get(task.name, 0)
+    with suppress(AIPError):  # A task whose key cannot be evaluated has not started.
+        latest = scopes.idempotency_key(task, unit, scopes.unit(task, unit, 1))
+        first = latest.removesuffix(key_after_undoing("", times))
+        return [key_after_undoing(first, number) for number in range(times + 1)]
+    return []

@@ -9,7 +9,8 @@ the task's idempotency key, so every attempt under that key finds the same child
     an earlier attempt's child  resumes it (`family.py`), and waits for it
 
 An earlier child that has made no effect is replaced by a new one if the attempt has other inputs or an edited plan, and for
-each automatic retry under `aip/v1`. A child that has made effects is never replaced, so an attempt with other inputs fails.
+each automatic retry under `aip/v1`. So is a child whose effects are all undone, if it would skip one because of its key. Any
+other child that has made effects is never replaced, so an attempt with other inputs fails.
 
 A child goes on when its attempt times out and another follows. Otherwise the end of the attempt cancels the child, and the
 parent's clean-up task waits until the child has cleaned up. A kill order on the parent also stops the child.
@@ -45,7 +46,7 @@ from ..guard.plan_rules import stored_rules
 from ..records.made_effects import has_made_effects
 from ..records.run_spec import RunSpec, child_id, child_numbers, read_spec
 from .attempted_run import AttemptedRun
-from .family import ask_relative
+from .family import IS_ALL_UNDONE, ask_relative
 from .shared import Shared
 from .sub_run import AWAY_S, LentBudgets, child_spec, outcome, outputs_of
 
@@ -110,6 +111,9 @@ class ChildRuns:
     async def _begin(self, start: msg.StartRun) -> str:
         active, home = self._active, self._active.site.home
         number, child = self._latest(start)
+        is_own = not start.round and number >= start.number
+        if child:
+            await self._refuse_other_work(start, number, child, is_own)
         if not (child and has_begun(home, child)):
             if start.may_be_removed:
                 raise NotFound(
@@ -117,7 +121,7 @@ class ChildRuns:
                     hint=f"`aip retry {active.run}/{start.task} --fresh` starts anew, and repeats them",
                 )
             return await self._submit(start, number or start.number)
-        if not start.round and number >= start.number:
+        if is_own:
             if not await self._has_ended(child):
                 self._lend(start)
             return child
@@ -142,10 +146,35 @@ class ChildRuns:
                     f"`aip retry {active.run}/{start.task} --fresh` starts anew, and repeats the effects",
                 )
         if start.resumes:
-            await self._resume(start, child, is_automatic)
+            try:
+                await self._resume(start, child, is_automatic)
+            except UsageError as error:
+                if not error.details.get(IS_ALL_UNDONE):
+                    raise
+                return await self._submit(start, max(number + 1, start.number))
         elif not await self._has_ended(child):
             self._lend(start)
         return child
+
+    async def _refuse_other_work(self, start: msg.StartRun, number: int, child: str, is_own: bool) -> None:
+        """Raise `UsageError` if another task or item has started `child` under the same key, for other work.
+
+        `is_own` says that the child has this attempt's number, so no earlier attempt explains other inputs.
+        """
+        if self._active.machine.run.tasks[start.task].spec.idempotency_key is None:
+            return
+        try:
+            stored = await asyncio.to_thread(read_spec, self._active.site.home, child)
+        except NotFound:  # A crash has cut off the child's submission.
+            return
+        wanted = self._spec(start, number)
+        has_other_plan = bool(stored.plan and wanted.plan) and stored.plan != wanted.plan
+        if has_other_plan or (is_own and codec.decode(stored.inputs) != codec.decode(wanted.inputs)):
+            raise UsageError(
+                f"the key of {start.task} belongs to the child run {child}, which has "
+                + ("another plan" if has_other_plan else "other inputs"),
+                hint="give each task and item an `idempotency_key` of its own, or none",
+            )
 
     async def _has_ended(self, child: str) -> bool:
         view = await asyncio.to_thread(last_view, self._active.site.home, child)

@@ -7,7 +7,7 @@ Both requests can be repeated. A child asks its parent to follow when it is retr
 a success, so a crash in between loses nothing.
 
 No person is asked, so neither request may repeat an effect. It is refused if the audit log has an effect that the run would make
-again under a new key, unless a compensation has undone that effect.
+again under a new key, unless a compensation has undone that effect. It is also refused if an undone effect would keep its key.
 """
 
 from __future__ import annotations
@@ -34,13 +34,15 @@ from aip.storage.settings import DEFAULT_LIMITS
 from ..base.process import check_sender
 from ..clients.run import RunClient, run_process
 from ..ipc.request import handles
-from ..records.made_effects import repeated_effect
+from ..records.made_effects import repeated_effect, skipped_effect
 from .attempted_run import AttemptedRun
 from .shared import Shared
 
 ASK_AGAIN_S = 1.0
 FOLLOW_AGAIN_S_MAX = 30.0  # The longest pause between two requests to a parent that cannot follow yet.
 ASKS_MAX = 5  # How often a request is sent to a run that is leaving its process, or has not got one yet.
+USE_CTX_KEY = "make the effect's key with `ctx.key`, which changes after a compensation, or submit a new run"
+IS_ALL_UNDONE = "is_all_undone"  # This detail of a refusal says that a new child would repeat no effect.
 
 T = TypeVar("T")
 
@@ -144,6 +146,23 @@ class Family:
                 f"run {active.run} cannot go on, since its task {effect['task']} would repeat the effect {effect['effect']}",
                 hint=f"`aip retry {active.run}/{event.task} --dry-run` lists the effects, and `--fresh` repeats them",
             )
+        effect, is_all_undone = await asyncio.to_thread(skipped_effect, active.site.home, active.run)
+        if effect:
+            raise UsageError(
+                f"run {active.run} cannot go on, since its task {effect['task']} would skip the undone effect {effect['effect']}",
+                hint=USE_CTX_KEY,
+                **{IS_ALL_UNDONE: is_all_undone},
+            )
+
+    async def warn_of_skipped_effect(self) -> None:
+        """Write to the run's log if a person's retry will skip an effect that a compensation has undone."""
+        active, run = self._active, self._active.machine.run
+        if any(map(run.is_undone, run.order)):
+            effect, _ = await asyncio.to_thread(skipped_effect, active.site.home, active.run)
+            if effect:
+                self._warn(
+                    f"a retry of {effect['task']} skips the undone effect {effect['effect']}; {USE_CTX_KEY}"
+                )
 
     async def tell_parent(self, *, until_done: bool = False) -> None:
         """Ask the parent to follow this run, if a person has retried it. A refusal goes to the run's log and the audit log.
@@ -177,6 +196,9 @@ class Family:
         self._active.feed.note(
             "run.refused", parent, {"act": "retry", "code": error.code, "by": f"run/{run}"}
         )
-        text = f"the parent run does not go on: {error.message}; {error.hint}"
+        self._warn(f"the parent run does not go on: {error.message}; {error.hint}")
+
+    def _warn(self, text: str) -> None:
+        run = self._active.run
         with contextlib.suppress(OSError):
             self._shared.logs.append(run, f"run/{run}", "", "WARNING", text, (), "")

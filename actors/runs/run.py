@@ -769,6 +769,11 @@ class ActiveRun:
         arguments: Any = None,
         totals: dict[str, int] | None = None,
     ) -> RunView:
+        # This comes before the resumption, so that no crash leaves a serving run whose twins answer.
+        if verb == "resume" and self.spec.serves:
+            await self._orchestrator.service_paused(self.run, False)
+        if verb == "retry":
+            await self._family.warn_of_skipped_effect()
         has_messages = (
             verb == "cancel"
             and bool(self.plan.serves)
@@ -823,9 +828,6 @@ class ActiveRun:
         else:
             raise UsageError(f"unknown action for a run: {verb[:80]!r}")
         inputs: list[msg.Input] = [input]
-        # This comes before the resumption, so that no crash leaves a serving run whose twins answer.
-        if verb == "resume" and self.spec.serves:
-            await self._orchestrator.service_paused(self.run, False)
         # Replace the kill order's pause with the person's, which outlasts the order.
         if self._is_suspended and verb == "pause":
             inputs.insert(0, msg.Resume(by, {}))

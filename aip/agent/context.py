@@ -553,14 +553,15 @@ class Context:
         return answer
 
     async def spawn(self, kind: type | str, key: str | None = None) -> str:
-        """Start an agent of a type that is defined in the same code as this one, and return its address.
+        """Start an agent of a type that is deployed with the same code as this one, and return its address.
 
         Its `on_start` has succeeded when this returns. It inherits this agent's run, so a kill of the run reaches it.
         An agent of this agent's own class gets the same `config`, unless that class is also deployed without one.
 
         Args:
             kind: The new agent's class, or the name of its type, such as `counter`.
-            key: The key in its address; by default a new one.
+            key: The key in its address; by default a new one. Outside a service, an agent with a given key keeps its state
+                and its idempotency keys across runs.
 
         Raises:
             UsageError: This activation has reached its limit of spawned agents.

@@ -28,8 +28,9 @@ def retry_effects(home: Home, run_id: str, task: str, *, all: bool, fresh: bool)
     named = task_of(run, task)
     only_failed = not all and run.can_keep_items(task)
     again = {other.name for other in run.again_from(task)} - {*(() if fresh else run.diverged_from(task))}
-    # A task with its own idempotency key finds the same child run after any retry, so that child repeats nothing.
-    again -= {name for name in again if run.tasks[name].spec.plan and run.tasks[name].spec.idempotency_key}
+    # A task with its own idempotency key finds the same child run unless it was undone, so that child repeats nothing.
+    keyed = (other for other in run.order if other.spec.plan and other.spec.idempotency_key)
+    again -= {other.name for other in keyed if not run.is_undone(other)}
     finished = set(named.finished_units() if only_failed else ())
     effects = [
         effect

@@ -13,6 +13,7 @@ from enum import IntEnum, StrEnum
 from typing import TYPE_CHECKING, Any
 
 from ..runtime.backoff import Backoff
+from ..runtime.state.shared_keys import ACROSS_RUNS
 from .expression import Template
 
 if TYPE_CHECKING:
@@ -356,3 +357,23 @@ class Plan:
         return tuple(
             name for name, spec in self.agents.items() if spec.key is None and not name.startswith(parts)
         )
+
+
+def why_not_across_runs(task: TaskSpec, key: str) -> tuple[str, str] | None:
+    """Return (message, hint) if `key` is meant to hold across runs, and cannot do so for this task."""
+    if not key.startswith(ACROSS_RUNS):
+        return None
+    if task.plan is not None:
+        message = (
+            f"the key of task {task.name} cannot hold across runs, since each run starts its own child run"
+        )
+        return (
+            message,
+            "pass the text to the child plan as an input, and make it the key of the task that pays",
+        )
+    if task.compensate is not None:
+        message = (
+            f"the key of task {task.name} cannot hold across runs, since the next run would skip undone work"
+        )
+        return message, f"remove `{ACROSS_RUNS}` from the key, or `compensate` from the task"
+    return None

@@ -133,6 +133,7 @@ class Run:
         # that their work can be cleaned up.
         self.unfinished: dict[tuple[int, int], Unfinished] = {}
         self.children = Children()
+        self.times_undone: dict[str, int] = {}  # How often each task has run again after its compensation.
         self.resumed_for = ""  # The attempt of the parent's task that has last resumed this run.
         self.is_retried_by_hand = False  # Whether the last retry was a person's, of this run or of a child.
         self.approvals: dict[int, Approval] = {}  # The requests, by the task number of their gate.
@@ -432,6 +433,11 @@ class Run:
             return f"work of {name} that has succeeded would run again"
         return ""
 
+    def is_undone(self, task: TaskRun) -> bool:
+        """Return whether the task's compensation has succeeded."""
+        undo = self.tasks.get(task.name + COMPENSATION_SUFFIX)
+        return undo is not None and undo.state is TaskState.SUCCEEDED
+
     def _undone(self) -> list[TaskRun]:
         return [
             self.tasks[task.name.removesuffix(COMPENSATION_SUFFIX)]
@@ -450,6 +456,8 @@ class Run:
         keeping, continued, has_ended = event.keeping_items, set(event.continued), self.has_ended
         names = {*(task.name for task in again), *self.plan.closing}
         self.children.start_over(names, resumes=not event.follows, has_ended=has_ended)
+        for task in filter(self.is_undone, self._undone()):
+            self.times_undone[task.name] = self.times_undone.get(task.name, 0) + 1
         self._remove_last_phases()
         self.generation += bool(again)
         self.is_retried_by_hand = True

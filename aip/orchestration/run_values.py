@@ -37,7 +37,7 @@ from ..storage.settings import Limits
 from . import vote
 from .artifact import ArtifactRef
 from .expression import EFFORT, Template
-from .plan import OutputRule, Role, Vote
+from .plan import OutputRule, Role, Vote, why_not_across_runs
 from .run_events import Value
 from .run_lifecycle import TaskState
 from .run_state import Run
@@ -207,12 +207,17 @@ class Scopes:
     def idempotency_key(self, task: TaskRun, unit: int, scope: dict[str, Any]) -> str:
         """Return the idempotency key for the task's item or voter number `unit`. All of its attempts share this key.
 
-        The default key changes when a person retries the task, so that the agent does the work again.
+        The default key changes when a person retries the task, so that the agent does the work again. A key of the plan's own
+        changes only after the task's compensation has succeeded, since the agent would otherwise skip the undone work.
         """
         template = task.spec.idempotency_key
         if template is None:
             return default_key(self._run.id, task.name, unit, task.generation)
         key = template.evaluate(scope)
+        if isinstance(key, str) and (reason := why_not_across_runs(task.spec, key)):
+            raise InvalidPayload(reason[0], hint=reason[1], position=str(task.spec.position))
+        if key and isinstance(key, str):
+            key = key_after_undoing(key, self._run.times_undone.get(task.name, 0))
         if not isinstance(key, str) or not 0 < len(key) <= IDEMPOTENCY_KEY_CHARS_MAX:
             raise InvalidPayload(
                 f"invalid idempotency_key of task {task.name}: it must be a text of 1 to {IDEMPOTENCY_KEY_CHARS_MAX} characters",
@@ -327,6 +332,11 @@ def _with_text_keys(value: Any) -> Any:
             for key, item in value.items()
         }
     return [_with_text_keys(item) for item in value] if isinstance(value, list | tuple) else value
+
+
+def key_after_undoing(key: str, times: int) -> str:
+    """Return the form that a task's own idempotency key has after the task was undone so many times."""
+    return f"{key}/u{times}" if times else key
 
 
 def default_key(run: str, task: str, unit: int, generation: int) -> str:

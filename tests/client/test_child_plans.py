@@ -8,6 +8,7 @@ from aip.actors.runs.child_runs import ChildRuns
 from aip.actors.runs.run import ActiveRun
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
+from aip.errors import AIPError
 from aip.orchestration.run_messages import Tick
 
 
@@ -156,6 +157,56 @@ def test_undone_work_of_a_child_is_done_again(shop):
         shop.ended(shop.submit(shop.plan({"sub": runs(child, retry=THRICE)}), order))["state"] == "succeeded"
     )
     assert shop.ledger(order) == ["charge", "post", "refund", "charge"]
+
+
+REFUND = {"agent": "clerk", "capability": "refund", "with": ORDER}
+
+
+@pytest.mark.parametrize("kind", ["task", "child", "effect"])
+def test_undone_work_with_a_key_of_its_own_is_done_again(shop, kind):
+    keyed = {"idempotency_key": "${{ inputs.order }}", "compensate": REFUND}
+    first, paid = {
+        "task": (call("charge", **keyed), "charge"),
+        "child": (runs(shop.plan({"charge": call("charge")}), **keyed), "charge"),
+        "effect": (call("book", compensate=REFUND), "book"),
+    }[kind]
+    child, order = shop.plan({"pay": first, "label": call("label", "pay")}), shop.order(fails=2)
+    assert (
+        shop.ended(shop.submit(shop.plan({"sub": runs(child, retry=THRICE)}), order))["state"] == "succeeded"
+    )
+    assert shop.ledger(order) == [paid, "refund", paid, "refund", paid]
+
+
+def test_a_child_is_not_resumed_if_it_would_skip_an_undone_effect(shop):
+    pay = call("book", "reserve", compensate=REFUND)
+    child = shop.plan({"reserve": call("reserve"), "pay": pay, "label": call("label", "pay")})
+    run = failed(shop, shop.plan({"sub": runs(child, retry=THRICE)}), order := shop.order(fails=1))
+    assert "would skip the undone effect book" in shop.ended(run)["tasks"]["sub"]["error"]["message"]
+    assert shop.ledger(order) == ["reserve", "book", "refund"]
+
+
+def test_a_persons_retry_warns_that_it_skips_an_undone_effect(shop):
+    plan = shop.plan({"pay": call("book", compensate=REFUND), "label": call("label", "pay")})
+    run = failed(shop, plan, shop.order(fails=1))
+    shop.platform.retry(run, "label", fresh=True)
+    until(lambda: "skips the undone effect book" in str(list(shop.platform.logs(run))))
+
+
+@pytest.mark.parametrize("other", ["other inputs", "another plan"])
+def test_one_key_cannot_name_two_different_children(shop, fulfil, other):
+    second = runs(fulfil if other == "other inputs" else shop.plan({"charge": call("charge")}), "one")
+    second |= {"idempotency_key": "k"} | ({"with": {"order": "x"}} if other == "other inputs" else {})
+    run = failed(shop, shop.plan({"one": runs(fulfil, idempotency_key="k"), "two": second}), shop.order())
+    assert f"which has {other}" in shop.ended(run)["tasks"]["two"]["error"]["message"]
+
+
+@pytest.mark.parametrize("kind", ["child", "undone"])
+def test_a_key_across_runs_is_refused_where_it_cannot_hold(shop, fulfil, kind):
+    task = runs(fulfil) if kind == "child" else call("charge", compensate=REFUND)
+    with pytest.raises(AIPError, check=lambda error: "cannot hold across runs" in str(error.details)):
+        shop.submit(shop.plan({"pay": task | {"idempotency_key": "across-runs:${{ inputs.order }}"}}), "A")
+    run = failed(shop, shop.plan({"pay": task | {"idempotency_key": "${{ inputs.order }}"}}), "across-runs:A")
+    assert "cannot hold across runs" in shop.ended(run)["tasks"]["pay"]["error"]["message"]
 
 
 def test_a_child_is_not_resumed_if_an_effect_rests_on_undone_work(shop):

@@ -129,6 +129,32 @@ async def test_each_act_counts_once_across_approvals(key):
     assert [left for left, _, _ in answers] == [90]
 
 
+async def test_a_spawn_in_place_of_another_stops():
+    keys = iter("ab")
+
+    async def program(ctx):
+        await ctx.spawn(Account, next(keys))
+        await ctx.call_own("ship", {"order": "A"})
+
+    async with accounts() as p:
+        with pytest.raises(StepsDiverged, match="asks for a new spawn account"):
+            await attempt(p, program)
+
+
+async def test_code_may_skip_a_spawn_whose_address_it_has_kept():
+    kept = []
+
+    async def program(ctx):
+        if not kept:
+            kept.append(await ctx.spawn(Account, "a"))
+        await ctx.update(Books.add, -10)
+        await ctx.call_own("ship", {"order": "A"})
+        return await ctx.spawn(Account, "b")
+
+    async with accounts() as p:
+        assert await attempt(p, program) == "account/b"
+
+
 async def test_another_message_updates_again_and_the_rules_of_v1_stay():
     async def program(ctx):
         return await ctx.update(Books.add, -10)

@@ -43,7 +43,19 @@ from ...base.formats.text_file import nearest, quoted_kind
 from ..cel import ExpressionInvalid
 from ..conditions import check_condition
 from ..expression import Expression, Template
-from ..plan import BID, USD_MICRO, AgentSpec, Compensation, Isolation, Market, Plan, Position, TaskSpec, When
+from ..plan import (
+    BID,
+    USD_MICRO,
+    AgentSpec,
+    Compensation,
+    Isolation,
+    Market,
+    Plan,
+    Position,
+    TaskSpec,
+    When,
+    why_not_across_runs,
+)
 from .agents import ANY_TOOL, MODEL_AGENTS, TOOL_SERVER, servers_without_owner
 from .problem import PROBLEMS_MAX, Problem, quoted
 
@@ -223,6 +235,8 @@ class _Check:
             yield from self._market(task, task.market)
         if task.for_each is not None:
             yield from self._list(task)
+        if task.idempotency_key and (reason := why_not_across_runs(task, task.idempotency_key.source)):
+            yield _problem("check.config", task.position, *reason)
         templates = {
             "if": task.condition,
             "for_each": task.for_each,

@@ -37,6 +37,7 @@ from ..guard.credential import MAY, condition, end_after
 from ..guard.sessions import plan_setting
 from ..new_message import NewMessage, Timer
 from ..outages import note_callee
+from ..ports import Act
 from ..state.shared_keys import ACROSS_RUNS
 from ..state.version_routing import MOVES_MAX
 from ..terms import Approval, Function
@@ -419,6 +420,10 @@ class Actions:
         name = kind if "@" in kind else self._spawned_type(kind)
         acts = acts_of(turn)
         id = turn.keys.numbered(f"aip.spawn.{base_type(kind)}/{key or ''}") if acts else ""
+        made: list[Act] = []
+        if (plain := plain_acts_of(turn)) and not plain.is_durable:
+            made = [plain.ask(id, f"spawn {base_type(kind)}")]
+            await plain.admit(made[0])
         if acts and id in acts.earlier.results:
             child = acts.earlier.results[id].decode()
         elif activation.spawned >= turn.cell.limits.spawn_per_agent_max:
@@ -435,7 +440,7 @@ class Actions:
             child = key or f"{parent}.{activation.incarnation}-{activation.spawned}"
         address = check_address(f"{name}/{child}")
         if acts and id not in acts.earlier.results:
-            await acts.keep(id, child.encode())
+            await acts.keep(id, child.encode(), *made)
         if key and "@" not in kind:
             address = self._in_plan(f"{kind}/{key}") or address
         await turn.cell.services.note_started(turn.envelope, plain_type(name))

@@ -11,7 +11,7 @@ writes the entry when it is about to act.
     asks for another act                  `StepsDiverged` while a logged act is owed; a call is sent, but may only read
     returns while a logged act is owed    `StepsDiverged`, or the answer of an earlier attempt that has succeeded
 
-`earlier_acts.py` says which acts are owed. `ctx.spend` and `ctx.spawn` are logged too, also in durable work, but are never owed.
+`earlier_acts.py` says which acts are owed. `ctx.spend` and `ctx.spawn` are logged in durable work too. A spend is never owed.
 Work without an idempotency key starts again only after a wait, so it writes its log only when it ends in an error.
 """
 
@@ -263,9 +263,9 @@ class Acts:
         acts, self._unwritten = self._unwritten, []
         await _add(self._turn, self._log, acts, syncs)
 
-    async def keep(self, id: str, result: bytes) -> None:
+    async def keep(self, id: str, result: bytes, *made: Act) -> None:
         self.earlier.results[id] = result
-        await self.write(Act("result", id, result))
+        await self.write(*made, Act("result", id, result))
 
     # The end --------------------------------------------------------------------------------------------------------
 

@@ -4,6 +4,8 @@ An act is *owed* until the attempt asks for it, or for something that an earlier
 what it knows to be done, if it then comes to the same wait. The acts of concurrent asyncio tasks have no order. Such an act is
 never taken for skipped by a new act of its own kind, which might be the same act with other arguments.
 
+A spawn is owed only to another spawn of its type, since code often keeps the new agent's address, and then skips the spawn.
+
 This module does no I/O.
 """
 
@@ -44,7 +46,7 @@ class EarlierActs:
                 self._place_wait(act)
         adopted = {act.id for act in entries if act.status == "adopted"}
         # Durable work identifies its messages by their keys alone.
-        ignored = ("send ", "tell ") if is_durable else ()
+        ignored = ("send ", "tell ", "spawn ") if is_durable else ()
         self._unreached = {
             id: act for id, act in self.made.items() if id not in adopted and not act.what.startswith(ignored)
         }
@@ -101,6 +103,8 @@ class EarlierActs:
             return None
         for act in self._unreached.values():
             is_alike = asked is not None and act.what == asked.what
+            if act.what.startswith("spawn ") and not is_alike:
+                continue
             if act.place > self._passed or (
                 is_alike and (act.is_concurrent or act.place > self._passed_in_order)
             ):

@@ -39,6 +39,10 @@ class Clerk(aip.Agent):
         return act(order, "reserve")
 
     @aip.capability
+    async def book(self, ctx: aip.Context, order: str) -> None:
+        await ctx.effect("book", act, order, "book", key=order)
+
+    @aip.capability
     async def look(self, order: str) -> str:
         return act(order, "look")
 
