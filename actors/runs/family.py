@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import TypeVar
 
@@ -69,19 +69,35 @@ async def ask_relative(
 
 class Family:
     def __init__(
-        self, active: AttemptedRun, shared: Shared, command: Callable[[msg.Input], Awaitable[None]]
+        self,
+        active: AttemptedRun,
+        shared: Shared,
+        command: Callable[[msg.Input], Awaitable[None]],
+        answered: Callable[[], None],
     ) -> None:
-        """`command` hands an input to the run's state machine, and returns when its events are durable."""
+        """`command` hands an input to the run's state machine, and returns when its events are durable.
+
+        `answered` is called at the end of each request, after which an ended run may leave its process.
+        """
         self._active = active
         self._shared = shared
         self._command = command
+        self._answered = answered
         self._lock = asyncio.Lock()
+
+    @contextlib.asynccontextmanager
+    async def _answering(self) -> AsyncIterator[None]:
+        async with self._lock:
+            try:
+                yield
+            finally:
+                self._answered()
 
     @handles(RunClient.resume_child)
     async def _resume_child(self, attempt: str, budget: dict[str, int], is_automatic: bool) -> bool:
         active, run = self._active, self._active.machine.run
         check_sender(run_process(active.spec.parent))
-        async with self._lock:
+        async with self._answering():
             if run.resumed_for == attempt or run.state is RunState.SUCCEEDED:
                 return True
             if is_ending(run):
@@ -103,7 +119,7 @@ class Family:
     async def _follow_child(self, child: str, key: str) -> bool:
         active, run = self._active, self._active.machine.run
         check_sender(run_process(child))
-        async with self._lock:
+        async with self._answering():
             task = self._failed_under(key)
             if task is None or run.state in (RunState.CANCELLED, RunState.KILLED):
                 return True

@@ -84,6 +84,7 @@ from .sub_run import plan_of
 from .values import RunValues
 
 LINGER_S = 1.0  # How long an ended run stays in its process, so that clients can read its final status.
+COMMAND_S = 30.0  # How long an ended run that was brought back waits for the command that has asked for it.
 START_AGAIN_S = 0.5
 PARENT_S = 10.0  # How long a person's retry of a child run waits for the parent to follow.
 # Building a run's status view is slow for a large run, since the view lists all tasks. So after each view, watching clients
@@ -121,7 +122,8 @@ class ActiveRun:
         self._updating = asyncio.Lock()
         self.values = RunValues(run, shared)
         self._attempts = RunAttempts(self, shared)
-        self._family = Family(self, shared, self._obey)
+        self._has_had_command = asyncio.Event()
+        self._family = Family(self, shared, self._obey, self._has_had_command.set)
         self._busy_at_s = time.monotonic()  # When the run last did anything but wait.
         self._sequence = generation << 32
         self._changed = asyncio.Event()
@@ -264,6 +266,9 @@ class ActiveRun:
             submitted_at_s = self.spec.submitted_at or restore.taken_at_s
             at_s = submitted_at_s if restore.holds(submitted_at_s) else time.time()
             step = self.machine.accept(self.run, source, inputs, self.spec.submitted_by, at_s)
+        # An ended run with a saved view is brought back either for a command, or to let a result expire.
+        if step.events or not (self.machine.run.has_ended and self._view_path().exists()):
+            self._has_had_command.set()
         remove_file(self._view_path())  # A run that had ended is resuming, so its final view is stale.
         self.ledger = self.accounts.open(self.generation)
         self.driver.apply(step)
@@ -493,12 +498,15 @@ class ActiveRun:
             remove_file(self._view_path())
         self.feed.note("run.ended", self.run, {"state": str(command.state)})
         await self.feed.flush()
-        report = report_evidence(
-            self.site.home, self.run, self.policy.credentials.owner, self._registry, self.feed
-        )
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(COMMAND_S):
+                await self._has_had_command.wait()
         # A client whose retry got no answer before the run left its process would send that retry again.
         async with self._answering_retry:
             pass
+        report = report_evidence(
+            self.site.home, self.run, self.policy.credentials.owner, self._registry, self.feed
+        )
         await asyncio.gather(asyncio.sleep(LINGER_S), report)
         if command.state is RunState.SUCCEEDED:
             await self._family.tell_parent(until_done=True)
@@ -781,6 +789,7 @@ class ActiveRun:
             and self.kill_order() is None
             and await has_open_messages(self.peers, self.site.home, self.spec)
         )
+        self._has_had_command.set()
         self._refuse_if_away()
         input: msg.Input
         if verb == "decide":

@@ -1,11 +1,14 @@
 """A child run is part of its parent's work: retries resume it, and cancellations clean it up (R3, R3′, R4, R5, R6, R8)."""
 
+import asyncio
+
 import pytest
 from children_kit import ORDER, THRICE, call, opened, runs, until
 from click.testing import CliRunner
 
 from aip.actors.runs.child_runs import ChildRuns
-from aip.actors.runs.run import ActiveRun
+from aip.actors.runs.family import Family
+from aip.actors.runs.run import LINGER_S, ActiveRun
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
 from aip.errors import AIPError
@@ -74,6 +77,24 @@ def test_a_task_with_its_own_key_goes_on_with_its_child(shop, fulfil, retried):
     run = failed(shop, shop.plan({"sub": runs(fulfil, idempotency_key="${{ inputs.order }}")}), order)
     shop.platform.retry(*((run, "sub") if retried == "parent" else (*shop.children(run), "ship")))
     assert (shop.ended(run)["state"], shop.ledger(order)) == ("succeeded", ["charge", "post"])
+
+
+@pytest.mark.parametrize("retried", ["parent", "child"])
+def test_a_run_that_is_brought_back_waits_for_a_slow_request(shop, fulfil, retried, monkeypatch):
+    order = shop.order(fails=1)
+    run = failed(shop, shop.plan({"sub": runs(fulfil)}), order)
+    (child,) = shop.children(run)
+    shop.leaves(run, child)
+    check = Family._refuse_repetition
+
+    async def check_slowly(family, tasks):
+        await asyncio.sleep(1.5 * LINGER_S)
+        await check(family, tasks)
+
+    monkeypatch.setattr(Family, "_refuse_repetition", check_slowly)
+    shop.platform.retry(*((run, "sub") if retried == "parent" else (child, "ship")))
+    shop.reaches(run, "succeeded")
+    assert shop.ledger(order) == ["charge", "post"]
 
 
 def test_a_cancelled_parent_does_not_follow_its_child(shop, fulfil):
