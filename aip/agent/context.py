@@ -30,7 +30,7 @@ from typing import (
     overload,
 )
 
-from ..base.ids import event_queue, is_channel, memory_address, type_name
+from ..base.ids import ACROSS_RUNS, event_queue, is_channel, memory_address, type_name
 from ..errors import AIPError, EventTimeout, InvalidPayload, UsageError
 from ..message import MESSAGE_FIELD, Message, text_message
 from ..runtime.codec import validated
@@ -115,7 +115,6 @@ class Context:
             UsageError: No part is given, or a part has a type whose string form may differ in the next attempt.
         """
         from ..runtime.durable.keyless import key_text
-        from ..runtime.state.shared_keys import ACROSS_RUNS
 
         return (ACROSS_RUNS if across_runs else f"{self._turn.idempotency_key}:key:") + key_text(parts)
 

@@ -60,6 +60,7 @@ PLAN_RULES = "aip:rules"
 CALLER = "aip:caller"
 # The name of a label on a message that was sent to a twin, and on the calls that it causes. Its value is the service's run id.
 FOR_TWIN = "aip:twin"
+ACROSS_RUNS = "across-runs:"  # An idempotency key that begins with this text holds in all runs of a plan.
 _OF_RUN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.")
 _IN_PLAN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.([a-z][a-z0-9_.-]*)(?:\.[0-9]+|:([^.]+))\Z")
 _CHILD = re.compile(r":child-([0-9])-[0-9a-f]{16}\Z")

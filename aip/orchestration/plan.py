@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from typing import TYPE_CHECKING, Any
 
+from ..base.ids import ACROSS_RUNS
 from ..runtime.backoff import Backoff
-from ..runtime.state.shared_keys import ACROSS_RUNS
 from .expression import Template
 
 if TYPE_CHECKING:

@@ -16,7 +16,6 @@ import re
 
 from ...base.ids import is_standing, name_of, project_of, well_known
 
-ACROSS_RUNS = "across-runs:"  # A key that begins with this text holds in all runs of a plan.
 SHARED = " aip.shared:"
 KEYS_OF_PLANS = "aip-keys."  # The beginning of the types in the addresses that outlast runs.
 _REPLICA = re.compile(r"([^/]*/r-[0-9a-z]{18}\.[a-z][a-z0-9_-]*)\.([0-9]+)\Z")

@@ -15,7 +15,16 @@ from typing import Any, cast
 import msgspec
 
 from ...agent import Context, Principal, turn_of
-from ...base.ids import base_type, check_address, is_channel, is_standing, plain_type, type_name, type_of
+from ...base.ids import (
+    ACROSS_RUNS,
+    base_type,
+    check_address,
+    is_channel,
+    is_standing,
+    plain_type,
+    type_name,
+    type_of,
+)
 from ...errors import (
     AIPError,
     EffectFailed,
@@ -38,7 +47,6 @@ from ..guard.sessions import plan_setting
 from ..new_message import NewMessage, Timer
 from ..outages import note_callee
 from ..ports import Act
-from ..state.shared_keys import ACROSS_RUNS
 from ..state.version_routing import MOVES_MAX
 from ..terms import Approval, Function
 from ..waits import WAITS

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...base.ids import is_standing, served_parts, type_of
+from ...base.ids import ACROSS_RUNS, is_standing, served_parts, type_of
 from ...errors import AIPError, ApprovalNeeded, Cancelled, Killed, Sleeping, UsageError
 from .. import codec
 from ..agent_error import agent_error
@@ -25,7 +25,6 @@ from ..durable.turn_keys import Action, Code, Scope
 from ..envelope import Kind
 from ..guard import approval, question
 from ..guard.question import Question, decode_answers
-from ..state.shared_keys import ACROSS_RUNS
 from ..terms import Approval, Function, Terms
 from ..transcripts.transcript import (
     CUT_OFF,

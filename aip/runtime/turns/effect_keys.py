@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ...base.ids import is_standing
+from ...base.ids import ACROSS_RUNS, is_standing
 from ..durable.keyless import KEYLESS, PLACED, is_derived
 from ..envelope import Envelope
 from ..new_message import GIVEN_KEY
-from ..state.shared_keys import ACROSS_RUNS, SHARED, is_further_replica
+from ..state.shared_keys import SHARED, is_further_replica
 from ..terms import PLAIN, Terms
 from ..transcripts.transcript import party
 from .acts import acting, id_of
