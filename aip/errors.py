@@ -24,12 +24,14 @@ is imported, and as plain `AgentFailed` (same code, same details) elsewhere.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, ClassVar
 
 import msgspec
 
 # Error texts are capped, because a payload quoted in an error would leak data and flood the logs.
 TEXT_CHARS_MAX = 8_000
+PROBLEMS_SHOWN_MAX = 20  # An error's text lists at most this many of its problems, which fill one screen.
 # In a plan of the format `aip/v2`, this key in `details` marks an error from an effect or tool. The failed call may already
 # have changed something, so it must not be retried.
 MAY_HAVE_ACTED = "may_have_acted"
@@ -53,12 +55,28 @@ def _without_middle(text: str) -> str:
     return text[: half - len(mark)] + mark + text[-half:]
 
 
+def problem_line(problem: Any) -> str:
+    """Format an entry of `details["problems"]`, which is a text or a map, as `PLACE: MESSAGE (HINT)`."""
+    if not isinstance(problem, Mapping):
+        return str(problem)
+    place = problem.get("where") or ":".join(
+        str(problem[key]) for key in ("file", "line", "column") if problem.get(key)
+    )
+    line = ": ".join(str(part) for part in (place, problem.get("message")) if part)
+    hint = problem.get("hint") or problem.get("suggestion")
+    return f"{line} ({hint})" if hint else line
+
+
 class AIPError(Exception):
-    """The base of all errors. `details` are plain JSON values that cross the wire with the error."""
+    """The base of all errors. `details` are plain JSON values that cross the wire with the error.
+
+    `str(error)` is `message`, followed by a line for each entry of `details["problems"]` that the message lacks.
+    """
 
     code: ClassVar[str] = "aip.error"
     retryable: ClassVar[bool] = False
     default_hint: ClassVar[str] = ""
+    _lists_problems: ClassVar[bool] = True
 
     by_code: ClassVar[dict[str, type[AIPError]]] = {}
 
@@ -72,6 +90,16 @@ class AIPError(Exception):
         super().__init__(self.message)
         self.hint = hint or self.default_hint
         self.details: dict[str, Any] = details
+
+    def __str__(self) -> str:
+        # A user's subclass may have skipped `__init__`, and so have no details.
+        message, problems = super().__str__(), vars(self).get("details", {}).get("problems")
+        if not self._lists_problems or not isinstance(problems, list | tuple):
+            return message
+        lines = [line for line in map(problem_line, problems) if line not in message]
+        listed = "".join(f"\n  - {line}" for line in lines[:PROBLEMS_SHOWN_MAX])
+        more = len(lines) - PROBLEMS_SHOWN_MAX
+        return message + _without_middle(listed) + (f"\n  and {more} more" if more > 0 else "")
 
     def __reduce__(self) -> tuple[Any, ...]:
         return from_record, (to_record(self),)
@@ -105,6 +133,8 @@ class InvalidPayload(UserError):
     """A value does not fit its schema, is too large, or cannot be serialised."""
 
     code = "payload.invalid"
+    # The message names the problems. Agents show this text to models, so a longer one would change a recorded request.
+    _lists_problems = False
 
 
 class UnknownCapability(UserError):
@@ -262,6 +292,7 @@ class AgentFailed(AIPError):
 
     code = "agent.failed"
     retryable = True
+    _lists_problems = False  # The details of a user's error have the meaning that the user gives them.
 
 
 class InputNeeded(AIPError):

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from ...errors import AIPError, ErrorRecord, PlanInvalid
+from ...errors import PROBLEMS_SHOWN_MAX, AIPError, ErrorRecord, PlanInvalid, problem_line
 from . import text
 from .exit_code import ExitCode, of_error
 from .session import Format, Json, Session
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
 Row = Mapping[str, Any]
 
-PROBLEMS_SHOWN_MAX = 20
 DRAWING_CHARS_MAX = 40_000  # Enough to show 100 problems, the parser's limit, with their source lines.
 
 
@@ -174,7 +173,7 @@ def error_as_text(error: AIPError | ErrorRecord) -> Text:
     problems = error.details.get("problems")
     if isinstance(problems, list):
         for problem in problems[:PROBLEMS_SHOWN_MAX]:
-            lines.append("\n  - ", "dim").append(text.line(_problem_line(problem)))
+            lines.append("\n  - ", "dim").append(text.line(problem_line(problem)))
         if len(problems) > PROBLEMS_SHOWN_MAX:
             lines.append(f"\n  and {len(problems) - PROBLEMS_SHOWN_MAX} more", "dim")
     if error.details.get("location"):
@@ -182,14 +181,3 @@ def error_as_text(error: AIPError | ErrorRecord) -> Text:
     if error.hint:
         lines.append("\n  next  ", "dim").append(text.block(error.hint))
     return lines
-
-
-def _problem_line(problem: Any) -> Any:
-    if not isinstance(problem, Mapping):
-        return problem
-    place = problem.get("where") or ":".join(
-        str(problem[key]) for key in ("file", "line", "column") if problem.get(key)
-    )
-    line = ": ".join(str(part) for part in (place, problem.get("message")) if part)
-    hint = problem.get("hint") or problem.get("suggestion")
-    return f"{line} ({hint})" if hint else line

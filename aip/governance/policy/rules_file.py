@@ -165,7 +165,16 @@ class RulesFile:
         self._check_keys(place, given, Total.__struct_fields__)
         given = given | {key: _listed(given[key]) for key in given.keys() & {"by"}}
         given |= {"of": str(given["of"])} if type(given.get("of")) in (int, float) else {}
-        self._converted(place, given, Total)
+        self._converted(place, {"by": ["project"], **given}, Total)
+        if "by" not in given:
+            line = yaml.safe_dump(
+                {**given, "by": "project"}, default_flow_style=True, sort_keys=False, width=BYTES_MAX
+            )
+            self._refuse(
+                place,
+                f"`by` is missing: for one sum of all calls, write `total: {line.strip()}`",
+                "for separate sums, write by: person, by: conversation, or an expression such as by: args.customer",
+            )
         return dict(given)
 
     def _converted(self, place: Place, given: Mapping[str, Any], kind: type[S]) -> S:
