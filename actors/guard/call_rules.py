@@ -19,6 +19,9 @@ callee runs, so that a crash cannot lose the label.
 Stateful rules get their verdicts from `recall.py`, and can be evaluated only in the recipient's turn. A rule with `mode: log`
 is evaluated too, but its result goes to the audit log instead of the policy.
 
+A rule that reads `effect.args` judges whatever may change something, with that thing's own arguments. It passes over the call
+of a capability that is no effect, which may have the name of the `ctx.effect` in it.
+
 A plan can have its own rules and its own `untrusted` setting. This module enforces them directly, so they apply under any
 policy. The policy never sees their results (`aip/governance/policy/plan_rules.py`).
 """
@@ -33,7 +36,7 @@ import msgspec
 
 from aip.base.ids import PLAN_RULES, base_type, plain_type
 from aip.base.principals import folded, issuer_of, kind_of, spelled_in
-from aip.errors import AIPError, ApprovalNeeded, Denied
+from aip.errors import AIPError, ApprovalNeeded, Denied, UsageError
 from aip.governance.policy import approval
 from aip.governance.policy.decision import Decision, Reason, is_fault
 from aip.governance.policy.enforcement import denied
@@ -53,7 +56,7 @@ from aip.runtime import codec
 from aip.runtime.delivery.placement import AgentFacts
 from aip.runtime.envelope import OWN, Envelope, Kind
 from aip.runtime.guard.approval import Grants, digest_of
-from aip.runtime.guard.checks import Callee
+from aip.runtime.guard.checks import Callee, EffectReads
 from aip.runtime.guard.correction import STAYS_OPEN
 from aip.runtime.guard.credential import Credentials
 from aip.runtime.guard.sessions import UNTRUSTED, plan_rules, plan_setting, sessions_of
@@ -80,7 +83,8 @@ LOGGED = "rule.logged"  # The audit entry kind for the result of a rule with `mo
 QUESTION_CHARS, NOTE_CHARS = 200, 197
 ONLY_CALLS = (
     "remembers, so it can judge only the call of an agent or a tool; "
-    "make the rule name the capability that does this effect or sends this message"
+    "make the rule name the capability that does this effect or sends this message; "
+    "a `total` can also judge a ctx.effect, if the rule reads effect.args.NAME and no earlier calls"
 )
 
 Note = Callable[[str, str, Mapping[str, Any]], None]
@@ -199,6 +203,20 @@ class CallRules:
         concern = self.book_for(work).concern(self._agent(address)[0], capability, True, True)
         return any(rule.total and rule.mode == "enforce" for rule in (*concern.rules, *concern.exemptions))
 
+    def effect_reads(self, effect: Envelope) -> EffectReads:
+        book, needs = self._in_force(effect)
+        names, is_outside = self._agent(effect.sender)
+        if needs is None or is_outside:
+            return EffectReads()
+        concern = book.concern(names, effect.capability, False, True)
+        read = {rule.id: needs.of(rule) for rule in (*concern.rules, *concern.exemptions)}
+        return EffectReads(
+            frozenset(name for reads in read.values() for name in reads.of_effect),
+            tuple(
+                (id, name) for id, reads in read.items() for name in sorted(reads.of_call - reads.of_effect)
+            ),
+        )
+
     async def note_refusal(self, envelope: Envelope, refusal: AIPError) -> None:
         await self.load(envelope)
         needs = self._in_force(envelope)[1]
@@ -228,6 +246,8 @@ class CallRules:
             for rule in (*concern.rules, *concern.exemptions)
             if needs.of(rule).remembers and (rule.then != "allow" or is_exposed or rule.total)
         ]
+        if envelope.recipient == OWN:
+            rules = [rule for rule in rules if _can_count_effect(rule, needs, callee)]
         hears = needs.has_origins and not (concern.writes or concern.is_source) and is_typed(envelope)
         if not (rules or hears or needs.is_listed(concern, envelope.capability)):
             return None
@@ -263,7 +283,18 @@ class CallRules:
             concern = concern._replace(
                 rules=(*concern.rules, *(rule for rule in search.rules if rule not in concern.rules))
             )
-        return concern._replace(rules=()) if callee.has_passed_rules else concern
+        is_no_effect = (callee.is_call or callee.is_preview) and not (
+            is_unknown or callee.is_function or callee.writes
+        )
+        needs = self._in_force(envelope)[1]
+        if needs is None or not (callee.has_passed_rules or (is_no_effect and needs.reads_effects)):
+            return concern
+        if callee.has_passed_rules:
+            return concern._replace(rules=tuple(rule for rule in concern.rules if needs.of(rule).of_effect))
+        return concern._replace(
+            rules=tuple(rule for rule in concern.rules if not needs.of(rule).of_effect),
+            exemptions=tuple(rule for rule in concern.exemptions if not needs.of(rule).of_effect),
+        )
 
     def label(self, envelope: Envelope) -> None:
         self._policy.labels.add(envelope, (UNTRUSTED,))
@@ -325,19 +356,24 @@ class CallRules:
     def _scope(self, envelope: Envelope, callee: Callee) -> dict[str, Any]:
         from aip.runtime.guard.arguments import plain_values, with_defaults
 
+        from .rule_conditions import argument_scope
+
         arguments = with_defaults(plain_values(callee.arguments()), callee.schema)
-        return {"args": arguments, "person": self._person(envelope), "now": time_text(self._policy.clock())}
+        scope = argument_scope(arguments, None if _unreadable(envelope, callee) else callee.effect_arguments)
+        return {**scope, "person": self._person(envelope), "now": time_text(self._policy.clock())}
 
     def _verdicts(
         self, envelope: Envelope, rules: Sequence[Rule], callee: Callee, recall: CallRecall | None
     ) -> dict[str, Verdict]:
-        from .rule_conditions import verdict_of
+        from .rule_conditions import failed, verdict_of
 
         needs = self._in_force(envelope)[1]
         assert needs is not None
         scope, verdicts = recall.scope if recall else self._scope(envelope, callee), {}
         for rule in rules:
-            if not needs.of(rule).remembers:
+            if needs.of(rule).of_effect and (unreadable := _unreadable(envelope, callee)):
+                verdicts[rule.id] = failed(rule, unreadable)
+            elif not needs.of(rule).remembers:
                 verdicts[rule.id] = verdict_of(rule, scope, callee.is_validated)
             elif recall and (verdict := recall.verdict(rule)):
                 verdicts[rule.id] = verdict
@@ -460,7 +496,7 @@ class CallRules:
         """
         from aip.runtime.guard.arguments import with_defaults
 
-        from .rule_conditions import verdict_of
+        from .rule_conditions import EFFECT, argument_scope, verdict_of
 
         names = (*self._agent(asked.address)[0], asked.agent.partition("/")[0])
         work: dict[str, Any] = {"credential": credential, "tenant": tenant, "labels": ((PLAN_RULES, label),)}
@@ -469,7 +505,8 @@ class CallRules:
         for rule in (
             candidate for candidate in rules if candidate.then == "deny" and candidate.mode == "enforce"
         ):
-            scope = {"args": with_defaults(arguments, asked.takes), "person": self._person(call)}
+            scope = {**argument_scope(with_defaults(arguments, asked.takes)), "person": self._person(call)}
+            del scope[EFFECT]  # Only the recipient knows whether this call is an effect.
             if verdict_of(rule, scope, False).holds:
                 raise Denied(
                     f"the rule {rule.name} denies the corrected call: {rule.message}", hint=STAYS_OPEN
@@ -521,6 +558,20 @@ def time_text(at_s: float) -> str:
 
 def is_knowledge(address: str) -> bool:
     return plain_type(address).partition("-")[0] == KNOWLEDGE
+
+
+def _unreadable(envelope: Envelope, callee: Callee) -> AIPError | None:
+    """Return why `effect.args` cannot be read, or None. For a `ctx.effect`, the call's arguments never stand in for them."""
+    if callee.effect_arguments is None and envelope.recipient == OWN:
+        return UsageError("it came into force while the effect was being checked: try again")
+    return callee.effect_arguments if isinstance(callee.effect_arguments, AIPError) else None
+
+
+def _can_count_effect(rule: Rule, needs: Needs, callee: Callee) -> bool:
+    """Return whether a stateful rule can judge a `ctx.effect`. No list has such effects, so only a `total` would be right."""
+    reads = needs.of(rule)
+    is_readable = isinstance(callee.effect_arguments, Mapping)
+    return is_readable and bool(reads.of_effect) and not reads.lists and rule.origin is None
 
 
 def _needs_of(book: RuleBook) -> Needs | None:

@@ -51,7 +51,7 @@ from aip.governance.policy.rules import DENIED, EARLIER, Concern, InheritedRule,
 from aip.orchestration.platform_ledger import pseudonym
 from aip.orchestration.strict_conditions import value_strictly
 from aip.runtime import codec
-from aip.runtime.envelope import Envelope
+from aip.runtime.envelope import OWN, Envelope
 from aip.runtime.guard.arguments import with_defaults
 from aip.runtime.guard.checks import Callee
 from aip.runtime.guard.sessions import RELAYED, REPLACED, turn_mark
@@ -84,7 +84,7 @@ class Call(NamedTuple):
     callee: Callee
     agent: str
     concern: Concern
-    scope: dict[str, Any]  # The variables that rule conditions can read: `args`, `person` and `now`.
+    scope: dict[str, Any]  # The variables that rule conditions can read, such as `args` and `person`.
     session: str
 
 
@@ -112,9 +112,9 @@ class CallRecall:
         self._tenant, self._person = envelope.tenant, call.scope["person"]["id"]
         self._conversation = conversation_name(envelope.tenant, needs.shared_conversation or call.session)
         key = envelope.idempotency_key or envelope.id
-        self._id = digest(
-            envelope.tenant, unversioned(envelope.recipient), envelope.capability, key, self._person
-        )
+        self._is_own_effect = envelope.recipient == OWN  # It counts in totals, but enters no list of calls.
+        agent = unversioned(envelope.sender if self._is_own_effect else envelope.recipient)
+        self._id = digest(envelope.tenant, agent, envelope.capability, key, self._person)
         repeat = [call.callee.repeat] if call.callee.repeat else []
         self._reservation, self._attempt = digest(self._id, envelope.payload, *repeat), os.urandom(8).hex()
         # Calls that clean up cancelled work are not remembered.
@@ -371,6 +371,7 @@ class CallRecall:
 
         Return the running totals by key, or None if nothing was changed.
         """
+        items = [] if self._is_own_effect else items
         remembered = Remember(conversation or self._conversation, pseudonym(self._person), tuple(items))
         if self._is_clean_up or not (changes := [*more, remembered] if items else more):
             return None

@@ -16,13 +16,24 @@ from aip.governance.policy.spellings import texts_in
 
 # The maximum number of different spellings of the person's address in one call's arguments. Each costs an evaluation.
 SPELLINGS_MAX = 8
-ROOTS, REMEMBERED = ("args", "person", "now"), ("total", *LISTS)
+# `call.args` is always `args`. `effect.args` differs from them only for a `ctx.effect` with a function.
+CALL, EFFECT = "call", "effect"
+ROOTS, REMEMBERED = ("args", CALL, EFFECT, "person", "now"), ("total", *LISTS)
 PERSON = ("id", "kind", "issuer", "roles", "attributes")
 HINT = (
-    "a condition reads args.NAME, person.id, person.kind, person.issuer, person.roles, person.attributes, "
-    "now, total, earlier.TOOL and denied.TOOL"
+    "a condition reads args.NAME, effect.args.NAME, call.args.NAME, person.id, person.kind, person.issuer, "
+    "person.roles, person.attributes, now, total, earlier.TOOL and denied.TOOL"
 )
 CONNECTORS = ("effects.", "http.", "smtp.")
+
+
+def argument_scope(arguments: Any, of_effect: Any = None) -> dict[str, Any]:
+    """Return the variables through which conditions read arguments. `of_effect` has those of a `ctx.effect`."""
+    return {
+        "args": arguments,
+        CALL: {"args": arguments},
+        EFFECT: {"args": arguments if of_effect is None else of_effect},
+    }
 
 
 def check_conditions(bundle: Bundle) -> None:
@@ -76,6 +87,7 @@ def _names_in(texts: Iterable[str], allowed: Collection[str]) -> set[str]:
     paths = [reference.path for text in filter(None, texts) for reference in compiled(text).references]
     for root, *rest in paths:
         is_unknown = (root == "person" and rest and rest[0] not in PERSON) or (root in LISTS and not rest)
+        is_unknown = is_unknown or (root in (CALL, EFFECT) and rest[:1] != ["args"])
         if root not in allowed or is_unknown:
             raise UsageError(f"unknown name `{'.'.join((root, *rest))}`", hint=HINT)
     return {path[0] for path in paths}
@@ -123,7 +135,7 @@ def _applies(rule: Rule, scope: Mapping[str, Any], is_validated: bool) -> bool:
         return True
     if rule.then == "allow" or not is_address(own) or "person" not in f"{rule.when} {rule.unless}":
         return False
-    others = _spellings_in(scope["args"], own)
+    others = _spellings_in([scope["args"], scope.get(EFFECT)], own)
     return any(map(applies, others)) and not applies(unlisted_spelling([own, *others]))
 
 

@@ -7,17 +7,22 @@ from typing import Any, NamedTuple
 
 from aip.base.formats.text_file import nearest
 from aip.governance.policy.rule_typos import KnownAgent, typos
-from aip.governance.policy.rules import GROUPINGS, Rule, RuleBook, known_field, restricts
-from aip.orchestration.conditions import compiled
+from aip.governance.policy.rules import Rule, RuleBook, known_field, restricts
 
-from .rule_conditions import CONNECTORS
-from .rule_needs import Needs
+from .rule_conditions import CALL, CONNECTORS, EFFECT
+from .rule_needs import Needs, references_of
 
 
 class KnownTool(NamedTuple):
     names: tuple[str, ...]  # The names of the tool's agent.
     capability: str
     described: Mapping[str, Any]  # The capability's entry in a manifest.
+
+    @property
+    def may_be_effect(self) -> bool:
+        """Whether this is anything other than a capability without `effect=True`."""
+        is_outside = any(name.startswith(SERVERS) for name in self.names)
+        return is_outside or not self.described or bool(self.described.get("effect"))
 
     @property
     def arguments(self) -> Mapping[str, Any] | None:
@@ -77,7 +82,12 @@ def unknown_names(book: RuleBook, tools: Sequence[KnownTool], unchecked: Sequenc
             if message in near or pattern not in unchecked:
                 yield message + near.get(message, "")
     for rule in book.rules:
-        yield from _unknown_arguments(rule, _named(tools, rule.capability), dict(_arguments_of(rule)))
+        judged = _named(tools, rule.capability)
+        if needs.of(rule).of_effect:
+            judged = [tool for tool in judged if tool.may_be_effect]
+            yield from _without_effects(rule, tools)
+            yield from _unknown_arguments(rule, judged, dict(_arguments_of(rule, EFFECT)))
+        yield from _unknown_arguments(rule, judged, dict(_arguments_of(rule, CALL)))
         for listed in needs.of(rule).lists:
             if matches := _named(tools, [listed.tool]):
                 joined = {path[1]: False for path, _ in listed.joins if path[0] == "args" and len(path) > 1}
@@ -89,23 +99,27 @@ def unknown_names(book: RuleBook, tools: Sequence[KnownTool], unchecked: Sequenc
                 )
 
 
+def _without_effects(rule: Rule, tools: Sequence[KnownTool]) -> Iterator[str]:
+    for pattern in rule.capability:
+        if (named := _named(tools, [pattern])) and not any(tool.may_be_effect for tool in named):
+            yield (
+                f"the rule {rule.name} reads `effect.args`, but `{pattern}` names no effect; write `args` for a capability, "
+                "or name its ctx.effect and list that name under `runtime_tools`"
+            )
+
+
 def _named(tools: Sequence[KnownTool], patterns: Sequence[str]) -> list[KnownTool]:
     return [tool for tool in tools if restricts(patterns, tool.names, tool.capability)]
 
 
-def _arguments_of(rule: Rule) -> Iterator[tuple[str, bool]]:
-    """Yield each argument that a rule reads, and whether it is optional. The last entry for an argument wins."""
-    summed = (rule.total.of, *(key for key in rule.total.by if key not in GROUPINGS)) if rule.total else ()
-    references = [
-        reference
-        for text in (rule.when, rule.unless, *summed)
-        if text
-        for reference in compiled(text).references
-    ]
-    yield from ((name, True) for name in rule.origin or ())
-    for reference in sorted(references, key=lambda ref: ref.tested):
-        if reference.path[0] == "args" and len(reference.path) > 1:
-            yield reference.path[1], reference.tested
+def _arguments_of(rule: Rule, wanted: str) -> Iterator[tuple[str, bool]]:
+    """Yield each argument that a rule reads of the call or the effect, and whether it is optional. The last entry wins."""
+    if wanted == CALL:
+        yield from ((name, True) for name in rule.origin or ())
+    for reference in sorted(references_of(rule), key=lambda ref: ref.tested):
+        root, *path = reference.path if reference.path[0] != "args" else (CALL, *reference.path)
+        if root == wanted and len(path) > 1:
+            yield path[1], reference.tested
 
 
 def _unknown_arguments(rule: Rule, tools: Sequence[KnownTool], read: Mapping[str, bool]) -> Iterator[str]:

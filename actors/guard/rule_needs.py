@@ -16,9 +16,22 @@ from aip.base.formats.spelling import identity
 from aip.errors import AIPError
 from aip.governance.policy.origin import digest
 from aip.governance.policy.rule_memory import Path
-from aip.governance.policy.rules import DENIED, EARLIER, LISTS, Concern, InheritedRule, Rule, RuleBook
+from aip.governance.policy.rules import (
+    DENIED,
+    EARLIER,
+    GROUPINGS,
+    LISTS,
+    Concern,
+    InheritedRule,
+    Rule,
+    RuleBook,
+)
 from aip.orchestration.cel import Node, path_of
 from aip.orchestration.conditions import compiled
+from aip.orchestration.expression import Reference
+from aip.runtime.guard.checks import ALL_ARGUMENTS
+
+from .rule_conditions import EFFECT
 
 
 class Listed(NamedTuple):
@@ -35,6 +48,8 @@ class RuleNeeds(NamedTuple):
     remembers: bool
     lists: tuple[Listed, ...]
     digest: str  # A hash of the parts of the rule that affect its verdict.
+    of_effect: frozenset[str]  # Each NAME that the rule reads as `effect.args.NAME`.
+    of_call: frozenset[str]  # Each NAME that the rule reads as `args.NAME`.
 
 
 class Needs:
@@ -47,6 +62,7 @@ class Needs:
         self._kinds = tuple(book.untrusted.known), tuple(book.plan_untrusted.known)
         self.shared_conversation = book.shared_conversation
         self.remembers = any(needs.remembers for needs in self._of.values())
+        self.reads_effects = any(needs.of_effect for needs in self._of.values())
         self.only_logs = all(rule.mode == "log" for rule in book.rules if self.of(rule).remembers)
 
     def of(self, rule: Rule) -> RuleNeeds:
@@ -76,9 +92,12 @@ def list_name(root: str, tool: str) -> str:
 
 def _needs_of(rule: Rule) -> RuleNeeds:
     try:
-        expressions = [compiled(text) for text in (rule.when, rule.unless) if text]
+        expressions, references = (
+            [compiled(text) for text in (rule.when, rule.unless) if text],
+            references_of(rule),
+        )
     except AIPError:  # Each evaluation will report this error.
-        expressions = []
+        expressions, references = [], []
     paths = (reference.path for expression in expressions for reference in expression.references)
     read = Counter(path[:2] for path in paths if path[0] in LISTS and len(path) > 1)
     joins = [
@@ -90,7 +109,20 @@ def _needs_of(rule: Rule) -> RuleNeeds:
         lists.append(Listed(root, tool, pairs if len(pairs) == count else ()))
     parts = rule.capability, rule.when, rule.unless, msgspec.to_builtins(rule.total), rule.origin, rule.then
     remembers = bool(lists or rule.total) or rule.origin is not None
-    return RuleNeeds(remembers, tuple(lists), digest(*parts, *filter(None, [rule.plan])))
+    return RuleNeeds(
+        remembers,
+        tuple(lists),
+        digest(*parts, *filter(None, [rule.plan])),
+        frozenset((*ref.path[2:], ALL_ARGUMENTS)[0] for ref in references if ref.path[0] == EFFECT),
+        frozenset(ref.path[1] for ref in references if ref.path[0] == "args" and len(ref.path) > 1),
+    )
+
+
+def references_of(rule: Rule) -> list[Reference]:
+    """Return the paths that a rule's conditions and its `total` read. Raises `ExpressionInvalid`."""
+    summed = (rule.total.of, *(key for key in rule.total.by if key not in GROUPINGS)) if rule.total else ()
+    texts = filter(None, (rule.when, rule.unless, *summed))
+    return [reference for text in texts for reference in compiled(text).references]
 
 
 def _joins(node: Node, bound: frozenset[str]) -> Iterator[tuple[Path, tuple[Path, Path]]]:

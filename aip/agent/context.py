@@ -708,7 +708,7 @@ class Context:
             )
         given = getattr(action, "digest", b"") if args or kwargs else b""
         given = keys.rules.fingerprint(action) if keys.is_explicit and callable(action) else given
-        own = action
+        own: Any = action
 
         async def perform(key: str, action: Any = action) -> Any:
             if not callable(action):
@@ -721,7 +721,7 @@ class Context:
                 ENCLOSING_EFFECT.set(f"{name}:{key}")
                 try:
                     return await self._turn.effect(
-                        name, function, key, idempotent, timeout_s, given if is_own else b""
+                        name, function, key, idempotent, timeout_s, given if is_own else b"", own
                     )
                 finally:
                     ENCLOSING_EFFECT.set(outer)

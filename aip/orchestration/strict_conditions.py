@@ -43,7 +43,12 @@ def _check(text: str, scope: Mapping[str, Any], is_validated: bool) -> None:
     expression, arguments = compiled(text), scope["args"]
     if not is_validated and isinstance(arguments, dict) and len(arguments) == 1:
         ((name, value),) = arguments.items()
-        read = {ref.path[1:2] for ref in expression.references if ref.path[0] == "args"}
+        # `call.args` and `effect.args` can be further names for the same arguments.
+        roots = [
+            root for root, held in scope.items() if isinstance(held, dict) and held.get("args") is arguments
+        ]
+        paths = (ref.path[1:] if ref.path[0] in roots else ref.path for ref in expression.references)
+        read = {path[1:2] for path in paths if path[:1] == ("args",)}
         if name in WRAPPERS and isinstance(value, str) and read and (name,) not in read:
             raise ExpressionFailed("the call's arguments are a string, not a map: cannot read a field", text)
     walk, bound = _TypeChecker(text, is_validated), {name: [value] for name, value in scope.items()}

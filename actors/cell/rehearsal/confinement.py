@@ -438,7 +438,7 @@ async def _play(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Co
     try:
         if here.has_own_policy:  # The rehearsed policy's rules may refuse the call that starts the turn.
             schema = here.terms_of(agent_name(work.agent), work.capability).schema
-            callee = Callee(lambda: recorded.arguments, schema=schema)
+            callee = Callee(lambda: recorded.arguments, schema=schema, is_call=True)
             recall = await here.policy.rules.recall(envelope, callee, past.session, past)
             here.policy.rules.judge(envelope, callee._replace(recall=recall))
             if recall:

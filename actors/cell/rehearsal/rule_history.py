@@ -128,7 +128,7 @@ class RuleHistory:
         if not work.is_nested:
             labels = tuple(label for label in work.labels.items() if label[0] in HEARD)
             call = self._envelope(work, work.agent, work.capability, recorded.arguments, work.id, labels)
-            callee = Callee(lambda: recorded.arguments)
+            callee = Callee(lambda: recorded.arguments, is_call=True)
             if (recall := await self._rules.recall(call, callee, past.session, past)) and counts:
                 await recall.reserve()
 
@@ -142,9 +142,8 @@ class RuleHistory:
         key = f"{work.id} {begun.number}"
         call = self._envelope(work, begun.target, begun.capability, given, key, (("sender", work.agent),))
         past = Past(NoMemory(begun.at_s, changes), _session(work), begun.at_s)
-        if recall := await self._rules.recall(
-            call, Callee(lambda: given, schema=terms.schema, is_function=is_function), past.session, past
-        ):
+        callee = Callee(lambda: given, False, terms.schema, terms.effect, is_function, is_call=True)
+        if recall := await self._rules.recall(call, callee, past.session, past):
             if error and error.code.startswith(("refused.", ApprovalDenied.code)):
                 await recall.refused(asks=error.code in (ApprovalDenied.code, ApprovalNeeded.code))
             elif await recall.reserve() and step.ended and not error:

@@ -195,6 +195,19 @@ def rule_warnings(session: Session, plan: Plan, path: Path) -> list[Problem]:
     ]
 
 
+def effect_warnings(session: Session, plan: Plan, path: Path) -> list[Problem]:
+    """Return warnings for the plan's rules that seem to read an effect's arguments, and read those of its call."""
+    from ...client.deployment.plan_rules import misread_effects
+
+    def plans() -> Iterator[tuple[Plan, Manifests]]:
+        setup = _setup(plan, path)
+        yield plan, manifests(plan, path, session.client, setup)
+        if plan.is_explicit:
+            yield from _inner_plans(plan, path, path, session.client, setup, {path.resolve()})
+
+    return misread_effects(plan, path.parent, plans)
+
+
 def _listed_tools(plan: Plan, name: str) -> list[str]:
     allowed = plan.agents[name].config.get("allow") if name.startswith("tools.") else None
     return [tool for tool in allowed or () if "*" not in tool]
@@ -252,7 +265,9 @@ def check(session: Session, path: Path, no_code: bool, clean_env: bool = False) 
         plan = check_file(path, session.client, Setup("", is_clean=clean_env))
     warnings = [*unused_keys(plan), *cautions(plan), *model_warnings(session, plan)]
     warnings += [*unused_rules(plan, str(path), path.parent), *uninherited_rules(plan)]
-    warnings += [] if no_code else rule_warnings(session, plan, path)
+    warnings += (
+        [] if no_code else [*rule_warnings(session, plan, path), *effect_warnings(session, plan, path)]
+    )
     if plan.triggers:
         from ...orchestration.parse.triggers import trigger_warnings
 

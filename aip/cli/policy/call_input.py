@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from aip.actors.guard.recall import Call, CallRecall
-from aip.actors.guard.rule_conditions import verdict_of
+from aip.actors.guard.rule_conditions import argument_scope, verdict_of
 from aip.actors.guard.rule_needs import Needs
 
 from ...base.ids import SERVERS
@@ -52,7 +52,7 @@ def input_of_call(session: Session, bundle: Bundle, call: str, arguments: str, i
     concern = book.concern((agent,), capability, False, is_untrusted)
     rules = concern.rules + (concern.exemptions if is_untrusted and concern.writes else ())
     scope = {
-        "args": args,
+        **argument_scope(args),
         "person": {**person, "kind": "person", "issuer": ""},
         "now": datetime.now(UTC).isoformat(),
     }

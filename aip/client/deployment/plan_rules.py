@@ -117,6 +117,62 @@ def checked_rules(
     return rules.encode(), problems
 
 
+def misread_effects(plan: Plan, folder: Path, plans: InnerPlans) -> list[Problem]:
+    """Return a warning for each rule that reads `args.NAME` where it may name a `ctx.effect`. The rules must be valid.
+
+    `plans` yields this plan and its inner plans. Only `runtime_tools` says which names may be those of effects.
+    """
+    if plan.rules is None or plan.rules.inline == []:
+        return []
+    from aip.actors.guard.rule_needs import Needs
+
+    from ...governance.policy.rules import restricts
+
+    rules, runtime_tools = _opened(plan, folder, folder).for_plan(
+        plan.name, plan.labels.get(PLAN_SETTING, "")
+    )
+    needs = Needs(rules.book())
+    reads = [
+        (rule, name)
+        for rule in rules.rules
+        for name in sorted(needs.of(rule).of_call - needs.of(rule).of_effect)
+    ]
+    if not reads or not runtime_tools:
+        return []
+    agents = [((name, known["type"]), known) for _, manifests in plans() for name, known in manifests.items()]
+    problems = []
+    for rule, argument in reads:
+        for listed in runtime_tools:
+            effect = listed.rpartition(".")[2]
+            named = [
+                known["capabilities"]
+                for names, known in agents
+                if not known["open_ended"]
+                and restricts([listed], names, effect)
+                and restricts(rule.capability, names, effect)
+            ]
+            if _may_misread(named, argument):
+                message = (
+                    f"if {effect} is a ctx.effect, the rule {rule.name} cannot see its `{argument}`: "
+                    f"`args.{argument}` belongs to the call that the agent is handling"
+                )
+                hint = f"write `effect.args.{argument}` for the effect's argument, or `call.args.{argument}` for the call's"
+                problems.append(_problem(plan.rules.position, message, hint))
+    return list(dict.fromkeys(problems))
+
+
+def _may_misread(agents: Sequence[Mapping[str, Any]], argument: str) -> bool:
+    """Return whether `args.ARGUMENT` is doubtful in a rule on a runtime tool of agents with these capabilities."""
+    performers = [
+        described for capabilities in agents for described in capabilities.values() if described.get("calls")
+    ]
+    if any(argument in described["input"].get("properties", ()) for described in performers):
+        return True
+    # An agent with `ask` may have a framework's tool of that name, whose arguments `args` does hold. If the name is an effect's
+    # after all, no call has the argument, and the rule denies the effect.
+    return bool(performers) and not any("ask" in capabilities for capabilities in agents)
+
+
 def rules_to_name(plan: Plan, folder: Path) -> str | list[Any] | None:
     """Return the `rules` value to write into a plan that migrates to `aip/v2`, or None if it needs no new value.
 
@@ -174,7 +230,8 @@ def _unknown(
             "open_ended"
         ]:  # This agent's tools are known only at run time, so accept every tool that the rules name for it.
             capabilities |= {tool: {} for tool in _tools_named(rules, name)}
-        capabilities = {tool: {} for tool in runtime_tools if "." not in tool} | capabilities
+        # A capability may have the name of the `ctx.effect` in it, so a name can be listed twice.
+        tools += [KnownTool(names, tool, {}) for tool in runtime_tools if "." not in tool]
         tools += [KnownTool(names, tool, described) for tool, described in capabilities.items()]
     declared = (tool.rpartition(".") for tool in runtime_tools if "." in tool)
     return unknown_names(

@@ -692,6 +692,7 @@ class GuestTurn:
         idempotent: bool,
         timeout_s: float | None,
         arguments: bytes = b"",
+        bound: Callable[[], Any] | None = None,
     ) -> Any:
         return await self._guest.host_call(
             self, "effect", (name, key, idempotent, timeout_s, arguments), action, key

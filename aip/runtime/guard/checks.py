@@ -21,7 +21,7 @@ checks listed in `again`. So tampering with one guard gains nothing in other cel
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from ...errors import AIPError
@@ -103,7 +103,7 @@ class Callee(NamedTuple):
     is_call: bool = False  # Whether the recipient itself is making this check, while it handles the call.
     # Whether the sender is checking the rules in advance. A condition that cannot be evaluated is then left to the recipient.
     is_preview: bool = False
-    # Whether the rules have already passed, so that only the check for untrusted text remains.
+    # Whether the rules have passed a call of this name. Only untrusted text and rules that read `effect.args` remain to check.
     has_passed_rules: bool = False
     # A function that raises `ApprovalNeeded` unless the call is approved. It takes an `Approval` and the requiring rule's name.
     demand: Callable[[Any, str], None] | None = None
@@ -114,6 +114,18 @@ class Callee(NamedTuple):
     only_delegates: bool = False  # Whether a framework's tool acts only through other guarded calls.
     # Identifies a retry of an effect that raised an error. Rules count such a retry as a new call.
     repeat: str = ""
+    # For a `ctx.effect` whose own arguments a rule reads: their plain values, or the error that says why they cannot be read.
+    effect_arguments: Mapping[str, Any] | AIPError | None = None
+
+
+ALL_ARGUMENTS = ""  # Stands for the name of an argument if a condition reads the whole map.
+
+
+class EffectReads(NamedTuple):
+    """The arguments that the rules on one `ctx.effect` read."""
+
+    of_effect: frozenset[str] = frozenset()  # Each NAME of `effect.args.NAME`.
+    of_call: tuple[tuple[str, str], ...] = ()  # A pair (rule id, NAME) for each `args.NAME`.
 
 
 class Recall(Protocol):
@@ -161,6 +173,9 @@ class Judge(Protocol):
 
         `work` is the message that the agent is handling, which determines the rules that apply.
         """
+
+    def effect_reads(self, effect: Envelope) -> EffectReads:
+        """Return the arguments that rules read when they judge `effect`, which an agent performs itself."""
 
     async def note_refusal(self, envelope: Envelope, refusal: AIPError) -> None:
         """Record a call that the policy refused on admission, if a rule depends on refused calls."""

@@ -564,10 +564,11 @@ class Actions:
         idempotent: bool,
         timeout_s: float | None,
         arguments: bytes = b"",
+        bound: Callable[[], Any] | None = None,
     ) -> Any:
         async with keyed_effect(self.turn, name, key) as own_key:
             return await own_effect.perform(
-                self.turn, name, action, own_key, idempotent, timeout_s, arguments
+                self.turn, name, action, own_key, idempotent, timeout_s, arguments, bound
             )
 
     async def spend(self, amounts: Mapping[str, int]) -> None:

@@ -364,12 +364,13 @@ class DurableTurn:
         idempotent: bool,
         timeout_s: float | None,
         arguments: bytes = b"",
+        bound: Callable[[], Any] | None = None,
     ) -> Any:
         asked = self._effect(name, None, key, action)
 
         def perform(given: str, function: Action, arguments: bytes = b"") -> Awaitable[Any]:
             return self._actions.effect(
-                name, function, self._effect_key(given, key), idempotent, timeout_s, arguments
+                name, function, self._effect_key(given, key), idempotent, timeout_s, arguments, bound
             )
 
         async def make(_: str, given: str, function: Action) -> Any:

@@ -66,6 +66,7 @@ from .turn import CURRENT, CellTurn, NoteRaised, person_detail
 
 if TYPE_CHECKING:
     from ...agent import Capability
+    from .effect_review import EffectReview
 
 FAILED_EFFECT = "failed_effect"  # The error detail that names the effect that definitely failed.
 RAISED_WARNING = (
@@ -92,9 +93,18 @@ async def perform(
     idempotent: bool,
     timeout_s: float | None,
     arguments: bytes = b"",
+    bound: Callable[[], Any] | None = None,
 ) -> Any:
-    """Run the function of a `ctx.effect`. `arguments` is the digest of the function's arguments."""
+    """Run the function of a `ctx.effect`. `arguments` is the digest of the function's arguments.
+
+    `action` may wrap the function. Rules read the arguments from `bound`, which is the function as the agent passed it.
+    """
     once = functools.partial(_perform, turn, name, action, key, idempotent, timeout_s, arguments)
+    if turn.has_rules():
+        from .effect_review import review_of
+
+        if review := review_of(turn, _as_message(turn, name, key), bound, arguments):
+            once = functools.partial(review.around, functools.partial(once, review=review), idempotent)
     if turn.review is None or idempotent:  # Retrying an idempotent effect needs no new review.
         return await once(None)
     message = _as_message(turn, name, key)
@@ -110,6 +120,7 @@ async def _perform(
     timeout_s: float | None,
     arguments: bytes,
     note_raised: NoteRaised | None,
+    review: EffectReview | None = None,
 ) -> Any:
     turn.check_may_act(name, key or turn.idempotency_key)
     cell, incarnation = turn.cell, turn.activation.incarnation
@@ -121,7 +132,7 @@ async def _perform(
         message, cell.clock()
     )
     if not isinstance(ruled, AIPError) and turn.has_rules():
-        ruled = judge_effect(turn, message) or ruled
+        ruled = (await review.refusal() if review else judge_effect(turn, message)) or ruled
     if isinstance(ruled, AIPError):
         why = {part: ruled.details[part] for part in RULED if part in ruled.details}
         detail = {"effect": name, "code": ruled.code, "run": turn.run, **person_detail(turn.envelope), **why}
@@ -130,6 +141,8 @@ async def _perform(
     turn.keys.effects_begun += 1
     key, grant, raised = await _begin(turn, name, key, await sharing(turn, own_key), idempotent)
     if grant.status == "done":
+        if review:
+            await review.note_done_before()
         return _recorded(name, codec.decode(grant.result or b"\xc0"), arguments)
 
     def in_doubt(why: str) -> Coroutine[Any, Any, EffectInDoubt]:

@@ -107,26 +107,41 @@ def judge_tell(turn: CellTurn, tell: Envelope) -> None:
 def judge_effect(turn: CellTurn, effect: Envelope) -> AIPError | None:
     """Check the rules for an effect that the agent performs itself. Return the refusal, or None.
 
-    The rules see the arguments of the call that the turn handles.
+    The rules see the arguments of the call that the turn handles. `effect_review.py` serves those that read the effect's own.
     """
-    cause, instance, judge = turn.envelope, turn.activation.instance, turn.cell.guard.judge
-    assert judge is not None
-    spec, terms = None, PLAIN
-    if instance is not None and cause.capability != "aip.lifecycle":
-        spec = type(instance).capabilities.get(cause.capability)
-        terms = instance.terms_of(cause.capability) if spec is None else spec.terms
-    is_namesake = effect.capability == cause.capability
-    if (is_namesake and terms.effect) or effect.capability in turn.keys.functions:
+    is_whole_call = effect.capability == turn.envelope.capability and _handled(turn)[1].effect
+    if is_whole_call or effect.capability in turn.keys.functions:
         return None  # The effect was already checked as a call.
-    arguments = partial(_arguments, cause, spec)
     try:
-        if judge.judge(
-            effect, Callee(arguments, spec is not None, terms.schema, True, has_passed_rules=is_namesake)
-        ):
-            _label(turn)
+        judge_as_effect(turn, effect, effect_callee(turn, effect))
     except AIPError as refusal:
         return refusal
     return None
+
+
+def effect_callee(turn: CellTurn, effect: Envelope) -> Callee:
+    """Describe an effect to the rules. Its `arguments` are those of the call that the turn handles."""
+    spec, terms = _handled(turn)
+    was_a_call = effect.capability == turn.envelope.capability or effect.capability in turn.keys.functions
+    arguments = partial(_arguments, turn.envelope, spec)
+    return Callee(
+        arguments, spec is not None, terms.schema, True, has_passed_rules=was_a_call, acts_once=True
+    )
+
+
+def judge_as_effect(turn: CellTurn, effect: Envelope, callee: Callee) -> None:
+    """Raise an error if a rule refuses the effect. The caller writes the audit entry."""
+    assert turn.cell.guard.judge is not None
+    if turn.cell.guard.judge.judge(effect, callee):
+        _label(turn)
+
+
+def _handled(turn: CellTurn) -> tuple[Capability | None, Terms]:
+    capability, instance = turn.envelope.capability, turn.activation.instance
+    if instance is None or capability == "aip.lifecycle":
+        return None, PLAIN
+    spec = type(instance).capabilities.get(capability)
+    return spec, instance.terms_of(capability) if spec is None else spec.terms
 
 
 def _judged(turn: CellTurn, envelope: Envelope, callee: Callee) -> bool:
