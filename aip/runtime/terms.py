@@ -16,6 +16,11 @@ APPROVER = re.compile(r"(user|role):[^\s:=]{1,128}\Z")
 # A plan's `apiVersion` also selects the runtime rules for its agents.
 V1, V2 = API_VERSIONS = "aip/v1", "aip/v2"
 STATED_VERSION = "_aip_api_version"  # The class attribute that holds an agent's declared API version.
+# The warning for classes, named in place of `%s`, that get `aip/v1` without anyone having chosen it.
+UNSTATED_VERSION = (
+    "no plan or api_version is given for %s, so the older rules of aip/v1 apply: an effect that raises may run again, "
+    "and a replay guesses which step is which (docs/reference/aip-v1.md)"
+)
 METHOD_CALL = "aip.method."  # Marks the idempotency key of a capability call that was made as a method call.
 APPROVERS_MAX = 64  # The same limit as for an approval that a policy requires.
 # The longest sleep or approval wait. Records of waiting work are kept longer than this.

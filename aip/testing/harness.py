@@ -7,6 +7,7 @@ import copy
 import os
 import threading
 import time
+import warnings
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from functools import cache
@@ -22,7 +23,7 @@ from ..models.profiles.names import with_defaults
 from ..runtime.executor import executor_of
 from ..runtime.guard.checks import Check, Permit
 from ..runtime.guard.sessions import PLAN_SETTING
-from ..runtime.terms import API_VERSIONS
+from ..runtime.terms import API_VERSIONS, STATED_VERSION, UNSTATED_VERSION
 from ..runtime.turns.agent_type import AgentType
 from ..runtime.turns.context_propagation import contain
 from ..storage.settings import DEFAULT_LIMITS, Limits
@@ -96,6 +97,26 @@ def configured(thing: Any, name: str = "", config: Mapping[str, Any] | None = No
     return AgentType(name or type_name(kind), "", cls=kind, config=values)
 
 
+def _warn_of_version(kinds: Sequence[AgentType]) -> None:
+    """Warn if the author's classes get `aip/v1` by default, since their plan may give them other rules."""
+    names = [
+        kind.cls.__name__
+        for kind in kinds
+        if kind.cls is not None
+        and not (
+            kind.is_explicit or hasattr(kind.cls, STATED_VERSION) or kind.cls.__module__.startswith("aip.")
+        )
+    ]
+    if not names:
+        return
+    cure = 'to test what runs in production, pass plan="plan.yaml", or api_version="aip/v2" or "aip/v1"'
+    try:
+        # pytest lists Python's warnings after a run, and hides the log of a test that passes.
+        warnings.warn(f"{UNSTATED_VERSION % ', '.join(names)}; {cure}", stacklevel=4)
+    except UserWarning as raised:  # A suite under `-W error` must keep passing, so the warning is only shown.
+        warnings.showwarning(raised, UserWarning, __file__, 0, line="")
+
+
 @asynccontextmanager
 async def platform(
     *things: Any,
@@ -121,7 +142,8 @@ async def platform(
         things: Agent classes, functions, `configured` agents and scripted models. Each overrides a plan's agent of its name.
         plan: The path of a plan, which supplies the agents, version, budget and settings. The plan's models answer only from
             scripts, and its tool servers and remote agents are left out.
-        api_version: The version whose rules and defaults apply if there is no plan: `aip/v1` (the default) or `aip/v2`.
+        api_version: The version whose rules and defaults apply if there is no plan: `aip/v2` or `aip/v1`. Without either,
+            a class that states no version of its own gets `aip/v1`, with a warning.
         cells: The number of cells over which the agents are spread, all in this process.
         limits: The runtime's limits; by default those of a platform without settings.
         checks: Further checks for the guard.
@@ -162,6 +184,8 @@ async def platform(
 
     making = threading.Lock()
     kinds = [thing if isinstance(thing, AgentType) else configured(thing) for thing in things]
+    if plan is None and api_version is None:
+        _warn_of_version(kinds)
     with ExitStack() as opening:
         settings = Settings.of_version(api_version)
         if plan is not None:

@@ -19,7 +19,7 @@ from ..runtime import codec
 from ..runtime.durable.blocked_io import Watch, watching
 from ..runtime.durable.playback import Player, checked_transcript, is_of_older_release
 from ..runtime.durable.recorder import StepRequest
-from ..runtime.terms import V2
+from ..runtime.terms import V1, V2
 from ..runtime.turns.agent_type import AgentType
 from .harness import configured, platform
 
@@ -65,7 +65,9 @@ async def play(
     player = Player(steps, lambda asked: _is_live(asked, address, live), is_of_older_release(saved))
     player.exempts_live, blocked = True, list[str]()
     with watching(Watch(blocked.append, (tempfile.gettempdir(),), asyncio.get_running_loop(), block_io)):
-        async with platform(kind, *_described(kind, steps), answers=answers, approver=lambda _: True) as p:
+        async with platform(
+            kind, *_described(kind, steps), api_version=V1, answers=answers, approver=lambda _: True
+        ) as p:
             p.play(player)
             try:
                 outcome = {

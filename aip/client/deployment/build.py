@@ -720,6 +720,10 @@ def single(
     spec = _pool_of(agent, code, project, like=like)
     for message, hint in unclear_conditions(manifest):
         raise UsageError(f"{entry}: {message}", hint=hint)
+    if like is None:
+        from .version_warning import warn_of_unstated_version
+
+        warn_of_unstated_version(entry, manifest)
     kind = _kind(agent, manifest["type"], spec.pool, code)
     entry, config = _class_and_config(agent, code, manifest)
     configs = {kind: config} if config else {}
