@@ -81,7 +81,12 @@ def _begun(turn: TurnLimits, given: Any, options: dict[str, Any], *, is_blocked:
         place = digest(turn.keys.numbered(f"graph.{branch}"), {})
     outer = graph_run(options["config"])
     return GraphRun(
-        turn.run(getattr(runtime, "context", None), in_memory, _own_handlers(options["config"])),
+        turn.run(
+            getattr(runtime, "context", None),
+            in_memory,
+            _own_handlers(options["config"]),
+            configurable=options["config"].get("configurable", {}),
+        ),
         key,
         place,
         is_recorded,

@@ -17,6 +17,7 @@ The record holds the call's result, its model usage, and its changes to the appl
     uncommitted           the number of database rows that the call changed but did not commit (`open_transactions.py`)
     raised_within         the errors of nested tool calls (`raised_tools.py`)
     fields                the changes to the context under `aip/v2` (`declared_context.py`)
+    configurable          the changes to the objects in LangGraph's `configurable` (`configurable.py`)
     context, globals      the changes to the context and to global variables under `aip/v1`
 
 If the call raises, the exception is recorded as the step's error. MORE is then an attribute of that exception.
@@ -39,6 +40,7 @@ from ..runtime.transcripts import typed_values
 from ..runtime.transcripts.transcript import StepsDiverged
 from ..runtime.turns.object_forms import tree_of, value_of
 from ..runtime.turns.turn import CURRENT
+from .configurable import KEY, ConfigurableChanges
 from .open_transactions import Transaction
 
 ATTRIBUTE = "aip_record"
@@ -82,7 +84,9 @@ class RecordedCall:
         as_read: Callable[[Any], Any],
         is_recorded: bool,
         is_tool: bool,
+        configurable: ConfigurableChanges,
     ) -> None:
+        self._configurable = configurable
         self.contexts, self.parent = contexts, running_call(contexts)
         self.changes: CallChanges = contexts.of_call(name, what, roots, self.parent and self.parent.changes)
         self.used: Counter[str] = Counter()
@@ -104,6 +108,7 @@ class RecordedCall:
         """Run the call, and return its record."""
         if self._is_recorded:
             self.changes.begin()
+            self._configurable.begin()
             self._rows_before = self._transaction.changes()
         token = _RUNNING.set(self)
         try:
@@ -162,6 +167,7 @@ class RecordedCall:
 
     def _restore(self, more: dict[str, Any], skipped: Callable[[dict[str, Any]], None]) -> None:
         self.changes.restore(more)
+        self._configurable.restore(more.get(KEY, ()))
         self._transaction.skipped(self.what, more.get("uncommitted", 0))
         if "sent" in more:
             if "lost" in more["sent"]:
@@ -175,6 +181,7 @@ class RecordedCall:
     def _more(self) -> dict[str, Any]:
         more = self.changes.end() if self._is_recorded else {}
         more |= {
+            KEY: self._configurable.end(),
             "used": dict(self.used),
             "raised_within": self.raised,
             "uncommitted": self._transaction.left_open(self._rows_before),

@@ -66,6 +66,7 @@ from ..runtime.durable.unrecorded_calls import handed_name
 from ..runtime.guard.correction import Correction, in_force, note_for_model
 from ..runtime.terms import Approval, Function
 from ..runtime.turns.frameworks import current_turn
+from .configurable import ConfigurableChanges, objects_of
 from .declared_context import DeclaredContexts
 from .errors import cannot_wait, no_workspace
 from .extra_fields import ExtraFields, distinct, has_extra
@@ -136,6 +137,7 @@ class Run:
     is_first: bool  # Whether this is the execution of the top-level agent that was passed to `agent_of`.
     number: int
     transaction: Transaction
+    configurable: Mapping[str, Any]  # The objects in LangGraph's `configurable`, also of enclosing graphs.
     ended: AIPError | None = None
 
     @contextmanager
@@ -284,7 +286,7 @@ class TurnLimits:
         """Make this the current turn's `TurnLimits`, and mark the turn as that of a framework's agent wrapped by `agent_of`."""
         self.keys.adapter, self.is_adapted = self, True
 
-    def run(self, context: Any, *others: Any) -> Run:
+    def run(self, context: Any, *others: Any, configurable: Mapping[str, Any] = {}) -> Run:
         """Create the `Run` for one execution of a framework's agent or graph. `context` is the application's context object.
 
         `others` lists additional objects that tools may change. Under `aip/v1` those changes are recorded; under `aip/v2` they
@@ -297,7 +299,8 @@ class TurnLimits:
         outer, self.runs = self._run(), self.runs + 1
         is_first, self._is_first_due = self._is_first_due, False
         roots = [*(outer.roots if outer else ()), context, *others]
-        return Run(self, outer, roots, is_first, self.runs, Transaction(context))
+        objects = {**(outer.configurable if outer else {}), **objects_of(configurable)}
+        return Run(self, outer, roots, is_first, self.runs, Transaction(context), objects)
 
     def expect_first_run(self) -> None:
         """Mark the next framework run as the one that executes the top-level agent, which `agent_of` wraps."""
@@ -720,8 +723,18 @@ class TurnLimits:
         watched = [*(around.roots if around else ()), *roots]
         is_recorded = turn_of(self.ctx).is_durable
         transaction = around.transaction if around else Transaction()
+        changes = ConfigurableChanges(around.configurable if around else {}, turn_of(self.ctx).instance, what)
         return RecordedCall(
-            scope.name, what, self.contexts, transaction, watched, scoped, as_read, is_recorded, is_tool
+            scope.name,
+            what,
+            self.contexts,
+            transaction,
+            watched,
+            scoped,
+            as_read,
+            is_recorded,
+            is_tool,
+            changes,
         )
 
     def _check_transaction(self, run: Run | None) -> None:
