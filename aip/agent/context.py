@@ -33,7 +33,7 @@ from typing import (
 from ..base.ids import ACROSS_RUNS, event_queue, is_channel, memory_address, type_name
 from ..errors import AIPError, EventTimeout, InvalidPayload, UsageError
 from ..message import MESSAGE_FIELD, Message, text_message
-from ..runtime.codec import validated
+from ..runtime.codec import has_objects, validated
 from ..runtime.terms import seconds_of, timer_of
 from .references import AgentRef as AgentRef
 from .references import CapabilityRef as CapabilityRef
@@ -176,7 +176,7 @@ class Context:
             Refused: A kill order, policy, budget or circuit breaker forbids the call.
             Undelivered: No answer came, as with `DeadlineExceeded` and `AgentLost`. The work may have happened.
         """
-        turn, given = _unbroken(self._turn), arguments or {}
+        turn, given = _unbroken(self._turn), sent(arguments or {})
         try:
             if idempotency_key or not turn.is_explicit or _has_no_effects(target, capability):
                 return await turn.call(target, capability, given, timeout_s, idempotency_key)
@@ -195,7 +195,7 @@ class Context:
         The call is checked by the guard, charged, limited in time and traced. Its time limit is the rest of this turn, or the
         capability's `timeout_s`. `idempotency_key` is as for `call`.
         """
-        turn, given = _unbroken(self._turn), arguments or {}
+        turn, given = _unbroken(self._turn), sent(arguments or {})
         with turn.keys.counting():
             if idempotency_key or not turn.is_explicit:
                 return await turn.call_own(
@@ -207,7 +207,7 @@ class Context:
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any] | None = None) -> None:
         """Send a message without waiting for an answer. It is delivered at most once (docs/reference/semantics.md, D2)."""
-        await _unbroken(self._turn).tell(target, capability, arguments or {})
+        await _unbroken(self._turn).tell(target, capability, sent(arguments or {}))
 
     async def send(
         self,
@@ -260,7 +260,7 @@ class Context:
             )
         is_now = at is None and after is None and every is None and not (key or cron or timezone)
         timer = None if is_now else timer_of(at, after, every, key, cron, timezone)
-        return await _unbroken(self._turn).send(target, message, capability, timer, idempotency_key)
+        return await _unbroken(self._turn).send(target, sent(message), capability, timer, idempotency_key)
 
     async def cancel_timer(self, key: str) -> None:
         """Cancel this agent's timer with this key, if there is one. A message that is already due is still delivered."""
@@ -280,7 +280,7 @@ class Context:
         timeout_s: float | None = None,
     ) -> AsyncIterator[Any]:
         """Like `call`, but iterate over the parts of the answer as they arrive. Close the iterator to cancel the call."""
-        return _unbroken(self._turn).stream(target, capability, arguments or {}, timeout_s)
+        return _unbroken(self._turn).stream(target, capability, sent(arguments or {}), timeout_s)
 
     @overload
     async def step(
@@ -449,9 +449,9 @@ class Context:
                 raise EventTimeout(f"the event {name} has not come within {timeout_s:g} s", event=name)
         if schema is None:
             return events[0]
-        from pydantic import TypeAdapter
+        from ..runtime.transcripts.message_values import received
 
-        return validated(TypeAdapter(schema), events[0], f"the event {name}")
+        return received(schema, events[0], f"the event {name}")
 
     def progress(self, fraction: float | None = None, text: str = "") -> Awaitable[None]:
         """Report this turn's progress to its caller. Reports are cheap, and may be coalesced.
@@ -489,9 +489,10 @@ class Context:
         """
         from ..base.formats.json_schema import SchemaUnusable, UntrustedSchema
         from ..runtime.guard.question import Question, form, with_defaults
+        from ..runtime.transcripts.message_values import answered
 
         self._turn.keys.history.answers += 1
-        adapter = None
+        declared = None
         if schema is Message:
             from pydantic import TypeAdapter
 
@@ -501,8 +502,7 @@ class Context:
         if not isinstance(schema, Mapping):
             from pydantic import TypeAdapter
 
-            adapter = TypeAdapter(schema)
-            schema = adapter.json_schema()
+            declared, schema = schema, TypeAdapter(schema).json_schema()
         fields = form(schema)
         try:
             check = UntrustedSchema(fields, patterns=True)
@@ -515,7 +515,7 @@ class Context:
             problems = "; ".join(check.problems(answer))
             if not problems:
                 try:
-                    return answer if adapter is None else validated(adapter, answer, "the answer")
+                    return answer if declared is None else answered(declared, reply, answer)
                 except InvalidPayload as wrong:
                     problems = wrong.message
             # Ask again with a new text and no name: otherwise the stored invalid answer would match the question again.
@@ -885,6 +885,15 @@ class Context:
         `await ctx.tool("notes").resources.read(uri="notes://ada")` reads one of its resources.
         """
         return AgentRef(self, f"tools.{name}")
+
+
+def sent(value: T) -> T:
+    """Return the value of a message, after warning of each object in it that plain data cannot carry."""
+    if has_objects(value):
+        from ..runtime.transcripts.message_values import check_sent
+
+        check_sent(value)
+    return value
 
 
 def _unbroken(turn: Turn) -> Turn:

@@ -20,7 +20,7 @@ from ..errors import AgentFailed, InvalidPayload, UsageError
 from ..runtime.agent_error import sendable
 from ..runtime.codec import as_json, validated
 from ..runtime.terms import PLAIN, Approval, Terms
-from .context import Context
+from .context import Context, sent
 from .method_calls import guarded
 
 if TYPE_CHECKING:
@@ -127,6 +127,9 @@ class Capability:
     terms: Terms = PLAIN
     _takes: Any = field(default=None, repr=False)
     _gives: Any = field(default=None, repr=False)
+    _receiver: Any = field(
+        default=None, repr=False
+    )  # A `Receiver`, if the arguments' classes need its checks.
     file_parameters: tuple[str, ...] = ()  # The parameters that can hold files; set by the first `bind`.
     _gives_files: bool = False
     _is_for_model: bool = False
@@ -213,6 +216,10 @@ class Capability:
                 f"{self.owner.__name__}.{self.method}: {str(error).splitlines()[0]}",
                 hint="annotate with types that have a JSON form, or Any",
             ) from None
+        if "'cls':" in repr(self._takes.core_schema):
+            from ..runtime.transcripts.message_values import Receiver
+
+            self._receiver = Receiver(*fields.values())
         self._gives_files = _has_files(self._gives)
         if _has_files(self._takes):
             self.file_parameters = tuple(
@@ -244,6 +251,8 @@ class Capability:
         if self._takes is None:
             self._build()
         bound: dict[str, Any] = validated(self._takes, arguments, self.name, "takes")
+        if self._receiver is not None:
+            self._receiver.check(arguments, bound, f"{self.name} takes")
         if self._is_explicit:
             for name, default in self._defaults.items():
                 if name not in bound and not isinstance(default, Hashable):
@@ -263,7 +272,7 @@ class Capability:
             from .model_values import for_model, without_numpy
 
             return for_model(self._checked(without_numpy(result)), by_alias=self._is_explicit)
-        return self._checked(result)
+        return sent(self._checked(result))
 
     def _checked(self, result: Any) -> Any:
         try:

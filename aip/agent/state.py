@@ -1,6 +1,6 @@
 """An agent's declared `State`, which `ctx.update` changes and `ctx.state` reads (docs/guides/durable.md).
 
-It is stored as the agent's checkpoint.
+It is stored as the agent's checkpoint (`stored_state.py`).
 
 An update applies a function to a copy of the state, and saves the copy. It is recorded as a step of durable work, or in
 the log of other work (`runtime/turns/acts.py`), and the process may crash after saving the state but before recording that. So
@@ -27,9 +27,10 @@ from ..runtime import codec
 from ..runtime.durable.arguments import with_arguments
 from ..runtime.durable.explicit_steps import refuse_hidden_values
 from ..runtime.durable.guesses import callers_line
-from ..runtime.durable.state_marks import Memory, marked, memory_of
+from ..runtime.durable.state_marks import Memory, Stored, marked, memory_of
 from ..runtime.transcripts import typed_values
 from ..runtime.transcripts.transcript import StepsDiverged
+from .stored_state import Draft, carried_over, loaded
 
 if TYPE_CHECKING:
     from .turn import Turn
@@ -44,7 +45,7 @@ async def read(turn: Turn) -> Any:
     """Return a copy of the state, without any unsaved update."""
     memory, lock = _memory(turn)
     async with lock:
-        return _loaded(turn.instance, turn.agent, memory.declared)
+        return loaded(turn.instance, turn.agent, _stored(memory))
 
 
 async def update(
@@ -68,16 +69,17 @@ async def update(
     async def apply() -> Any:
         async with lock:
             if mark in memory.updates:
-                await _save(turn, memory, memory.declared)
+                await _save(turn, memory, _stored(memory))
                 return typed_values.unpack(memory.updates[mark]) if branches else memory.updates[mark]
-            state = _loaded(turn.instance, turn.agent, memory.declared)
+            draft = Draft(turn.instance, turn.agent, _stored(memory))
+            state = draft.state
             result = function(state, *args, **kwargs)
             if result is not state and isinstance(result, type(state)):
                 raise UsageError(
                     f"{what}: the function has returned a new state, which is not allowed",
                     hint="change the state in place instead",
                 )
-            changed = _encoded(turn, state)
+            changed = draft.stored()
             packed = typed_values.pack(result) if branches else _logged(result) if turn.is_explicit else None
             await _save(turn, memory, changed, {mark: packed} if mark else {})
             results.append(result)
@@ -111,7 +113,7 @@ def _logged(result: Any) -> Any:
     return _NOT_LOGGED
 
 
-async def _save(turn: Turn, memory: Memory, state: bytes | None, results: Mapping[str, Any] = {}) -> None:
+async def _save(turn: Turn, memory: Memory, state: Stored, results: Mapping[str, Any] = {}) -> None:
     """Save the state as a checkpoint.
 
     If saving fails, the previous state is restored in memory. If saving is cancelled, the new state stays, because the
@@ -120,7 +122,7 @@ async def _save(turn: Turn, memory: Memory, state: bytes | None, results: Mappin
     before = memory.declared
     memory.updates.update(results)
     try:
-        await turn.checkpoint(marked(turn.instance, msgspec.Raw(state or b"\xc0")))
+        await turn.checkpoint(marked(turn.instance, msgspec.Raw(state.plain), exact=state.exact))
     except Exception:
         memory.declared = before
         for mark in results:
@@ -136,7 +138,7 @@ async def _save_again(turn: Turn) -> None:
     memory, lock = _memory(turn)
     async with lock:
         with suppress(AIPError):  # This is only cleanup, which the next `ctx.update` also does.
-            await _save(turn, memory, memory.declared)
+            await _save(turn, memory, _stored(memory))
 
 
 def _memory(turn: Turn) -> tuple[Memory, asyncio.Lock]:
@@ -146,13 +148,19 @@ def _memory(turn: Turn) -> tuple[Memory, asyncio.Lock]:
             f"{kind.__name__} declares no State",
             hint="set the class attribute `State` to a dataclass or a pydantic model whose fields have defaults",
         )
+    memory.declared = carried_over(memory.declared, turn.agent)
     memory.updating = memory.updating or asyncio.Lock()
     return memory, memory.updating
 
 
-def is_state(instance: object, agent: str, data: bytes) -> bool:
-    """Return whether the agent's `State` equals the one that `data` encodes."""
-    return bool(_loaded(instance, agent, data) == _loaded(instance, agent, memory_of(instance).declared))
+def _stored(memory: Memory) -> Stored:
+    assert memory.declared is not None
+    return memory.declared
+
+
+def is_state(instance: object, agent: str, other: Stored) -> bool:
+    """Return whether the agent's `State` equals `other`."""
+    return bool(loaded(instance, agent, other) == loaded(instance, agent, _stored(memory_of(instance))))
 
 
 def check_checkpoint(turn: Turn) -> None:
@@ -164,38 +172,3 @@ def check_checkpoint(turn: Turn) -> None:
             hint="change it with `ctx.update`; an agent whose conversation AIP keeps in its checkpoint can have no State",
         )
         raise turn.keys.broken(error)
-
-
-@functools.lru_cache(1_024)
-def _adapter(state_class: type) -> Any:
-    from pydantic import TypeAdapter
-
-    return TypeAdapter(state_class)
-
-
-def _loaded(instance: object, agent: str, data: bytes | None) -> Any:
-    from pydantic import ValidationError
-
-    kind: Any = type(instance)
-    saved = codec.decode(data or b"\xc0")
-    try:
-        # Forbid extra fields, so that a field renamed in new code does not silently reset to its default.
-        return _adapter(kind.State).validate_python(
-            {} if saved is None else saved, extra="forbid", by_name=True
-        )
-    except ValidationError as error:
-        problems = [
-            f"{'.'.join(map(str, item['loc'])) or 'it'}: {item['msg']}" for item in error.errors()[:5]
-        ]
-        raise UsageError(
-            f"the state of {agent} does not fit {kind.__name__}.State: {'; '.join(problems)}",
-            hint="give each field a default and a type that its values have; convert an older state in `on_upgrade`",
-        ) from None
-
-
-def _encoded(turn: Turn, state: Any) -> bytes:
-    """Encode the state for its checkpoint. Raises `UsageError` if it could not be loaded again."""
-    kind: Any = type(turn.instance)
-    data = codec.encode(_adapter(kind.State).dump_python(state, round_trip=True, warnings=False))
-    _loaded(turn.instance, turn.agent, data)
-    return data

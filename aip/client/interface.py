@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, Self, T
 import msgspec
 
 from ..errors import AIPError, InputNeeded, NotFound, UsageError
-from .typed_results import converter, outputs_of
+from .typed_results import check_sent, converter, outputs_of
 
 if TYPE_CHECKING:
     import ssl
@@ -611,6 +611,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
                 call = _answered(call, needed)
 
     def _prepared(self, call: Call) -> tuple[Call, Callable[[Any], Any]]:
+        check_sent(call.arguments)
         convert = converter(call.result_type, f"{call.target}.{call.capability}")
         return replace(call, target=self._address(call.target)), convert
 
@@ -638,6 +639,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         Raises:
             QueueFull: Too many messages wait. Nothing was accepted.
         """
+        check_sent(message)
         return self._send(Sent(target, message, capability, idempotency_key))
 
     def send_event(self, name: str, data: Any = None, *, idempotency_key: str = "") -> str:
@@ -652,6 +654,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """
         from ..base.ids import event_queue
 
+        check_sent(data)
         return self._send(Sent(event_queue(name), {"data": data}, "", idempotency_key))
 
     def _send(self, sent: Sent) -> str: ...

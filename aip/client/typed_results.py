@@ -1,4 +1,4 @@
-"""Converts agents' answers and runs' outputs to the caller's own types."""
+"""Converts agents' answers and runs' outputs to the caller's own types, and checks the objects that the caller sends."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ def converter(kind: Any, source: str, *, is_json: bool = False) -> Callable[[Any
         return lambda value: value
     from pydantic import TypeAdapter, ValidationError
 
+    from ..runtime.transcripts.message_values import Receiver
+
     name = kind.__name__ if isinstance(kind, type) else repr(kind)
     try:
         adapter = TypeAdapter(kind)
@@ -33,10 +35,12 @@ def converter(kind: Any, source: str, *, is_json: bool = False) -> Callable[[Any
             hint="declare the field as pydantic.Base64UrlBytes",
         )
 
+    receiver = Receiver(kind)
+
     def convert(value: Any) -> Any:
         # Be lenient: decimals and dates arrive as text, and fields are keyed by name instead of by alias.
         try:
-            return adapter.validate_python(value, strict=False, by_name=True)
+            result = adapter.validate_python(value, strict=False, by_name=True)
         except ValidationError as error:
             faults = error.errors()[:PROBLEMS_SHOWN]
             problems = "; ".join(
@@ -47,8 +51,20 @@ def converter(kind: Any, source: str, *, is_json: bool = False) -> Callable[[Any
                 hint="correct `result_type`; the work itself succeeded, and its raw result is in this error's `details`",
                 result=value,
             ) from error
+        receiver.check(value, result, f"the result of {source}", by_name=True)
+        return result
 
     return convert
+
+
+def check_sent(value: Any) -> None:
+    """Warn of each object in a message that plain data cannot carry."""
+    from ..runtime.codec import has_objects
+
+    if has_objects(value):
+        from ..runtime.transcripts import message_values
+
+        message_values.check_sent(value)
 
 
 def outputs_of(run: str, view: Mapping[str, Any]) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -49,17 +50,49 @@ class Output:
         if problems or self._type is None:
             return value, problems
         try:
-            dumped = self._type.dump_json(
-                self._type.validate_json(_unfenced(text)), by_alias=True, round_trip=True
-            )
+            typed = self._type.validate_json(_unfenced(text))
         except ValidationError as error:
             return None, [
                 f"{'.'.join(map(str, issue['loc'])) or 'the value'}: {issue['msg']}"[:PROBLEM_CHARS_MAX]
                 for issue in error.errors()[:PROBLEMS_MAX]
             ]
-        # A type's serialized form may not fit the schema that callers rely on. In that case, return the model's own value.
-        written, differs = parsed(dumped.decode(), self.schema or {})
-        return value if differs or _MASK in dumped else written, []
+        return self._plain(typed, value), []
+
+    def _plain(self, typed: Any, said: Any) -> Any:
+        """Return plain data that fits the schema, and that the type reads back as `typed`. `said` is the model's own value."""
+        from ..runtime.transcripts.differences import differences
+        from ..runtime.transcripts.message_values import warn_of_changes
+
+        assert self._type is not None
+        converted = []
+        for by_alias in (True, False):
+            with suppress(ValueError):
+                dumped = self._type.dump_json(typed, by_alias=by_alias, round_trip=True)
+                written, problems = parsed(dumped.decode(), self.schema or {})
+                if problems or _MASK in dumped:
+                    continue
+                found = list(differences(typed, read := self._type.validate_json(dumped)))
+                if not found:
+                    return written
+                if _has_keys(written, said) and all(
+                    type(change.written) is type(change.read) for change in found
+                ):
+                    converted.append((written, read))
+        if not converted:
+            return said
+        # A validator changes its own result. A caller that reads plain data relies on that conversion, so it stays.
+        written, read = converted[0]
+        warn_of_changes(typed, read)
+        return written
+
+
+def _has_keys(written: Any, said: Any) -> bool:
+    """Return whether `written` has all the keys of `said`, at any depth."""
+    if isinstance(said, dict) and isinstance(written, dict):
+        return all(key in written and _has_keys(written[key], part) for key, part in said.items())
+    return (
+        all(map(_has_keys, written, said)) if isinstance(said, list) and isinstance(written, list) else True
+    )
 
 
 def text_of(value: Any) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing
 from typing import Any
 
@@ -20,6 +20,8 @@ from ..storage.settings import DEFAULT_LIMITS, Limits
 
 # Modules whose types can be rebuilt from their string form: IP addresses and networks, and pydantic's URLs.
 WRITTEN_AS_TEXT = frozenset({"ipaddress", "pydantic.networks", "pydantic_core._pydantic_core"})
+KEY_CHARS_MAX = 80  # An error message shows this much of a field's name.
+_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 
 
 def plain(value: Any) -> Any:
@@ -65,17 +67,67 @@ def encode(value: Any, limits: Limits = DEFAULT_LIMITS) -> bytes:
         data = _encoder.encode(value)
     except TypeError as error:
         raise InvalidPayload(
-            f"cannot be serialised: {error}",
-            hint="send JSON-like values, bytes, dates, dataclasses or pydantic models; put large objects into an artifact",
+            f"cannot be serialised: {error}{field_at_fault(value, _encoder.encode)}",
+            hint=hint_for(
+                str(error),
+                "send JSON-like values, bytes, dates, dataclasses or pydantic models; put large objects into an artifact",
+            ),
         ) from None
     except (OverflowError, ValueError, RecursionError) as error:
-        raise InvalidPayload(f"cannot be serialised: {type(error).__name__}: {error}") from None
+        raise InvalidPayload(
+            f"cannot be serialised: {type(error).__name__}: {error}{field_at_fault(value, _encoder.encode)}"
+        ) from None
     if len(data) > limits.payload_bytes_max:
         raise InvalidPayload(
             f"value of {len(data)} bytes exceeds the limit of {limits.payload_bytes_max}",
             hint="send a reference (a path, a key, an artifact) instead of the value",
         )
     return data
+
+
+def field_at_fault(value: Any, write: Callable[[Any], Any]) -> str:
+    """Return words for an error message that name the innermost field of `value` that `write` refuses, or ""."""
+    path: list[str] = []
+    while len(path) < DEFAULT_LIMITS.payload_depth_max:
+        for key, part in _parts(value):
+            try:
+                write(part)
+            except (InvalidPayload, TypeError, OverflowError, ValueError, RecursionError):
+                value = part
+                path.append(ascii(key).strip("'")[:KEY_CHARS_MAX])
+                break
+        else:
+            break
+    return f", in the field `{'.'.join(path)}`" if path else ""
+
+
+def _parts(value: Any) -> Iterable[tuple[Any, Any]]:
+    if isinstance(value, dict):
+        return value.items()
+    if isinstance(value, list | tuple | set | frozenset | deque):
+        return enumerate(value)
+    kind = type(value)
+    names: Any = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "__dataclass_fields__", ())
+    return [(name, getattr(value, name, None)) for name in names]
+
+
+def hint_for(type_name: str, otherwise: str) -> str:
+    """Return the cure for a value of the type `type_name`, which cannot be written."""
+    if type_name.startswith("pydantic.types.Secret"):
+        return "a secret is not written to disk: pass its name instead, and read it where it is used"
+    return otherwise
+
+
+def has_objects(value: Any, levels: int = DEFAULT_LIMITS.payload_depth_max) -> bool:
+    """Return whether a value has anything but JSON's types and bytes, or is nested more than `levels` deep."""
+    kind = type(value)
+    if kind is dict:
+        value = value.values()
+    elif kind is not list:
+        return kind not in _SCALARS
+    return not _SCALARS.issuperset(map(type, value)) and (
+        not levels or any(has_objects(item, levels - 1) for item in value if type(item) not in _SCALARS)
+    )
 
 
 async def all_parts(
@@ -140,9 +192,14 @@ def _link(value: Any) -> Any:
     return value.link
 
 
-def validated(adapter: Any, value: Any, *what: str) -> Any:
-    """Validate a value with a pydantic `TypeAdapter`. Raises `InvalidPayload`, which names `what` and each wrong field."""
+def validated(adapter: Any, value: Any, *what: str, by_name: bool = False) -> Any:
+    """Validate a value with a pydantic `TypeAdapter`. Raises `InvalidPayload`, which names `what` and each wrong field.
+
+    With `by_name`, a field that has an alias is also read under its own name.
+    """
     try:
+        if by_name:
+            return adapter.validator.validate_python(value, by_name=True)
         return adapter.validator.validate_python(value)
     except ValueError as error:
         from pydantic import ValidationError  # Imported only on failure, to keep the success path fast.

@@ -13,6 +13,7 @@ import msgspec
 
 from aip.actors.guard.principal import PrincipalCheck
 
+from ..agent.context import sent
 from ..base.ids import project_of
 from ..errors import AIPError, ApprovalDenied, Cancelled, NotFound, Sleeping, UsageError
 from ..file import File
@@ -232,7 +233,14 @@ class LocalPlatform:
             *(labels.items() if isinstance(labels, Mapping) else labels),
         )
         envelope = cell.request(
-            CLIENT, self._sequence, target, capability, arguments, kind=kind, timeout_s=timeout_s, **fields
+            CLIENT,
+            self._sequence,
+            target,
+            capability,
+            sent(arguments),
+            kind=kind,
+            timeout_s=timeout_s,
+            **fields,
         )
         return cell, envelope
 
@@ -256,7 +264,7 @@ class LocalPlatform:
         A call that waits for the event may already have raised `Sleeping`. To continue that call, the test must repeat it with
         the same idempotency key.
         """
-        self._events.send(name, codec.encode({"data": data}))
+        self._events.send(name, codec.encode({"data": sent(data)}))
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None) -> None:
         """Record whether an effect in doubt has `happened`, and with which `result`.

@@ -27,7 +27,16 @@ MARKS_MAX = 10_000
 STARTS_MAX = 64
 ID_CHARS = 16
 
-_MARKS, _STATE, _UPDATES = b"aip.marks", b"state", b"aip.updates"
+_MARKS, _STATE, _UPDATES, _EXACT = b"aip.marks", b"state", b"aip.updates", b"aip.exact"
+
+
+class Stored(NamedTuple):
+    """An agent's `State` as its checkpoint holds it (`aip/agent/stored_state.py`)."""
+
+    plain: bytes
+    exact: bytes = b""  # The typed values of the places that validating `plain` gets wrong.
+    # The plain data that `exact` belongs to, if `on_upgrade` has replaced that data by `plain`.
+    before_upgrade: bytes = b""
 
 
 class Mark(NamedTuple):
@@ -45,7 +54,7 @@ class Memory:
     marks: dict[str, Mark] = field(default_factory=dict)  # The latest applied state change, by work id.
     saves: int = 0  # Counts the states that were encoded for a checkpoint.
     saved: int = 0  # The sequence number (see `saves`) of the last checkpoint that was sent to the store.
-    declared: bytes | None = None  # The encoded checkpoint, if the agent's class has a `State`.
+    declared: Stored | None = None  # The checkpoint, if the agent's class has a `State`.
     # The encoded results of state updates that are already in the checkpoint, but are not yet recorded as steps
     # (`aip/agent/state.py`).
     updates: dict[str, Any] = field(default_factory=dict)
@@ -76,10 +85,10 @@ def memory_of(agent: object) -> Memory:
     return _MEMORIES[id(agent)]
 
 
-def marked(agent: object, state: Any, work: str = "") -> Any:
+def marked(agent: object, state: Any, work: str = "", exact: bytes = b"") -> Any:
     """Return the value to save as a checkpoint: `state`, plus how many changes of each unfinished piece of work it includes.
 
-    `work` is the id of the durable work that makes this checkpoint as a step, if any.
+    `work` is the id of the durable work that makes this checkpoint as a step, if any. `exact` is that of `Stored`.
     """
     if (memory := _MEMORIES.get(id(agent))) is None:
         return state
@@ -88,10 +97,9 @@ def marked(agent: object, state: Any, work: str = "") -> Any:
     mark = memory.mark_of(work)
     own_mark = {work[-ID_CHARS:]: mark._replace(starts_left=STARTS_MAX)} if mark.number else {}
     if memory.declared is not None:
-        memory.declared = codec.encode(state)
-    if memory.updates:
-        return {_STATE: state, _MARKS: memory.marks | own_mark, _UPDATES: memory.updates}
-    return {_STATE: state, _MARKS: memory.marks | own_mark} if memory.marks else state
+        memory.declared = Stored(codec.encode(state), exact)
+    more = {key: part for key, part in ((_UPDATES, memory.updates), (_EXACT, exact)) if part}
+    return {_STATE: state, _MARKS: memory.marks | own_mark, **more} if memory.marks or more else state
 
 
 def declare(agent: object, state: Any) -> None:
@@ -99,7 +107,9 @@ def declare(agent: object, state: Any) -> None:
     if getattr(agent, "State", None) is not None:
         # Ignore encoding errors: under `aip/v1`, a class may have an attribute named `State` that declares no state schema.
         with contextlib.suppress(InvalidPayload):
-            memory_of(agent).declared = codec.encode(state)
+            memory, plain = memory_of(agent), codec.encode(state)
+            old = memory.declared or Stored(plain)
+            memory.declared = Stored(plain, old.exact, b"" if old.plain == plain else old.plain)
 
 
 def split(saved: Any) -> tuple[Any, dict[str, Any]]:
@@ -112,6 +122,8 @@ def restored(agent: object, saved: Any) -> Any:
     state, marks = split(saved)
     if state is not saved and _UPDATES in saved:
         memory_of(agent).updates = saved[_UPDATES]
+    if state is not saved and _EXACT in saved and hasattr(agent, "State"):
+        memory_of(agent).declared = Stored(codec.encode(state), saved[_EXACT])
     for work, fields in marks.items():
         if (mark := Mark(*fields)).starts_left != 1:
             memory_of(agent).mark(work, mark._replace(starts_left=max(mark.starts_left - 1, 0)))

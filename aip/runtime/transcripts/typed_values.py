@@ -39,6 +39,7 @@ ITEM = b"item"
 ATTRIBUTE_BYTES_MAX = 64 * 2**10  # The size limit of one recorded attribute of an exception.
 
 IsPlain = Callable[[type], bool]  # Selects further classes whose objects are recorded by their attributes.
+FindClass = Callable[[str], type]
 
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 _SEQUENCES = (tuple, set, frozenset, deque)
@@ -56,6 +57,9 @@ def pack(value: Any, is_plain: IsPlain | None = None) -> Any:
         return value if _is_plain(value) else {TYPED: _tree(value, is_plain)}
     except RecursionError:
         raise InvalidPayload("cannot be recorded: nested too deep, or contains itself", hint=_HINT) from None
+    except InvalidPayload as error:
+        field = codec.field_at_fault(value, lambda part: _tree(part, is_plain))
+        raise InvalidPayload(error.message + field, hint=error.hint) from None
 
 
 def tree_of(packed: Any) -> Any:
@@ -63,13 +67,16 @@ def tree_of(packed: Any) -> Any:
     return packed.get(TYPED) if type(packed) is dict else None
 
 
-def unpack(packed: Any, is_plain: IsPlain | None = None) -> Any:
-    """Restore the result that was passed to `pack`. Raise `StepsDiverged` if one of its classes is gone or no longer fits."""
+def unpack(packed: Any, is_plain: IsPlain | None = None, find: FindClass | None = None) -> Any:
+    """Restore the result that was passed to `pack`. Raise `StepsDiverged` if one of its classes is gone or no longer fits.
+
+    `find` replaces `class_named`.
+    """
     if type(packed) is dict and BY in packed:
         return packed[VALUE]
     tree = tree_of(packed)
     try:
-        return packed if tree is None else _value(tree, is_plain)
+        return packed if tree is None else _value(tree, is_plain, find)
     except (AttributeError, LookupError, TypeError, ValueError) as error:
         raise StepsDiverged(f"a recorded value does not fit this code: {error}") from None
 
@@ -160,14 +167,15 @@ def _content(value: Any) -> tuple[Any, Any]:
         content, more = [list(pair) for pair in value.items()], factory and factory.__name__
     elif hasattr(kind, "model_construct"):
         fields = {name: item for name, item in vars(value).items() if name in kind.model_fields}
-        content = fields | (value.model_extra or {})
+        content = fields | (value.model_extra or {}) | fields
         more = [sorted(value.model_fields_set), _recordable(value.__pydantic_private__ or {})]
     elif (names := field_names(kind)) is not None:
         others = {name: item for name, item in getattr(value, "__dict__", {}).items() if name not in names}
         content = {name: getattr(value, name) for name in names if hasattr(value, name)} | _recordable(others)
     else:
+        name = f"{kind.__module__}.{kind.__qualname__}"
         raise InvalidPayload(
-            f"cannot be recorded: {kind.__module__}.{kind.__qualname__} is not a supported type", hint=_HINT
+            f"cannot be recorded: {name} is not a supported type", hint=codec.hint_for(name, _HINT)
         )
     return content, more
 
@@ -196,14 +204,15 @@ def _zone(value: datetime | time) -> dict[str, str]:
     return {"name": value.tzname() or ""}
 
 
-def _value(tree: Any, is_plain: IsPlain | None) -> Any:
+def _value(tree: Any, is_plain: IsPlain | None, find: FindClass | None) -> Any:
     if type(tree) is list:
-        return [_value(item, is_plain) for item in tree]
+        return [_value(item, is_plain, find) for item in tree]
     if type(tree) is not dict:
         return tree
     if TYPE not in tree:
-        return {key: _value(item, is_plain) for key, item in tree.items()}
-    kind, content = _class(tree[TYPE]), _value(tree["value"], is_plain)
+        return {key: _value(item, is_plain, find) for key, item in tree.items()}
+    kind = (find or class_named)(tree[TYPE])
+    content = _value(tree["value"], is_plain, find)
     if issubclass(kind, Enum):
         return record_fit.member_of(kind, content, tree.get("member"))
     if "names" in tree:
@@ -211,7 +220,7 @@ def _value(tree: Any, is_plain: IsPlain | None) -> Any:
     if type(content) is dict:
         content = record_fit.fitted(kind, content, tree.get("loose"))
     if is_plain is None or not is_plain(kind):
-        return _made(kind, content, _value(tree.get("more"), is_plain))
+        return _made(kind, content, _value(tree.get("more"), is_plain, find))
     instance: Any = kind.__new__(kind)
     for name, item in content.items():
         set_attribute(instance, name, item)
@@ -246,6 +255,12 @@ def _made(kind: Any, content: Any, more: Any) -> Any:
             # stop rather than lose the recorded value.
             raise record_fit.missing_field(kind, gone[0])
         value = kind.model_construct(_fields_set=set(more[0]), **content)
+        # Set the fields again: `model_construct` takes a field's name for another field's alias, and runs `model_post_init`.
+        fields = record_fit.fields_of(kind)
+        vars(value).update({name: item for name, item in content.items() if name in fields})
+        if value.__pydantic_extra__ is not None:
+            extra = {name: item for name, item in content.items() if name not in fields}
+            object.__setattr__(value, "__pydantic_extra__", extra)
         # Restore the set of assigned fields, since OpenAI's models would mark all fields as set.
         object.__setattr__(value, "__pydantic_fields_set__", set(more[0]))
         for name, item in more[1].items():
@@ -274,7 +289,7 @@ def _name(kind: type) -> str:
     return f"{RECORDED_MODULES.get(kind.__module__, kind.__module__)}:{kind.__qualname__}"
 
 
-def _class(name: str) -> type:
+def class_named(name: str) -> type:
     """Find a class by name: in its module, among the locals of calling functions, or among the classes created at run time."""
     module, _, path = name.partition(":")
     with contextlib.suppress(ImportError, AttributeError):
@@ -353,7 +368,7 @@ def unpack_error(data: bytes) -> Exception:
     """Restore the exception that was passed to `pack_error`, without running its `__init__`. Raises `StepsDiverged`."""
     record = codec.decode(data)
     try:
-        kind: Any = _class(record["class"])
+        kind: Any = class_named(record["class"])
         error = _error(kind, unpack(record["args"]), record)
         for name, value in record_fit.fitted(kind, unpack(record["attributes"]), record.get("loose")).items():
             object.__setattr__(error, name, value)

@@ -42,7 +42,7 @@ from ...errors import (
 )
 from ..durable.keyless import KEYLESS, is_derived
 from ..durable.open_calls import OpenCall
-from ..durable.state_marks import memory_of
+from ..durable.state_marks import Stored, memory_of
 from ..envelope import Envelope, Kind
 from ..ports import Act, Attempted
 from ..state.act_log import log_key
@@ -90,7 +90,7 @@ class Acts:
         self._equal_calls: defaultdict[str, dict[str, int]] = defaultdict(dict)
         # The entries of the updates that this attempt has made, and the `State` before the first of them.
         self._updates: list[Act] = []
-        self._state_before: bytes | None = None
+        self._state_before: Stored | None = None
         self._asked = itertools.count(1)
         self._counts: Counter[str] = Counter()
         self._has_moved = asyncio.Event()

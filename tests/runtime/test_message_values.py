@@ -1,0 +1,124 @@
+"""The objects in a message arrive equal, or a warning or an error names what plain data cannot carry (semantics D6)."""
+
+from __future__ import annotations
+
+import json
+from datetime import datetime
+from decimal import Decimal
+from typing import Annotated, Literal
+from zoneinfo import ZoneInfo
+
+import pytest
+from pydantic import AfterValidator, BaseModel, Field
+
+import aip
+from aip.errors import InputNeeded, InvalidPayload
+from aip.models.structured_output import Output
+from aip.testing import platform
+
+
+class Card(BaseModel):
+    number: str
+
+
+class Account(BaseModel):
+    number: str
+
+
+class Cash(BaseModel):
+    kind: Literal["cash"] = "cash"
+
+
+class Cheque(BaseModel):
+    kind: Literal["cheque"] = "cheque"
+
+
+class Invoice(BaseModel):
+    discount_usd: int = Field(0, alias="discountUsd")
+
+
+class Sale(BaseModel):
+    by: Cash | Cheque
+    usd: Decimal
+    at: datetime
+    email: Annotated[str, AfterValidator(str.lower)]
+    password: str = Field("", exclude=True)
+
+
+class Price(BaseModel):
+    cents: Annotated[int, AfterValidator(lambda cents: cents * 12 // 10)]
+
+
+class Till(aip.Agent):
+    @aip.capability
+    async def pay(self, to: Card | Account) -> None: ...
+
+    @aip.capability
+    async def sell(self, sale: Sale) -> Sale:
+        return sale
+
+    @aip.capability
+    async def bill(self, invoice: Invoice) -> int:
+        return invoice.discount_usd
+
+    @aip.capability
+    async def forward(self, ctx: aip.Context) -> None:
+        await ctx.call_own("sell_at", {"prices": [Price(cents=1000)]})
+
+    @aip.capability
+    async def sell_at(self, prices: list[Price]) -> None: ...
+
+    @aip.capability(durable=True)
+    async def wait(self, ctx: aip.Context) -> int:
+        return (await ctx.wait_for_event("billed", Invoice)).discount_usd
+
+    @aip.capability
+    async def ask(self, ctx: aip.Context) -> int:
+        return (await ctx.question("Which discount?", Invoice, name="discount")).discount_usd
+
+
+async def test_a_value_that_arrives_equal_gets_no_warning(caplog):
+    at = datetime(2027, 10, 31, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Zurich"))
+    async with platform(Till, api_version="aip/v2") as p:
+        sale = Sale(by=Cheque(), usd="0.10", at=at, email="Ada@example.org", password="x")
+        assert Sale(**await p.call("till/a", "sell", sale=sale)).by == Cheque()
+    assert not caplog.records
+
+
+async def test_the_receiver_warns_of_a_union_and_the_sender_of_a_validator(caplog):
+    async with platform(Till, api_version="aip/v2") as p:
+        await p.call("till/a", "pay", to=Account(number="1"))
+        await p.call("till/a", "forward")
+    assert "read as Card, but may have been sent as Account" in caplog.text
+    assert "Price.cents is sent as plain data, which its class reads back as another value" in caplog.text
+
+
+async def test_a_field_with_an_alias_never_falls_back_to_its_default():
+    invoice = Invoice(discountUsd=30)
+    async with platform(Till, api_version="aip/v2", answers={"discount": invoice}) as p:
+        with pytest.raises(InvalidPayload, match="`discount_usd` of Invoice is read only under its alias"):
+            await p.call("till/a", "bill", invoice=invoice)
+        assert await p.call("till/a", "bill", invoice=invoice.model_dump(by_alias=True)) == 30
+        assert await p.call("till/a", "bill", invoice=Invoice()) == 0
+        p.send_event("billed", invoice)
+        assert await p.call("till/a", "wait") == 30
+        with pytest.raises(InputNeeded, match="give the field `discount_usd` as `discountUsd`"):
+            await p.call("till/a", "ask")
+
+
+async def test_a_value_that_contains_itself_is_still_refused():
+    (loop := []).extend([loop, loop])
+    async with platform(Till, api_version="aip/v2") as p:
+        with pytest.raises(InvalidPayload, match="contains itself"):
+            await p.call("till/a", "pay", to=loop)
+
+
+def test_typed_output_has_the_keys_that_its_type_reads():
+    class Read(BaseModel):
+        discount_usd: int = Field(0, serialization_alias="discountUsd")
+        is_paid: bool = False
+
+    assert Output(Read).parsed(json.dumps({"discount_usd": 30})) == (
+        {"discount_usd": 30, "is_paid": False},
+        [],
+    )
