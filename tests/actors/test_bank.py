@@ -30,6 +30,7 @@ from aip.errors import InvalidPayload, NotFound, PlatformUnavailable, UnknownCap
 from aip.governance.kill import Fence
 from aip.governance.projects import ProjectStore, Role
 from aip.governance.projects.project import Offer, mint
+from aip.runtime import codec
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 
 OWNER, ACME, DEFAULT = "outside:owner", "project:acme", "project:default"
@@ -185,8 +186,10 @@ async def test_failed_and_cancelled_calls_cost_nothing(client: Client, shop: Cal
         while "bought" not in Waiter.begun:
             await asyncio.sleep(0.01)
         assert (await client.ask("statement", project="beta"))["held"] == 4
+        again = {"offer": "default/wait", "buyer": "beta", "key": "1", "timeout_s": 30.0, "by": "user:bob"}
+        # `purchase` would repeat this request until the first sale has timed out.
         with pytest.raises(PlatformUnavailable, match="in progress"):
-            await shop("wait", "1", arguments={"name": "bought"})
+            await client.bank.buy.once(codec.encode(again | {"arguments": {"name": "bought"}}))
         waiting.cancel()
         while "bought" not in Waiter.stopped:
             await asyncio.sleep(0.01)

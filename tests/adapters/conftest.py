@@ -36,6 +36,13 @@ def the_sdk_is_agents(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(autouse=True)
+def no_root_certificates(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The scripted servers speak plain HTTP, and each new client of an SDK would parse all root certificates."""
+    monkeypatch.delenv("SSL_CERT_FILE", raising=False)
+    monkeypatch.setenv("SSL_CERT_DIR", str(Path(__file__).parent))
+
+
+@pytest.fixture(autouse=True)
 def key(monkeypatch: pytest.MonkeyPatch) -> str:
     monkeypatch.setenv("WRITER_KEY", KEY)
     return KEY

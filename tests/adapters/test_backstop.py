@@ -8,7 +8,6 @@ import socket
 import ssl
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from urllib.parse import urlsplit
 
 import aiohttp
@@ -40,10 +39,9 @@ BY_HAND = b"POST /v1/ask HTTP/1.1\r\n\r\n"
 
 @pytest.fixture
 def vendor(monkeypatch):
-    for variable in (*vendors.VARIABLES, "SSL_CERT_FILE", "no_proxy", "NO_PROXY"):
+    for variable in (*vendors.VARIABLES, "no_proxy", "NO_PROXY"):
         monkeypatch.delenv(variable, raising=False)
     monkeypatch.setenv("no_proxy", "127.0.0.1,localhost")
-    monkeypatch.setenv("SSL_CERT_DIR", str(Path(__file__).parent))  # No client parses the root certificates.
     monkeypatch.setitem(vendors.HOSTS, "acme", "api.acme.invalid")
     vendors._patterns.cache_clear()
     with endpoint() as server:

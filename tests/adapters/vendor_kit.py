@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -27,9 +26,6 @@ def vendors(monkeypatch: pytest.MonkeyPatch, *script: Any) -> Iterator[Server]:
         for name in ("OPENAI", "ANTHROPIC", "GOOGLE"):
             monkeypatch.setenv(f"{name}_API_KEY", "of-the-author")
         monkeypatch.setenv("OPENAI_AGENTS_DISABLE_TRACING", "1")
-        # The server speaks plain HTTP, and each new client of an SDK would parse all root certificates.
-        monkeypatch.delenv("SSL_CERT_FILE", raising=False)
-        monkeypatch.setenv("SSL_CERT_DIR", str(Path(__file__).parent))
         yield server
 
 

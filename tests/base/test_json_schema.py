@@ -14,24 +14,22 @@ from aip.base.formats import json_schema
 from aip.base.formats.json_schema import SchemaUnusable, UntrustedSchema
 from aip.base.formats.pattern import STATES_MAX, PatternUnusable, pattern, states
 
-OBJECTS = [{"a": number} for number in range(20_000)]
-NAMES = [f"key-{number}" for number in range(5_000)]
-ROWS = [dict.fromkeys(NAMES, 1)] * 20_000
-BIG = [[[number] for number in range(100)]] * 50
-
-
 TOO_LONG = "takes too long to check"
 
 
-@pytest.mark.parametrize(
-    ("schema", "value", "said"),
-    [
-        ({"uniqueItems": True}, OBJECTS, ""),
-        ({"$schema": "http://json-schema.org/draft-04/schema#", "enum": OBJECTS[:5_000]}, 1, "not one of"),
-        ({"items": {"required": NAMES}}, ROWS, TOO_LONG),
+def costly_cases() -> list[tuple[dict[str, Any], Any, str]]:
+    """Return schemas, values and problems. As globals, these would slow each search for lasting objects in this process."""
+    objects = [{"a": number} for number in range(20_000)]
+    names = [f"key-{number}" for number in range(5_000)]
+    rows = [dict.fromkeys(names, 1)] * 20_000
+    big = [[[number] for number in range(100)]] * 50
+    return [
+        ({"uniqueItems": True}, objects, ""),
+        ({"$schema": "http://json-schema.org/draft-04/schema#", "enum": objects[:5_000]}, 1, "not one of"),
+        ({"items": {"required": names}}, rows, TOO_LONG),
         ({"allOf": [{"items": {}}] * 5_000}, [0] * 200_000, "75011 bytes"),
-        ({"items": {"enum": [*BIG[:1], *BIG[:1]]}}, BIG[:1] * 200_000, TOO_LONG),
-        ({"anyOf": [{"type": "string"}] * 3_000}, OBJECTS, "not string"),
+        ({"items": {"enum": [*big[:1], *big[:1]]}}, big[:1] * 200_000, TOO_LONG),
+        ({"anyOf": [{"type": "string"}] * 3_000}, objects, "not string"),
         ({"$defs": {"a": {"allOf": [{"$ref": "#/$defs/a"}] * 2}}, "$ref": "#/$defs/a"}, 1, TOO_LONG),
         ({"pattern": "^(a+)+$"}, "a" * 5_000 + "!", "does not match the pattern"),
         ({"pattern": "(?:[a-z]{0,90}[ab]){0,90}[^ab]"}, "ab" * 200_000, TOO_LONG),
@@ -43,13 +41,15 @@ TOO_LONG = "takes too long to check"
             TOO_LONG,
         ),
         ({"allOf": [{"contains": True}] * 3_000}, [0] * 200_000, TOO_LONG),
-        ({"items": {"properties": {"a": True}}}, ROWS, TOO_LONG),
+        ({"items": {"properties": {"a": True}}}, rows, TOO_LONG),
         ({"items": {"type": ["string"] * 5_000}}, [0] * 200_000, "not a type of JSON"),
-    ],
-    ids=lambda given: next(iter(given)) if isinstance(given, dict) else "",
-)
-def test_no_schema_blocks_the_event_loop(schema: dict[str, Any], value: Any, said: str) -> None:
+    ]
+
+
+@pytest.mark.parametrize("number", range(len(costly_cases())))
+def test_no_schema_blocks_the_event_loop(number: int) -> None:
     """Without its bound each of these takes minutes, or for ever."""
+    schema, value, said = costly_cases()[number]
     try:
         problems = UntrustedSchema(schema, patterns=True).problems(value)
     except SchemaUnusable as error:

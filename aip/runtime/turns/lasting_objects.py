@@ -18,6 +18,8 @@ from .object_forms import is_authors
 
 _OF_PLATFORM = ("aip", "actors", "ray")
 _OF_RUNNING_CODE = ("asyncio", "_asyncio", "uvloop", "concurrent", "threading", "_contextvars", "logging")
+# Each test module refers to pytest's session, which holds all tests and the running one's objects.
+_OF_TEST_RUNNER = ("_pytest", "pluggy")
 _NOT_ENTERED = (
     str,
     int,
@@ -80,5 +82,5 @@ def _package(module: str) -> str:
 
 @by_class
 def _is_entered(kind: type) -> bool:
-    is_foreign = _package(str(kind.__module__)) in (*_OF_PLATFORM, *_OF_RUNNING_CODE)
+    is_foreign = _package(str(kind.__module__)) in (*_OF_PLATFORM, *_OF_RUNNING_CODE, *_OF_TEST_RUNNER)
     return not is_foreign and not issubclass(kind, _NOT_ENTERED)
