@@ -143,6 +143,21 @@ def test_each_recorded_duration_is_of_a_file_that_exists() -> None:
     assert [file for files in recorded.values() for file in files if not (HERE.parent / file).exists()] == []
 
 
+def test_ci_runs_each_value_of_a_matrix_and_the_night_runs_the_other_combinations(tmp_path: Path) -> None:
+    (file := tmp_path / "test_matrix.py").write_text(
+        "import pytest\n@pytest.mark.matrix\n@pytest.mark.parametrize('letter', ['a', 'b'])\n"
+        "@pytest.mark.parametrize(('row', 'column'), [(0, 0), (0, 1), (1, 0), (1, 1)])\n"
+        "def test_all(letter, row, column): pass\n"
+    )
+    for name in ("conftest.py", "midnight.py", "quiet_machine.py"):
+        shutil.copy(HERE / name, tmp_path)
+    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = nightly\n")
+    command = [*runner.PYTEST, "--collect-only", "-q", "-m", "not nightly", file]
+    listed = subprocess.check_output(command, text=True)
+    assert re.findall(r"test_all\[(.*)\]", listed) == ["0-0-a", "0-1-b", "1-0-a", "1-1-b"]
+    assert "4 deselected" in listed
+
+
 @pytest.mark.parametrize(
     ("option", "outcome"), [("--nightly", "2 passed, 1 deselected"), ("--all", "2 passed, 1 skipped")]
 )

@@ -203,6 +203,7 @@ async def test_failed_turns_of_all_partitions_are_one_row(scene: Scene) -> None:
     assert (await scene.sender.until(again["message"], "done"))["answer"][-1]["answer"] == "Now."
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("away", [None, 0, 2])
 @pytest.mark.parametrize("is_early", [False, True])
 async def test_an_outside_event_wakes_a_turn_of_another_partition(

@@ -199,6 +199,7 @@ async def test_a_model_that_always_finds_another_call_runs_out_of_steps(framewor
     assert "adapter_kit.py:" in caught.value.details["location"], "the author's own line"
 
 
+@pytest.mark.matrix
 @each_framework
 @pytest.mark.parametrize(
     ("entry", "error"), [(Status(429), RateLimited), (Raw(b"\x00"), Garbage)], ids=["429", "garbage"]
@@ -239,6 +240,7 @@ async def test_a_tool_can_be_selected_by_capability(framework: Any) -> None:
             assert len(await p.call("library/any", "keys_seen")) == 1
 
 
+@pytest.mark.matrix
 @each_framework
 @pytest.mark.parametrize("injected", ["book_wait", "keys_seen", "models.writer.chat", "tools.git.push"])
 async def test_a_tool_that_was_injected_is_never_called(framework: Any, injected: str) -> None:
@@ -253,6 +255,7 @@ async def test_a_tool_that_was_injected_is_never_called(framework: Any, injected
     assert injected not in [tool["function"]["name"] for tool in server.requests[0]["tools"]]
 
 
+@pytest.mark.matrix
 @each_framework
 @pytest.mark.parametrize(
     ("config", "error", "says"),

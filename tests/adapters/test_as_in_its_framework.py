@@ -187,6 +187,7 @@ def read(request: dict[str, Any]) -> list[Any]:
     return found
 
 
+@pytest.mark.matrix
 @each_kind
 @pytest.mark.parametrize("scenario", SCENARIOS)
 async def test_model_requests_and_tool_calls_match_the_bare_framework(kind: str, scenario: str) -> None:

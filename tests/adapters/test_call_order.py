@@ -38,6 +38,7 @@ def shop(kind: str, folder: Path, **options: Any) -> Any:
     return platform(app, model, policy=folder, repeat_framework_tools=[], **options)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("capability", ["durable", "plain"])
 async def test_later_calls_wait_behind_a_call_that_needs_approval(
     kind: str, capability: str, tmp_path: Path
@@ -49,6 +50,7 @@ async def test_later_calls_wait_behind_a_call_that_needs_approval(
     assert capability == "plain" or len(each(caught.value)) == 2
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("denied", ["", "B", "D"])
 async def test_calls_run_in_order_after_the_approval_decision(kind: str, denied: str, tmp_path: Path) -> None:
     def approver(asked: Any) -> bool:

@@ -155,6 +155,7 @@ async def test_a_rule_applies_to_a_node_that_cannot_forward_a_call(how: str, tmp
     assert ledger == []
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "carry_out",
     [
@@ -194,6 +195,7 @@ async def test_the_model_reads_the_denial_of_a_call_that_a_node_passes_on(how: s
     assert ledger == []
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("capability", ["durable", "plain"])
 @pytest.mark.parametrize("how", ["own node", "review"])
 async def test_an_allowed_call_passes_a_node_that_executes_calls_itself(how: str, capability: str) -> None:
@@ -303,6 +305,7 @@ def as_a_class(carry_out: Any, is_sync: bool) -> Any:
     return with_middleware(Remote())
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("made", "is_sync"),
     [(wrapping, False), (wrapping, True), pytest.param(as_a_class, False, marks=pytest.mark.nightly)],

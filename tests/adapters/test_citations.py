@@ -189,6 +189,7 @@ def vendor(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
         assert server.requests == []
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("streamed", [False, True])
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("framework", FRAMEWORKS)
@@ -198,6 +199,7 @@ async def test_citations_reach_the_program(framework: str, api: str, streamed: b
             assert await p.call("program/a", "cited", framework=framework, streamed=streamed) == [CITATION]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("streamed", [False, True])
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("framework", ["openai-agents", "langchain"])
@@ -297,6 +299,7 @@ async def test_the_plans_reasoning_effort_overrides_a_thinking_budget() -> None:
 LOOKING = (Say(calls=(("look", {"word": "rain"}),)), Say("It rains."))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("version", [None, "v1"])
 @pytest.mark.parametrize("streamed", [False, True])
 async def test_a_responses_api_model_returns_content_blocks(streamed: bool, version: str | None) -> None:

@@ -132,6 +132,7 @@ async def test_the_state_of_state_deps_is_restored(version, tmp_path):
     assert store.paid == [70]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("version", ["aip/v1", "aip/v2"])
 @pytest.mark.parametrize("commits", [True, False])
 @pytest.mark.parametrize("begins", ["select 1", "insert into book values ('visit')"])
@@ -194,7 +195,9 @@ def test_an_unchanged_large_container_is_not_expanded_in_the_snapshot():
     assert call.before[0].items["catalogue"].items is None
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize(
+    "seed", [*range(10), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(10, 40))]
+)
 def test_a_change_within_a_large_container_is_restored(seed, monkeypatch):
     monkeypatch.setattr(context_snapshots, "FOLDED_ITEMS_MIN", 100)
     rng = random.Random(seed)

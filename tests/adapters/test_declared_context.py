@@ -113,7 +113,8 @@ def shop(program, tmp_path, *script, **options):
 
 
 @pytest.mark.parametrize(
-    "run", [with_pydantic, with_openai, pytest.param(with_langchain, marks=pytest.mark.nightly)]
+    "run",
+    [with_pydantic, *(pytest.param(run, marks=pytest.mark.nightly) for run in (with_openai, with_langchain))],
 )
 async def test_tools_run_in_turn_and_a_replay_restores_their_fields_in_place(run, tmp_path):
     async def program(ctx):
@@ -160,16 +161,17 @@ class Catalogue:
     products: object
 
 
+@pytest.mark.matrix
 @frameworks
 @pytest.mark.parametrize(
     ("products", "said"),
-    [(threading.Lock(), "Catalogue.products"), ([f"product {n}" for n in range(40_000)], "256 KiB")],
+    [(threading.Lock, "Catalogue.products"), (lambda: [f"product {n}" for n in range(40_000)], "256 KiB")],
     ids=["client", "large"],
 )
 async def test_a_field_that_cannot_be_recorded_is_refused_before_the_model_is_asked(
     run, products, said, tmp_path
 ):
-    async with shop(lambda ctx: run(Catalogue(products)), tmp_path) as p:
+    async with shop(lambda ctx: run(Catalogue(products())), tmp_path) as p:
         with pytest.raises(UsageError, match=said) as refusal:
             await p.call("app/a", "durable")
     assert "aip.Service" in refusal.value.hint

@@ -81,6 +81,7 @@ def execute(command: str) -> Any:
     return tool_call("execute", command=command)
 
 
+@pytest.mark.matrix
 @each_framework
 @pytest.mark.parametrize("by_plan", [False, True])
 async def test_the_calls_of_one_answer_run_in_their_order_on_the_attachments(
@@ -122,6 +123,7 @@ async def crashed(kind: Any, model: ScriptedModel, number: int, is_stored: bool)
     return answer
 
 
+@pytest.mark.matrix
 @each_framework
 @pytest.mark.parametrize("is_stored", [False, True])
 async def test_a_crash_repeats_no_write(framework: Any, is_stored: bool) -> None:
@@ -130,6 +132,7 @@ async def test_a_crash_repeats_no_write(framework: Any, is_stored: bool) -> None
     assert json.loads(results(model.requests[-1])[-1])["output"] == "a\nb\nc\n"
 
 
+@pytest.mark.matrix
 @each_deep
 @pytest.mark.parametrize(("number", "is_stored"), [(1, False), (1, True), (2, True)])
 async def test_a_crash_leaves_no_tool_of_a_deep_agent_in_doubt(
@@ -303,6 +306,7 @@ async def test_an_approval_of_a_command_is_waited_for(kind: Any, tmp_path: Path)
     assert results(model.requests[-1])[-1].startswith("a\nb\n\n")
 
 
+@pytest.mark.matrix
 @each_deep
 @pytest.mark.parametrize("error", [Killed, BudgetExceeded])
 async def test_a_turn_ending_error_propagates_through_a_catch_all_tool(kind: Any, error: Any) -> None:

@@ -181,6 +181,7 @@ def charge_for_delegations(monkeypatch: pytest.MonkeyPatch, top: str, when: str)
         monkeypatch.setitem(KINDS, kind, functools.partial(charging, run))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("when", ["before", "after"])
 @sampled(3, (41, "aip/v1"), (50, "aip/v1"))  # In these two, a replay overtakes such a tool.
 async def test_a_change_by_a_tool_that_runs_again_counts_once_or_stops_the_work(
@@ -197,6 +198,7 @@ async def test_a_change_by_a_tool_that_runs_again_counts_once_or_stops_the_work(
     assert answer["total"] == expected(prompt).total() + FEE * delegations(prompt)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("width", [1, 3], ids=["in turn", "together"])
 @sampled(4)
 async def test_a_crash_repeats_only_the_calls_that_it_has_cut_off(

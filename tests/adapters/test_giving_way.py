@@ -104,6 +104,7 @@ PROGRAMS = [*WITH_TOOLS, of_langchain, of_langchain_in_thread, of_sdk]
 streamed = pytest.mark.parametrize("is_streamed", [False, True], ids=["whole", "streamed"])
 
 
+@pytest.mark.matrix
 @streamed
 @pytest.mark.parametrize("name", SETTINGS)
 @pytest.mark.parametrize("program", PROGRAMS)
@@ -122,6 +123,7 @@ async def test_a_setting_that_the_plans_model_lacks_keeps_the_own_client(
     assert server.requests == []
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("serves", "ungoverned"), [(["gpt-4o"], "allow"), ([], "refuse")])
 @pytest.mark.parametrize("program", PROGRAMS)
 async def test_an_unsupported_setting_fails_if_the_plan_forbids_the_own_client(
@@ -151,6 +153,7 @@ async def test_only_an_invalid_request_falls_back_to_the_own_client(vendor: Serv
             assert await p.call("app/a", "durable") == "from the vendor"
 
 
+@pytest.mark.matrix
 @streamed
 @pytest.mark.parametrize("name", SETTINGS)
 @pytest.mark.parametrize("program", WITH_TOOLS)

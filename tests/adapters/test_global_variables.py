@@ -68,6 +68,7 @@ async def with_langchain(_: Any) -> Any:
     return (await graph.ainvoke(graph_input(PROMPT)))["messages"][-1].text
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("program", [with_openai, with_pydantic, with_langchain])
 @pytest.mark.parametrize(
     ("listed", "restarts", "outcome"),

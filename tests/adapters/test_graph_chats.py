@@ -187,6 +187,7 @@ async def test_an_interrupt_in_a_durable_message_becomes_a_question() -> None:
             )
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("wrapped", [lambda graph: graph, line], ids=["graph", "subgraph"])
 @pytest.mark.parametrize("stop", [{"interrupt_before": ["tools"]}, {"interrupt_after": ["think"]}], ids=str)
 async def test_a_breakpoint_is_an_approval(stop: Any, wrapped: Any) -> None:

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 PROGRAM = """
 import os
 import aip, openai, pydantic_ai
@@ -96,6 +98,7 @@ def test_a_program_loads_without_keys_and_uses_a_key_set_later(tmp_path: Path) -
     loads(tmp_path, PROGRAM)
 
 
+@pytest.mark.nightly
 def test_code_that_expects_a_missing_key_gets_its_error(tmp_path: Path) -> None:
     loads(tmp_path, EXPECTING)
 

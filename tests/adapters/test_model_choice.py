@@ -85,6 +85,7 @@ async def test_each_name_reaches_its_model(framework: str) -> None:
     assert answers == ["quick", "by its vendor's name", "quick", "writer"]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 @pytest.mark.parametrize("serves", [[], ["small-*"]])
 async def test_a_private_model_is_rerouted_only_by_a_serves_pattern(

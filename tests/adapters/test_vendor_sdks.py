@@ -150,6 +150,7 @@ def shop(program: Any, model: ScriptedModel, folder: Path, rule: str) -> Any:
     return platform(running(program), model, policy=folder, approver=lambda _: True)
 
 
+@pytest.mark.matrix
 @each_loop
 @each_way
 async def test_an_own_loop_waits_for_an_approval_and_asks_nothing_twice(
@@ -166,6 +167,7 @@ async def test_an_own_loop_waits_for_an_approval_and_asks_nothing_twice(
     assert roles == ["user", "assistant", "tool", "assistant", "tool", "tool"]
 
 
+@pytest.mark.matrix
 @each_loop
 @each_way
 async def test_an_own_loop_stops_rather_than_repeat_a_call_after_an_approval(
@@ -186,6 +188,7 @@ async def test_an_own_loop_waits_for_the_approval_of_its_first_call(tmp_path: Pa
     assert (ledger, len(p.approvals)) == (["note A", "pay B", "note C"], 1)
 
 
+@pytest.mark.matrix
 @each_loop
 @each_way
 async def test_a_deny_rule_keeps_a_call_from_an_own_loop(tmp_path: Path, loop: Any, how: str) -> None:
@@ -221,6 +224,7 @@ async def hello(client: Any = None, model: str = "gpt-4o", **more: Any) -> Any:
     return reply.choices[0].message.content
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("kind", ["step", "effect"])
 @pytest.mark.parametrize("model", ["gpt-4o", "unserved"])
 async def test_requests_within_and_after_a_step_are_replayed(kind: str, model: str) -> None:

@@ -38,6 +38,7 @@ def test_a_seed_replays_exactly() -> None:
     assert simulate(3).digest == simulate(3).digest != simulate(4).digest
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "mutant",
     [

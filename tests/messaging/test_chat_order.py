@@ -98,7 +98,9 @@ def check_form(history: list[dict[str, Any]]) -> None:
     assert times == sorted(set(times))
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize(
+    "seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(12, 40))]
+)
 def test_each_turn_keeps_a_valid_history_with_all_that_came_before_it(seed: int) -> None:
     rng, talk, histories = random.Random(seed), Conversation(is_detailed=seed % 4 > 0), {}
     for step in range(100):

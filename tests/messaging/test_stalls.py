@@ -167,6 +167,7 @@ def test_a_stall_ends_after_seven_days_with_its_cause(failing):
     assert (progress.state, progress.error.code, world.attempts["m"] < 1_000) == ("expired", DOWN.code, True)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("error", [DOWN, SPENT, AgentFailed("no")])
 @pytest.mark.parametrize("attempts", [1, 3, 8])
 def test_explicit_attempt_limit_counts_every_attempt(failing, error, attempts):
@@ -188,6 +189,7 @@ def test_explicit_deadline_ends_any_wait(failing, error):
     assert (world.state("a"), world.state("b"), world.done) == (State.EXPIRED, State.EXPIRED, [])
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("error", [DOWN, SPENT, PERSON_SPENT])
 @pytest.mark.parametrize("source", ["journal", "snapshot"])
 def test_messages_keep_their_order_through_a_stall_and_a_restart(failing, error, source):

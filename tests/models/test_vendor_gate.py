@@ -250,6 +250,7 @@ async def test_a_request_that_never_fits_fails_alone() -> None:
     assert max(await batch) < 70
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("by", [PERSON, "a/b"])
 @pytest.mark.parametrize("pause_s", [1, 10, 60, 600])
 @virtual
@@ -264,6 +265,7 @@ async def test_large_prompts_that_the_vendor_refuses_delay_no_chat(pause_s: int,
     await asyncio.gather(*large, return_exceptions=True)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("others", [0, 5])
 @pytest.mark.parametrize(("pause_s", "ends_s"), [(10, 91), (60, 91), (600, 1), (86_400, 1)])
 @virtual

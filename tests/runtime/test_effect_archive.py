@@ -74,7 +74,9 @@ def page_bytes(disk: SimulatedDisk) -> int:
     return sum(len(disk.read(name)) for name in disk.names() if name.startswith("page-"))
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(2, 8))]
+)
 async def test_no_key_is_paid_twice_in_90_days_across_crashes_upgrades_and_rollbacks(seed: int) -> None:
     rng, disk = random.Random(seed), new_disk(seed)
     shard, day, paid_on = Shard(disk), 1, dict[tuple[str, object], int]()

@@ -168,6 +168,7 @@ async def test_paged_table_matches_an_in_memory_table_across_restarts(seed: int)
         assert shard.table.store.get(agent) == known
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("erases", [False, True], ids=["snapshot", "erasure"])
 @pytest.mark.parametrize("end", [SimulatedDisk.kill, SimulatedDisk.power_cut])
 async def test_a_crash_at_any_step_of_a_compaction_loses_no_state(

@@ -49,6 +49,7 @@ def by_source(rules, name, arguments, plain=explicit_steps.ExplicitSteps._key_of
     return plain(rules, name, arguments if has_source else b"")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("family", "planted"),
     [

@@ -72,6 +72,7 @@ MUTANTS: list[tuple[Mutant, set[str], int]] = [
 ]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("mutant", "rows", "first"), MUTANTS, ids=[one[0].__name__ for one in MUTANTS])
 def test_simulator_detects_each_mutant(
     mutant: Mutant, rows: set[str], first: int, monkeypatch: pytest.MonkeyPatch

@@ -59,6 +59,7 @@ LAST_NOTICED_AT: dict[mutants.Mutant, int] = {
 }
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("mutant", ROWS_OF, ids=lambda mutant: mutant.__name__)
 def test_simulator_detects_each_mutant(mutant: mutants.Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant(monkeypatch)

@@ -16,6 +16,7 @@ def test_no_approval_or_sum_is_bypassed_and_no_loop_charges_wrongly():
     assert sum(result.outcomes["done"] for result in results) > 30
 
 
+@pytest.mark.nightly
 def test_the_faults_of_c647e968_are_found():
     if not releases.has_commit("c647e968"):
         pytest.skip("git does not have the commit c647e968, as in a shallow clone")

@@ -18,7 +18,7 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "scripts"))
 from simulate_programs import FAMILIES, simulate, tools
 
 
-@pytest.mark.parametrize("seeds", [30, pytest.param(200, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("seeds", [15, pytest.param(200, marks=pytest.mark.nightly)])
 def test_no_program_acts_wrongly_and_the_unchanged_ones_finish(seeds: int) -> None:
     results = [
         simulate(seed, family="branches", shrinks=False)
@@ -53,12 +53,15 @@ def test_a_seed_repeats_its_events() -> None:
     assert digests() == digests()
 
 
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize(
+    "seed", [*range(6), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(6, 16))]
+)
 def test_no_tool_call_is_repeated_or_cut_off(seed: int) -> None:
     assert tools.simulate(seed).violations == []
 
 
-@pytest.mark.parametrize("fault", ["types", pytest.param("failures", marks=pytest.mark.nightly)])
+@pytest.mark.nightly
+@pytest.mark.parametrize("fault", ["types", "failures"])
 def test_a_planted_fault_is_found_and_shrunk(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     add = replay.Records.add
 

@@ -19,13 +19,14 @@ def needs(commit: str) -> None:
         pytest.skip(f"git does not have the commit {commit}, as in a shallow clone")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("family", "row", "told"),
     [
         ("items", "W1", "has got the record"),
-        pytest.param("state", "state", "instead of", marks=pytest.mark.nightly),
-        pytest.param("repeats", "acts", "missing acts ['charge", marks=pytest.mark.nightly),
-        pytest.param("cancellation", "cancel", "missing acts ['release", marks=pytest.mark.nightly),
+        ("state", "state", "instead of"),
+        ("repeats", "acts", "missing acts ['charge"),
+        ("cancellation", "cancel", "missing acts ['release"),
     ],
 )
 def test_the_faults_of_84fc0344_are_found_and_shrunk(family: str, row: str, told: str) -> None:
@@ -39,6 +40,7 @@ def test_the_faults_of_84fc0344_are_found_and_shrunk(family: str, row: str, told
     assert min(one.tail[0][1].partition("def work")[2].count("\n") for one in shrunk) < 20
 
 
+@pytest.mark.nightly
 def test_the_lost_events_of_c647e968_are_found() -> None:
     needs("c647e968")
     faults = [

@@ -49,6 +49,7 @@ async def waiting(p, agent: str, capability: str, **arguments):
     return again
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("saves", [True, False])
 @pytest.mark.parametrize("between", ["deposit", "deposit crash", "crash deposit"])
 async def test_a_state_change_is_applied_once_across_replays(p, saves: bool, between: str) -> None:
