@@ -19,6 +19,8 @@ EXCEPTIONS = {
     "test_ray_up.py": HOSTS,
     "test_ray_effect_keys.py": "it takes two minutes, and test_ray_durable_loop.py also kills the shard that has the keys",
     "test_ray_erasure.py": "it takes two minutes, and test_ray_journey.py also encrypts a home and erases a person",
+    "test_ray_soak.py": "it takes minutes, and test_ray_hosts.py and test_ray_refund.py also kill work that pays",
+    "test_ray_macos.py": "it needs a quiet minute for an imitation of macOS, and other files run the same commands on Linux",
     "test_ray_haproxy.py": "it waits a minute for another way into the gateway of test_ray_gateway.py",
     "test_ray_console.py": BROWSER + "test_ray_approvals.py",
     "test_ray_console_chat.py": BROWSER + "test_ray_chat.py",

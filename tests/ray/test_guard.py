@@ -130,6 +130,7 @@ def refusal(guarded):
     return ""
 
 
+@pytest.mark.nightly
 def test_one_kill_order_and_one_policy_hold_for_models_and_tools(platform, guard, tmp_path):
     aip = CommandLine(platform.home)
     with scripted(Stall("the wide sea"), Say("again")) as server:

@@ -66,6 +66,7 @@ def test_guarded_server_is_listed_and_its_calls_are_audited(platform: Platform, 
     assert not [path for path, data in contents(platform.home.root).items() if b"t0ps3cret" in data]
 
 
+@pytest.mark.nightly
 def test_a_policy_forbids_one_tool(platform: Platform, guard: Guard, tmp_path: Path) -> None:
     client = guard()
     assert "Asia/Tokyo" in client.text("convert_time", **NOON)

@@ -90,7 +90,7 @@ def folder(running: Platform, tmp_path_factory: pytest.TempPathFactory, request:
 
 
 def test_each_person_keeps_a_wallet_across_approvals_and_turns(
-    people: People, folder: Path, running: Platform, caplog: Any
+    people: People, folder: Path, running: Platform, caplog: Any, thorough: bool
 ) -> None:
     ada, eve, bob = people("ada").sdk, people("eve").sdk, people("bob").sdk
 
@@ -106,9 +106,8 @@ def test_each_person_keeps_a_wallet_across_approvals_and_turns(
             person: person.chat.send(usd, agent="wallets.cashier", conversation=conversations[person])
             for person, usd in ((ada, "30"), (eve, "10"))
         }
-        if (
-            conversations[ada] and "aip/v2" in (folder / "plan.yaml").read_text()
-        ):  # Both turns are played back.
+        # Each update plays both turns back, in processes that import the framework again.
+        if thorough and conversations[ada] and "aip/v2" in (folder / "plan.yaml").read_text():
             assert all(end(person, turn)["interrupts"] for person, turn in turns.items())
             code = (file := folder / "peoples_wallets.py").read_text()
             file.write_text(code.replace("def fee", "def toll"))

@@ -134,6 +134,7 @@ def test_chat_turn_continues_after_the_broker_dies_before_a_tool_call(
             platform.cancel(run)
 
 
+@pytest.mark.nightly
 def test_the_owner_chats_though_logname_names_another_account(
     platform: Platform, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -224,6 +225,7 @@ def test_concurrent_turns_are_each_answered_once_whichever_process_is_killed(
         platform.cancel(run)
 
 
+@pytest.mark.nightly
 def test_a_turn_keeps_its_text_when_a_kill_order_ends_it(platform: Platform, tmp_path: Path) -> None:
     run = serve(platform, tmp_path, "silenced", "http://127.0.0.1:9/v1")
     try:

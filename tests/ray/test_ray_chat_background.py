@@ -124,6 +124,7 @@ def test_overtaken_turns_pay_once_after_summaries_new_code_and_a_killed_broker(
     assert (tmp_path / "book").read_text().split() == ["A1", "B2"]
 
 
+@pytest.mark.nightly
 def test_v1_chat_explains_a_blocked_turn_and_the_terminal_continues(platform: Platform, serve: Serve) -> None:
     serve("orderly", "apiVersion: aip/v1")
     first = say(platform, "refund A1", agent="orderly.support")

@@ -137,6 +137,7 @@ def test_cancelled_message_runs_its_clean_up(shop: Shop, isolation: str) -> None
     assert shop.notes() == ["hold", "release"]
 
 
+@pytest.mark.nightly
 def test_the_clean_up_of_a_call_waits_for_its_approval(shop: Shop) -> None:
     shop.submit()
     shop.becomes("serving")
@@ -162,6 +163,7 @@ def test_a_clean_up_outlasts_kill_9_of_the_broker(shop: Shop) -> None:
     assert shop.notes() == ["hold", "begin", "release"]
 
 
+@pytest.mark.nightly
 def test_a_kill_order_holds_a_clean_up_until_its_lift(shop: Shop) -> None:
     id = shop.sleeping_message()
     shop.platform.kill(f"plan:{shop.name}", "a drill")
@@ -210,6 +212,7 @@ def test_a_clean_up_outlasts_kill_9_of_its_run(shop: Shop) -> None:
     assert shop.notes() == ["seat", "hold", "begin", "release", "unseat", "sweep"]
 
 
+@pytest.mark.nightly
 def test_a_killed_run_cleans_nothing_up(shop: Shop) -> None:
     shop.sleeping_task()
     shop.platform.kill(f"run/{shop.run}", "a drill")

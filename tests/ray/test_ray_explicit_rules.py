@@ -148,6 +148,7 @@ def test_work_that_began_under_v1_finishes_after_the_move_to_v2(platform, servic
         platform.call("accounts-moved.account/bob", "close", {"usd": 30})
 
 
+@pytest.mark.nightly
 def test_a_retry_repeats_an_effect_only_if_it_is_fresh(platform, tmp_path):
     (plans := tmp_path / "plans").mkdir()
     (plans / "tills.py").write_text(TILLS)

@@ -159,6 +159,7 @@ def test_events_wait_for_a_key_in_their_order_and_across_a_crash(office):
     assert sum(count for _, count in office.failed()) == 2
 
 
+@pytest.mark.nightly
 def test_an_answer_before_an_outage_is_paid_for_once(office):
     def prompts():
         return [one["messages"][-1]["content"] for one in office.model.requests]
@@ -196,6 +197,7 @@ def test_work_that_is_not_durable_does_not_start_again_while_its_cause_lasts(off
     assert starts() == 3
 
 
+@pytest.mark.nightly
 def test_a_message_waits_for_a_raise_and_for_the_end_of_a_pause(office):
     platform = office.platform
     office.mend()

@@ -24,6 +24,8 @@ from aip.storage.settings import Home
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow, pytest.mark.timeout(900)]
 
 IS_IMITATED = sys.platform == "linux"
+if IS_IMITATED:
+    pytestmark.append(pytest.mark.nightly)
 ROOT = Path(__file__).resolve().parents[2]
 # A Mac's shell starts with this limit of open files.
 AIP = ["/bin/sh", "-c", 'ulimit -S -n 256; exec "$0" -P -m aip.cli "$@"', sys.executable]

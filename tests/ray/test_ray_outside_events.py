@@ -175,7 +175,7 @@ def test_a_webhook_delivers_an_event_once_also_into_a_sandbox(shop):
     assert (answer(shop, id)["id"], answer(shop, id)["data"]) == ("evt-1", {"order": 17})
 
 
-@pytest.mark.parametrize("agent", ["shop", "boxed"])
+@pytest.mark.parametrize("agent", ["shop", pytest.param("boxed", marks=pytest.mark.nightly)])
 def test_a_loop_of_races_gets_each_event_once_across_crashes(shop, agent):
     def send(numbers):
         for number in numbers:

@@ -81,6 +81,7 @@ def test_minimum_replicas_start_before_the_first_call(platform, submitted):
     platform.cancel(run, "test")
 
 
+@pytest.mark.nightly
 def test_no_replica_above_the_minimum_lives_until_there_is_work_for_it(platform, submitted, tmp_path_factory):
     hold = tmp_path_factory.mktemp("replicas") / "hold"
     given = json.dumps({"words": ["a"], "seconds": 0.0, "hold": str(hold)})

@@ -308,6 +308,7 @@ def test_the_turns_of_other_people_are_skipped_until_the_owner_lets_a_deploy_key
 # It is ordinary work ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.nightly
 def test_the_kill_orders_budgets_and_retention_of_the_plan_apply(desk, home):
     cli, platform = CommandLine(home), desk.platform
     desk.say("6", desk.say("5"))
@@ -344,7 +345,9 @@ def test_the_kill_orders_budgets_and_retention_of_the_plan_apply(desk, home):
     assert {files.read(row["id"]).work.labels[ORIGINAL_RUN] for row in rows} == {desk.run}
 
 
-@pytest.mark.parametrize("budget", ["{model_calls: 4}", "{per_day: {model_calls: 4}}"])
+@pytest.mark.parametrize(
+    "budget", ["{model_calls: 4}", pytest.param("{per_day: {model_calls: 4}}", marks=pytest.mark.nightly)]
+)
 def test_a_service_makes_no_more_model_calls_than_its_budget_has(desk, budget):
     desk.edit("agents:", f"limits: {{budget: {budget}}}\nagents:", "plan.yaml")
     serve(desk)

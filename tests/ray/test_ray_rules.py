@@ -99,6 +99,7 @@ def test_text_that_a_replica_reads_at_its_start_is_untrusted(platform, plan):
     assert "untrusted" in view["error"]["message"]
 
 
+@pytest.mark.nightly
 def test_a_label_comes_back_from_another_plan_and_rules_read_large_results(platform, plan):
     plan("reading", tasks={"read": {"agent": "counter", "capability": "read"}})
     pay = {"agent": "teller", "capability": "pay_out"}

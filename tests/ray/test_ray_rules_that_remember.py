@@ -146,6 +146,7 @@ def test_generated_concurrent_calls_with_crashes_never_exceed_a_sum(platform, ba
     assert any("rules.daily" in str(platform.message(id)["error"]) for id in sent)
 
 
+@pytest.mark.nightly
 @contained
 def test_a_sum_holds_for_the_own_tools_of_an_agent_in_a_sandbox(platform, bank):
     bank("boxed", isolation="container")
@@ -194,6 +195,7 @@ def test_rule_memory_spans_turns_and_regeneration_and_is_deleted_with_the_chat(d
     assert "paid" not in desk.ledger.read_text()
 
 
+@pytest.mark.nightly
 def test_edited_away_prompt_no_longer_counts_as_typed_by_the_user(desk):
     desk.edit("models:", "untrusted: approval\nmodels:", "plan.yaml")
     chat, pays_two = desk.platform.chat, "1 Double"
@@ -206,6 +208,7 @@ def test_edited_away_prompt_no_longer_counts_as_typed_by_the_user(desk):
     chat.stop(turn["conversation"])
 
 
+@pytest.mark.nightly
 def test_rules_remember_behind_aip_mcp_guard(guard):
     client = guard()
 

@@ -68,6 +68,7 @@ def test_a_service_answers_in_the_name_of_its_run_also_after_it_has_slept(platfo
         ask("ada", "anybody?")
 
 
+@pytest.mark.nightly
 def test_a_service_starts_anew_as_soon_as_it_shows_as_cancelled(platform: Platform, tmp_path: Path) -> None:
     (tmp_path / "again.py").write_text(AGAIN)
     plan = tmp_path / "plan.yaml"

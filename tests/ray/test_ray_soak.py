@@ -1,4 +1,4 @@
-"""The short form of `scripts/soak`: both loads and a kill. At night a model's outage, another kill and a freeze follow."""
+"""The short form of `scripts/soak`: both loads, two kills, a model's outage and a freeze."""
 
 from __future__ import annotations
 
@@ -14,15 +14,13 @@ SOAK = Path(__file__).parents[2] / "scripts/soak_main.py"
 FAULTS = ("kill:cell of payables.payer", "outage:5", "kill:broker", "freeze:checkpoint-0")
 
 
-@pytest.mark.parametrize("faults", [FAULTS[:1], pytest.param(FAULTS, marks=pytest.mark.nightly)], ids=len)
-def test_under_faults_all_acknowledged_work_is_done_or_listed_and_nothing_is_paid_twice(
-    faults: tuple[str, ...],
-) -> None:
-    command = [sys.executable, str(SOAK), "--rate", "0.25", *(f"--fault={one}" for one in faults)]
+@pytest.mark.nightly
+def test_under_faults_all_acknowledged_work_is_done_or_listed_and_nothing_is_paid_twice() -> None:
+    command = [sys.executable, str(SOAK), "--rate", "0.25", *(f"--fault={one}" for one in FAULTS)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as soak:
         try:
             said = soak.communicate()[0]
         finally:
             soak.terminate()  # Unlike a kill, it ends the platform.
     assert soak.returncode == 0, said
-    assert all(f"{one}: no acknowledgement for" in said for one in faults), said
+    assert all(f"{one}: no acknowledgement for" in said for one in FAULTS), said

@@ -38,6 +38,7 @@ def typed() -> Iterator[CommandLine]:
     shutil.rmtree(folder, ignore_errors=True)
 
 
+@pytest.mark.nightly
 def test_waiting_run_succeeds_and_agents_have_their_checkpoints(typed: CommandLine) -> None:
     typed("up")
     assert typed.run(WAITS)["state"] == "held"

@@ -63,6 +63,7 @@ def test_work_that_waited_gets_maps(upgraded: Platform) -> None:
     assert upgraded.result(KNOWN["order"]) == {"kinds": MAPS}
 
 
+@pytest.mark.nightly
 def test_edited_code_gets_models_and_a_restart_changes_neither(aip: CommandLine, tmp_path: Path) -> None:
     for name, text in STORED["files"].items():
         (tmp_path / name).write_text(f"{text}# Edited.\n")

@@ -113,9 +113,8 @@ def test_in_a_sandbox_each_request_is_paid_and_an_approval_keeps_the_context(pla
     assert (requests, view["spend"]["spent"]["tokens"]) == (REQUESTS, REQUESTS * USAGE["total_tokens"])
 
 
-@pytest.mark.parametrize(
-    "isolation", ["process", pytest.param("container", marks=[needs_sandbox, pytest.mark.nightly])]
-)
+@pytest.mark.nightly
+@pytest.mark.parametrize("isolation", ["process", pytest.param("container", marks=needs_sandbox)])
 def test_a_tool_that_the_plan_does_not_list_waits_after_kill_9_and_after_a_wait(
     platform, tmp_path, isolation
 ):

@@ -74,7 +74,13 @@ def place(running, model_url, tmp_path_factory):
         yield Place(url, key)
 
 
-@pytest.fixture(params=["local", "remote", "async local", "async remote"])
+@pytest.fixture(
+    params=[
+        "local",
+        "async remote",
+        *(pytest.param(kind, marks=pytest.mark.nightly) for kind in ("remote", "async local")),
+    ]
+)
 def client(request, platform, place):
     if request.param == "local":
         yield platform
@@ -214,6 +220,7 @@ def begin(**_):
 """
 
 
+@pytest.mark.nightly
 def test_celerys_workers_use_clients_that_were_open_before_the_fork(platform, place, tmp_path):
     (tmp_path / "tasks.py").write_text(TASKS)
     words = "celery -A tasks worker --pool prefork --concurrency 3 --without-gossip --without-mingle"
