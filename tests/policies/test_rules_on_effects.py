@@ -10,6 +10,7 @@ import pytest
 from pydantic import BaseModel, SecretStr
 
 import aip
+from aip.agent import turn_of
 from aip.errors import AgentFailed, ApprovalDenied, Denied, EffectFailed, InvalidPayload
 from aip.governance.policy.decision import BundleRejected
 from aip.runtime.turns import effect_review
@@ -62,6 +63,8 @@ FORMS = {
 OTHERS = {
     "default": lambda ctx, usd: ctx.effect("pay", pay),
     "unnamed": lambda ctx, usd: ctx.effect("pay", wrapped, usd),
+    # A sandbox's host performs an effect through a stand-in, without the function's arguments.
+    "elsewhere": lambda ctx, usd: turn_of(ctx).effect("pay", pay, "key", False, None),
     "keyed": lambda ctx, usd: ctx.effect("pay", pay, usd, key="invoice"),
     "grace": lambda ctx, usd: ctx.effect("pay", pay, usd, "grace"),
     "card": lambda ctx, usd: ctx.effect("pay", pay, usd, card=Card(holder="Ada")),
@@ -142,6 +145,8 @@ async def test_an_argument_without_a_name_is_not_taken_for_absent(shop):
     async with shop(LARGE.replace("when: ", "when: has(effect.args.usd) && ")) as p:
         with pytest.raises(Denied, match="pass `usd` by keyword"):
             await p.call("buyer/a", "buy", usd=5000, form="unnamed")
+        with pytest.raises(Denied, match="out of reach, as in a sandbox"):
+            await p.call("buyer/a", "plainly", usd=5000, form="elsewhere")
     assert PAID == []
 
 
