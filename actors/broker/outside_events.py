@@ -49,7 +49,9 @@ class OutsideEvents:
         self._runs = OpenRuns(broker)
 
     @handles(BrokerClient.claim_event)
-    async def _claim(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
+    async def _claim(
+        self, work: Envelope, name: str, wait: str, until_s: float
+    ) -> tuple[bytes, float] | None:
         project, now, queue = self._project_of(work), self._broker.clock(), event_queue(name)
         messages = project.messages
         if (id := messages.claims.get((queue, wait))) is None:
@@ -60,9 +62,9 @@ class OutsideEvents:
                     break
             else:
                 return None
-        payload = messages.get(id)[0].payload
+        event = messages.get(id)[0]
         await project.journal.durable()
-        return payload
+        return event.payload, event.accepted_at
 
     @handles(BrokerClient.release_events)
     async def _release(self, work: Envelope, waits: list[tuple[str, str]]) -> None:

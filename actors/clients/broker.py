@@ -412,8 +412,10 @@ class BrokerClient(OnDemandClient):
         """Return the pending approvals and questions, oldest first. `mine` marks those addressed to the person `by`."""
 
     @idempotent
-    async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
-        """Claim an external event `name` for the waiter with id `wait`. Return its payload, or None if none came by `until_s`."""
+    async def claim_event(
+        self, work: Envelope, name: str, wait: str, until_s: float
+    ) -> tuple[bytes, float] | None:
+        """Claim an external event `name` for the waiter with id `wait`. Return its payload and arrival time, or None."""
 
     @idempotent
     async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:

@@ -175,7 +175,9 @@ class RegistryResolver:
     async def note_effect(self, work: Envelope, id: str, name: str) -> None:
         await self._broker.chat_effect(work, id, name)
 
-    async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
+    async def claim_event(
+        self, work: Envelope, name: str, wait: str, until_s: float
+    ) -> tuple[bytes, float] | None:
         return await self._broker.claim_event(work, name, wait, until_s)
 
     async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:

@@ -309,11 +309,7 @@ class Context:
         """
         from ..runtime.durable.turn_keys import Scope
 
-        if not isinstance(name, str) or not STEP.match(name):
-            raise UsageError(
-                f"step({name!r}): invalid name",
-                hint="use 1 to 100 letters, digits and `_.:-`, such as `load-prices`",
-            )
+        _check_name("step", name)
         if not callable(function):
             raise UsageError(
                 f"step({name!r}) takes a function, not its result",
@@ -452,6 +448,40 @@ class Context:
         from ..runtime.transcripts.message_values import received
 
         return received(schema, events[0], f"the event {name}")
+
+    def first(self, /, **waits: Awaitable[Any]) -> Awaitable[tuple[str, Any]]:
+        """Race several waits, and return the name and the result of the one that has ended first.
+
+            winner, data = await ctx.first(paid=ctx.wait_for_event(f"paid:{order}"), late=ctx.sleep("2d"))
+
+        Events and sleeps count by when they arrived and expired, also if the work could not run then. A replay gets the same
+        winner. The other waits are cancelled, so their events stay in their queues. If the winner has raised, so does this.
+
+        Args:
+            waits: Coroutines by name, such as `ctx.wait_for_event`, `ctx.sleep`, `ctx.question`, `ctx.call` or your own.
+        """
+        from .races import first
+
+        return first(waits)
+
+    async def patched(self, name: str) -> bool:
+        """Declare a change of durable code. Return False in work that older code has already taken past this point.
+
+            if await ctx.patched("confirm-first"):
+                await ctx.effect("confirm", confirm, order)
+
+        A piece of work gets the same answer for a name at every place and in every attempt (docs/guides/changing-code.md).
+
+        Args:
+            name: The name of the change: 1 to 100 letters, digits and `_.:-`.
+
+        Raises:
+            UsageError: The capability is not durable, or the name is invalid.
+        """
+        from ..runtime.durable.step_request import PATCHED
+
+        _check_name("patched", name)
+        return await self._turn.patched(self._turn.keys.numbered(PATCHED + name))
 
     def progress(self, fraction: float | None = None, text: str = "") -> Awaitable[None]:
         """Report this turn's progress to its caller. Reports are cheap, and may be coalesced.
@@ -905,6 +935,14 @@ def _unbroken(turn: Turn) -> Turn:
     if turn.is_explicit and not turn.is_durable and turn.keys.misuse is not None:
         raise turn.keys.misuse
     return turn
+
+
+def _check_name(method: str, name: str) -> None:
+    if not isinstance(name, str) or not STEP.match(name):
+        raise UsageError(
+            f"{method}({name!r}): invalid name",
+            hint="use 1 to 100 letters, digits and `_.:-`, such as `load-prices`",
+        )
 
 
 def _bound(

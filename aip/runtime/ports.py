@@ -246,7 +246,9 @@ class Resolver(Protocol):
         effect that was not performed after all.
         """
 
-    async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
+    async def claim_event(
+        self, work: Envelope, name: str, wait: str, until_s: float
+    ) -> tuple[bytes, float] | None:
         """Claim an event called `name` for the wait with the id `wait`, and return the event's payload.
 
         A wait that has already claimed an event gets the same event again. Return None if no event arrived by `until_s`.

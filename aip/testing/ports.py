@@ -148,18 +148,18 @@ class LocalEvents:
 
     def __init__(self) -> None:
         self._numbers = itertools.count()
-        # For each event queue, a heap of the (number, data) pairs that no waiting agent has taken yet.
-        self._unclaimed: defaultdict[str, list[tuple[int, bytes]]] = defaultdict(list)
-        # The claimed events as (number, data), by the id of the wait.
-        self._claimed: dict[str, tuple[int, bytes]] = {}
+        # For each event queue, a heap of the unclaimed events, each as (number, data, time of arrival).
+        self._unclaimed: defaultdict[str, list[tuple[int, bytes, float]]] = defaultdict(list)
+        self._claimed: dict[str, tuple[int, bytes, float]] = {}  # Keyed by the id of the wait.
 
-    def send(self, name: str, payload: bytes) -> None:
-        heapq.heappush(self._unclaimed[event_queue(name)], (next(self._numbers), payload))
+    def send(self, name: str, payload: bytes, now_s: float) -> None:
+        heapq.heappush(self._unclaimed[event_queue(name)], (next(self._numbers), payload, now_s))
 
-    def claim(self, name: str, wait: str) -> bytes | None:
-        if wait not in self._claimed and (queue := self._unclaimed.get(event_queue(name))):
+    def claim(self, name: str, wait: str, until_s: float) -> tuple[bytes, float] | None:
+        queue = self._unclaimed.get(event_queue(name))
+        if wait not in self._claimed and queue and queue[0][2] <= until_s:
             self._claimed[wait] = heapq.heappop(queue)
-        return self._claimed[wait][1] if wait in self._claimed else None
+        return self._claimed[wait][1:] if wait in self._claimed else None
 
     def release(self, name: str, wait: str) -> None:
         if event := self._claimed.pop(wait, None):
@@ -252,8 +252,10 @@ class LocalResolver:
     async def note_effect(self, work: Envelope, id: str, name: str) -> None:
         """Do nothing, since a test has no stored conversations."""
 
-    async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
-        return self._events.claim(name, wait)
+    async def claim_event(
+        self, work: Envelope, name: str, wait: str, until_s: float
+    ) -> tuple[bytes, float] | None:
+        return self._events.claim(name, wait, until_s)
 
     async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
         for name, wait in waits:

@@ -109,7 +109,11 @@ async def test_added_step_does_not_get_the_record_of_a_step_with_the_same_name(n
         await ctx.effect("charge", note, price - discount)
 
     async with desks() as p:
-        with pytest.raises(StepsDiverged, match="has added a step") if name == "load" else nullcontext():
+        with (
+            pytest.raises(StepsDiverged, match="an equal one has been added")
+            if name == "load"
+            else nullcontext()
+        ):
             await across_a_wait(p, before, after)
     assert book == ([] if name == "load" else [70])
 

@@ -71,7 +71,7 @@ def check_update(home: Home, update: RunSpec) -> list[str]:
         raise StepsDiverged(
             f"the update is refused, since it would stop work that waits ({len(stopped)} of {len(works)}):"
             + _listed(stopped, works),
-            hint="leave the steps of that capability as they are, and give new work a second capability; "
+            hint='keep the old code for that work in the `else` of `if await ctx.patched("NAME")`; '
             "or let this work end first, or cancel it: `aip transcript list --state waiting`",
             works=[verdict.work for verdict in stopped[:1_000]],
         )

@@ -81,6 +81,7 @@ STEPS = (
     "send",
     "sleep",
     "event",
+    "patched",
     "ask_caller",
     "effect",
     "ask_effect",
@@ -661,6 +662,9 @@ class GuestTurn:
 
     async def event(self, step: str, name: str, timeout_s: float) -> list[Any]:
         return list(await self._host_call("event", step, name, timeout_s))
+
+    async def patched(self, step: str) -> bool:
+        return bool(await self._host_call("patched", step))
 
     async def timer(self, origin: Origin, name: str, delay_s: float) -> None:
         await self._guest.request(self, "timer", (name, delay_s), origin)

@@ -447,6 +447,9 @@ class HostCalls:
         args = _read(call, _Event)
         return await turn_of(ctx).event(args.step, args.name, args.timeout_s)
 
+    async def _patched(self, ctx: Context, call: wire.HostCall) -> bool:
+        return await turn_of(ctx).patched(_read(call, _Step).name)
+
     async def _timer(self, ctx: Context, call: wire.HostCall) -> None:
         args, timer = _read(call, _Sleep), getattr(turn_of(ctx), "timer", None)
         if timer is None or not args.name.startswith(("sleep ", "timeout ")):
@@ -643,6 +646,7 @@ _VERBS: Mapping[str, Callable[[HostCalls, Context, wire.HostCall], Awaitable[Any
     "update": HostCalls._update,
     "sleep": HostCalls._sleep,
     "event": HostCalls._event,
+    "patched": HostCalls._patched,
     "timer": HostCalls._timer,
     "drain": HostCalls._drain,
     "ask_caller": HostCalls._ask_caller,

@@ -7,17 +7,46 @@ from collections.abc import Iterable, Mapping
 
 from .. import codec
 from ..transcripts.transcript import ACTS, Step, StepsDiverged
+from .record_order import Doubt, RecordOrder
 from .replay import Records
 from .sequencer import Lane, RecordedTurn, Slot
 from .step_request import LIKE, READ_IN_STEPS, StepRequest, difference, lines_of
 
 _log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
+DECLARE_THE_CHANGE = (
+    'keep the old code for work that has begun, in the `else` of `if await ctx.patched("NAME")` '
+    "(docs/guides/changing-code.md); then `aip messages retry` or `aip retry --code current` continues work that has stopped"
+)
 
 
 class Divergence:
     def __init__(self, turn: RecordedTurn, id: str, records: Mapping[str, Records]) -> None:
         self._turn, self._id, self._records = turn, id, records
         self.text = ""  # Describes the first point at which the attempt diverged from the records.
+        self._orders: dict[Lane, RecordOrder] = {}
+
+    def _order(self, slot: Slot, asked: StepRequest) -> RecordOrder | None:
+        """Return the order that the request must keep. None if a framework makes the request, or if there are no records."""
+        if asked.scope.single or asked.is_of_framework:
+            return None
+        if (lane := slot.lane) not in self._orders and lane.records.steps:
+            self._orders[lane] = RecordOrder(lane.records)
+        return self._orders.get(lane)
+
+    def arrive(self, slot: Slot, asked: StepRequest, record: Step) -> None:
+        """Raise `StepsDiverged` unless `record`, whose turn it is, surely belongs to the request `asked`."""
+        if (order := self._order(slot, asked)) and (doubt := order.arrive(slot.asked, record)):
+            raise self._unsure(doubt, asked)
+
+    def _unsure(self, doubt: Doubt, asked: StepRequest | None = None) -> StepsDiverged:
+        step = doubt.step
+        text = f"step {step.begun.number} ({step.begun.name}) {doubt.why}{lines_of(step, asked)}"
+        if not self.text:
+            self.text = f"this attempt parts from the records of {self._id}: {text}"
+            _log.warning("%s", self.text, extra={"agent": self._turn.agent, "run": self._turn.run})
+        is_edited = step.version != self._records[""].version
+        hint = DECLARE_THE_CHANGE if is_edited else READ_IN_STEPS
+        return StepsDiverged(self.text, hint=hint, step=step.begun.number, work=self._id)
 
     def admit(self, slot: Slot, asked: StepRequest) -> None:
         """Raise `StepsDiverged` if executing this step might repeat a recorded side effect."""
@@ -31,14 +60,8 @@ class Divergence:
             # same change by assigning to an attribute. The change would then apply twice.
             if asked.kind == "update" and not records.is_explicit and (other := records.ahead(slot.asked)):
                 raise self.error(other, asked)
-            if (other := records.displaced(slot.asked)) is not None:
-                raise StepsDiverged(
-                    f"a code update has added a step with the same name as step {other.begun.number} ({other.begun.name}) "
-                    f"and neither has arguments, so the replay may have swapped their records{lines_of(other, asked)}",
-                    hint="give the new step another name",
-                    step=other.begun.number,
-                    work=self._id,
-                )
+            if (order := self._order(slot, asked)) and (doubt := order.add(slot.asked)):
+                raise self._unsure(doubt, asked)
             if slot.asked.family.startswith(LIKE) and (other := records.unasked_model(slot.asked, LIKE)):
                 self._check_input(records, other, asked)
             if (
@@ -56,6 +79,12 @@ class Divergence:
                 # Allow the call but forbid its effects, since it may be a read that refills a cache after a restart.
                 asked.diverged = error.message
             level = level.lane.parent
+        is_new_act = slot.record is None and asked.kind in ACTS and not asked.diverged
+        if is_new_act and (order := self._order(slot, asked)) and (doubt := order.act(slot.asked)):
+            error = self._unsure(doubt, asked)
+            if asked.kind != "call":
+                raise error
+            asked.diverged = error.message
 
     def _check_input(self, records: Records, recorded: Step, asked: StepRequest) -> None:
         """Raise `StepsDiverged` because an agent framework's run got a different input in `asked` than in `recorded`.
@@ -93,3 +122,6 @@ class Divergence:
                 )
                 hint = "" if records.is_explicit and not records.is_unchanged(step) else READ_IN_STEPS
                 raise StepsDiverged(self.text, hint=hint, step=step.begun.number, work=self._id)
+        for lane, order in self._orders.items():
+            if not lane.name and (doubt := order.end()):
+                raise self._unsure(doubt)

@@ -213,6 +213,7 @@ def is_platforms(module: str) -> bool:
 def is_wrapper(module: str) -> bool:
     """Return whether a module only forwards calls from the agent's code to the event loop."""
     return module.startswith("asyncio.") or module in (
+        "aip.agent.races",
         "aip.runtime.turns.context_propagation",
         "aip.runtime.durable.branches",
     )

@@ -103,6 +103,10 @@ class Player:
         if not asked.name.startswith("wake"):
             raise NotReplayed("asyncio timers cannot be played back from a transcript")
 
+    def is_patched(self, asked: StepRequest) -> bool:
+        """Answer a `ctx.patched` that the transcript lacks, since older code has recorded it."""
+        return False
+
     async def prepare(self, asked: StepRequest, work: Callable[[], Awaitable[str]]) -> str:
         return await work()
 

@@ -45,6 +45,7 @@ from ...errors import (
     from_record,
     to_record,
 )
+from .. import codec
 from ..guard.conversations import conversation_owner
 from ..guard.credential import Claims
 from ..outages import outside_cause
@@ -97,7 +98,7 @@ from .open_calls import CancelledCall, OpenCall
 from .replay import Event, forgettable, lanes_of, state_records
 from .sequencer import Lane, RecordedTurn, Sequencer, Slot
 from .step_request import MODEL_CAPABILITIES as MODEL_CAPABILITIES
-from .step_request import NODE, identity_of
+from .step_request import NODE, PATCHED, identity_of
 from .step_request import StepRequest as StepRequest
 from .step_request import kind_of as kind_of
 from .stream_parts import Parts, decode_parts
@@ -155,6 +156,9 @@ class Recorder:
         self._unrecorded = UnrecordedCalls(Transcript())
         # The step number of each graph node's first run.
         self._first_runs: dict[tuple[object, ...], int] = {}
+        self._patches: dict[
+            str, bytes
+        ] = {}  # The encoded answer of each `ctx.patched`, by its step's family.
         self._keys = StepKeys()
         self._keyless = KeylessKeys(turn.idempotency_key)
         self._groups = CallGroups()
@@ -257,6 +261,8 @@ class Recorder:
         recorder._is_effect, recorder.is_older = is_effect, not before.attempts[0].has_frameworks
         recorder.ran_methods_in_place = not before.attempts[0].has_method_calls
         for step in before.steps.values():
+            if step.begun.family.startswith(f"step {PATCHED}") and step.ended and step.ended.result:
+                recorder._patches[step.begun.family] = step.ended.result
             if step.begun.lane is not None and not step.is_dropped:
                 recorder._keys.reserve(step.begun.capability, step.begun.key)
                 if step.cancelled_s is None and not (step.ended and step.ended.error and step.ended.replays):
@@ -368,8 +374,9 @@ class Recorder:
         is_recorded = False
         with contextlib.suppress(AIPError):
             try:
+                parted, deadlines = self._divergence.text, tuple(self._sequencer.deadlines)
                 written = self._writer.write(
-                    Outcome(self._clock(), state, result, record, self._divergence.text, again), state
+                    Outcome(self._clock(), state, result, record, parted, again, deadlines), state
                 )
             finally:
                 self.abandon()
@@ -467,6 +474,8 @@ class Recorder:
                 if asked.has_code:
                     self._code.performs()
                     self.trace.enter(asked.origin.serial, begun.number, slot.record)
+                if asked.event:
+                    make = functools.partial(self._wait_for_event, slot, asked, make)
                 try:
                     result = await make(begun.target, begun.key)
                 except Exception as error:
@@ -482,6 +491,31 @@ class Recorder:
             except asyncio.CancelledError:
                 await self._cancelled(slot, asked, self._clock() - began_s)
                 raise
+
+    async def _wait_for_event(
+        self, slot: Slot, asked: StepRequest, claim: Callable[..., Awaitable[bytes]], *given: str
+    ) -> bytes:
+        """Claim an event, and claim it again whenever another wait would end before it."""
+        while True:
+            slot.looked_s = self._clock()
+            try:
+                result = await claim(*given)
+            except Sleeping as sleeping:
+                if self._writer.is_closed or self._is_for_code(slot, sleeping):
+                    raise
+                if not slot.looks_again:
+                    self._write_end(slot, asked, None, sleeping)
+                await self._sequencer.park(slot, sleeping)
+                self._sequencer.move(slot, "running")
+            else:
+                await self._sequencer.let_earlier_waits_end(slot, asked.happened_s)
+                return result
+
+    def is_patched(self, asked: StepRequest) -> bool:
+        """Answer a `ctx.patched` that has no record: as before in this work, or else whether no earlier attempt got further."""
+        family, lanes = identity_of(asked).family, (self._records[""], self._lane(asked).records)
+        is_new = not any(records.is_behind or any(records.all_ahead()) for records in lanes)
+        return bool(codec.decode(self._patches.setdefault(family, codec.encode(is_new))))
 
     async def _catch_up(self, slot: Slot) -> None:
         """Delay the step in `slot` until other step functions have replayed their records.
@@ -567,12 +601,13 @@ class Recorder:
             raise sleeping or Cancelled("the turn that this timer belongs to has ended")
         with self._slot(asked) as slot:
             lane = slot.lane
-            slot.timer, slot.due_s = asked.name.partition(" ")[0], due_s
-            name = (
+            slot.timer = asked.name.partition(" ")[0]
+            name = slot.name = (
                 asked.name
                 if slot.timer == "wake"
                 else f"{'.'.join(map(str, asked.origin.branch))} {asked.name}"
             )
+            slot.due_s = lane.records.deadlines.get(name, due_s)
             if slot.timer == "wake":
                 # Track the start of the sleep in `events`. If a retry discards the sleep, it then also discards the record of
                 # the sleep's end. Otherwise the replay would wait for a record that the code never requests.
@@ -593,6 +628,7 @@ class Recorder:
                 if slot.timer == "wake" and self.has_records and _is_in_framework(slot):
                     sequencer.move(slot, "running")
                     await self._catch_up(slot)
+                await sequencer.let_earlier_waits_end(slot, slot.due_s)
             if slot.place:
                 slot.given = slot.place
                 lane.events.append(Event(slot.asked, place=slot.place, is_setback=slot.timer == "timeout"))
@@ -725,6 +761,8 @@ class Recorder:
         try:
             if self._writer.failure is not None:
                 raise self._writer.failure
+            if record is not None and (record.place or not _runs_each_time(record)):
+                self._divergence.arrive(slot, asked, record)
             if record is not None and record.is_replayed and record.ended is not None:
                 check()
                 await self._replay(slot, asked, record, record.ended)
@@ -899,6 +937,22 @@ class Recorder:
         if slot.is_cut_off and asked.is_of_framework:
             # Record no outcome for this framework call: it only ended because one of its inner steps was cancelled.
             raise asyncio.CancelledError
+        try:
+            written = self._write_end(slot, asked, result, error, is_stream)
+            if isinstance(error, AIPError) and not self._is_for_code(slot, error):
+                raise error
+            await self._sequencer.deliver(slot, written)
+        except AIPError as failure:
+            await self._park(slot, failure)
+
+    def _write_end(
+        self,
+        slot: Slot,
+        asked: StepRequest,
+        result: bytes | None,
+        error: Exception | None,
+        is_stream: bool = False,
+    ) -> asyncio.Future[None]:
         assert slot.begun is not None
         raised = asked.raised or error
         if error is None:
@@ -910,27 +964,20 @@ class Recorder:
         # from its checkpoint must run the tool again.
         else:
             replays = asked.raised is None or not slot.lane.name.startswith("/")
-        try:
-            is_foreign = replays and (asked.raised is not None or not isinstance(raised, AIPError))
-            packed = (
-                typed_values.pack_error(raised) if raised and is_foreign and not self._is_remote else None
-            )
-            record, labels = None if error is None else to_record(error), tuple(self._turn.seen_labels(()))
-            ended = StepEnded(
-                slot.begun.number, self._clock(), result, record, labels, replays, is_stream, packed
-            )
-            if not slot.is_written:
-                self._writer.write_begun(slot, asked, error is None)
-            place, written = self._writer.write_in(slot.lane, ended)
-            if replays:
-                self._note_end(slot, asked, place, ended)
-                if error is not None:
-                    self._keyless.release(slot.begun.key)
-            if isinstance(error, AIPError) and not self._is_for_code(slot, error):
-                raise error
-            await self._sequencer.deliver(slot, written)
-        except AIPError as failure:
-            await self._park(slot, failure)
+        is_foreign = replays and (asked.raised is not None or not isinstance(raised, AIPError))
+        packed = typed_values.pack_error(raised) if raised and is_foreign and not self._is_remote else None
+        record, labels = None if error is None else to_record(error), tuple(self._turn.seen_labels(()))
+        ended = StepEnded(
+            slot.begun.number, self._clock(), result, record, labels, replays, is_stream, packed
+        )
+        if not slot.is_written:
+            self._writer.write_begun(slot, asked, error is None)
+        place, written = self._writer.write_in(slot.lane, ended)
+        if replays:
+            self._note_end(slot, asked, place, ended)
+            if error is not None:
+                self._keyless.release(slot.begun.key)
+        return written
 
     def _note_end(self, slot: Slot, asked: StepRequest, place: float, ended: StepEnded) -> None:
         error, slot.given = ended.error, place

@@ -24,7 +24,8 @@ A record matched by rule 3 also counts as owed in two cases. In the first, the c
 record. In the second, the code was edited, and may have a new step before an old step of the same name. The record is then owed
 until the branch reaches a later record.
 
-Under `aip/v2` rule 3 applies only to sleeps and to frameworks' model requests, and no act may be skipped.
+Under `aip/v2` rule 3 applies only to sleeps and to frameworks' model requests, and no act may be skipped. `record_order.py`
+checks the matches of equal requests.
 
 Records from older AIP releases have no lane. They are matched by their full name and digest.
 """
@@ -48,7 +49,6 @@ from ..transcripts.transcript import (
     Transcript,
     Values,
 )
-from .arguments import NO_ARGUMENTS
 from .introspection import CODE_BYTES
 
 Path = tuple[int, ...]
@@ -83,6 +83,10 @@ class Records:
     # the path of its asyncio task.
     due: dict[float, Path] = field(default_factory=dict)
     timers: dict[str, float] = field(default_factory=dict)
+    steps: list[Step] = field(default_factory=list)  # All records, also the used ones.
+    deadlines: dict[str, float] = field(default_factory=dict)  # Of the time-outs that outlast a suspension.
+    # The unused records that their asyncio task has got past.
+    skipped: dict[Step, None] = field(default_factory=dict)
     # If true, a record of a side effect is never matched inexactly: a step with other values may be a different effect.
     is_strict: bool = False
     below: list[Records] = field(default_factory=list)  # The records of the steps nested in unfinished steps.
@@ -91,6 +95,7 @@ class Records:
     is_cut_off: bool = False
     is_explicit: bool = False  # True if the work follows the rules of `aip/v2`.
     _families: defaultdict[str, dict[int, Step]] = field(default_factory=lambda: defaultdict(dict))
+    _unused: dict[Step, None] = field(default_factory=dict)
     _acts: dict[int, Step] = field(default_factory=dict)
     # The records that were matched to a step although their digests differ.
     _lent: dict[tuple[str, bytes, bytes], Step] = field(default_factory=dict)
@@ -102,9 +107,6 @@ class Records:
     _reached: dict[Path, float] = field(default_factory=dict)
     # For each asyncio task, the journal position and number of the last step at which the task's variables matched the record.
     _agreed: dict[Path, tuple[float, int]] = field(default_factory=dict)
-    # Replayed records that were matched by step name alone, keyed by that name. An older code version recorded these steps, and
-    # they have no arguments.
-    _by_name_alone: dict[str, Step] = field(default_factory=dict)
     # Code digests of this attempt's step-requesting functions.
     _functions: set[bytes] = field(default_factory=set)
 
@@ -123,7 +125,8 @@ class Records:
         return sum(lane.functions_behind or lane.is_behind for lane in self.below)
 
     def add(self, step: Step) -> None:
-        self._families[step.begun.family][step.begun.number] = step
+        self.steps.append(step)
+        self._families[step.begun.family][step.begun.number], self._unused[step] = step, None
         if step.may_have_acted:
             self._acts[step.begun.number] = step
 
@@ -135,12 +138,38 @@ class Records:
             if step.begun.digest in (digest, *asked.older) or asked.is_single:
                 self.former[name].remove(step)
                 return self.use(step)
+        skipped = None
         for step in self._families[asked.family].values():
-            if asked.family == "step sleep" and self._is_removed(step):
+            if asked.family == "step sleep" and step not in self.skipped and self._is_removed(step):
                 continue  # Skip a sleep that a code update has removed, even if its duration is the same.
             if asked.is_single or (step.begun.branch == asked.origin.branch and _is_equal(step, asked)):
-                return self.use(step, asked)
-        return None
+                if step not in self.skipped or step.may_have_acted:
+                    return self.use(step, asked)
+                skipped = skipped or step
+        return skipped and self.use(skipped, asked)
+
+    def is_unused(self, step: Step) -> bool:
+        return step in self._unused
+
+    def all_unused(self) -> Iterator[Step]:
+        return iter(self._unused)
+
+    def all_ahead(self) -> Iterator[Step]:
+        """Yield the records that the replay has yet to come to. Outcomes that a retry has discarded are not among them."""
+        for step in self.all_unused():
+            is_valid = step.place or step.ended is None or not step.ended.replays
+            reached = max(self._reached.get(path, 0) for path in prefixes(step.begun.branch))
+            if is_valid and step.begun_place > reached and step not in self.skipped:
+                yield step
+
+    def skip(self, step: Step) -> None:
+        """Let the replay go on without waiting for this record."""
+        self.skipped[step] = None
+        self.due.pop(step.place, None)
+
+    def retire(self, step: Step) -> None:
+        """Let a skipped record answer no request."""
+        del self.skipped[step], self._unused[step], self._families[step.begun.family][step.begun.number]
 
     def elsewhere(self, asked: Identity) -> Step | None:
         """Return a record that has the digest of the step `asked`, even if another asyncio task recorded it; else None.
@@ -190,8 +219,8 @@ class Records:
         self._acts.pop(step.begun.number, None)
         self.due.pop(step.begun_place, None)
         self._latest = max(self._latest, step.place)
-        if self.is_explicit and step.version != self.version and asked and _has_only_a_name(asked):
-            self._by_name_alone[asked.family] = step
+        self._unused.pop(step, None)
+        self.skipped.pop(step, None)
         branch = step.begun.branch
         if is_sure or step.version == self.version:
             self._reached[branch] = max(step.begun_place, self._reached.get(branch, 0))
@@ -205,25 +234,13 @@ class Records:
 
         Ignore unused records that the task has already passed.
         """
-        branch, steps = (
-            asked.origin.branch,
-            (step for family in self._families.values() for step in family.values()),
-        )
+        branch = asked.origin.branch
         later = (
             step
-            for step in steps
+            for step in self.all_unused()
             if step.begun.branch == branch and step.begun_place > self._reached.get(branch, 0)
         )
         return min(later, key=lambda step: step.begun_place, default=None)
-
-    def displaced(self, asked: Identity) -> Step | None:
-        """Return a record that may belong to the step `asked`, although another step has already used it; else None.
-
-        A code update may add a step with the same name as an existing step. If neither has arguments, their records can be
-        swapped.
-        """
-        step = self._by_name_alone.get(asked.family)
-        return step if step and _has_only_a_name(asked) and self.is_behind_other_code else None
 
     def lent(self, asked: Identity) -> Step | None:
         """Return the record that exactly matches the step `asked`, if another step has already taken it by an inexact match."""
@@ -249,8 +266,9 @@ class Records:
     @property
     def is_behind_other_code(self) -> bool:
         """Whether an attempt with another version of the code got further than this attempt has."""
-        unused = (step for family in self._families.values() for step in family.values())
-        return any(step.version != self.version and step.begun_place > self._latest for step in unused)
+        return any(
+            step.version != self.version and step.begun_place > self._latest for step in self.all_unused()
+        )
 
     @property
     def is_behind_older(self) -> bool:
@@ -345,12 +363,6 @@ class Records:
         return next((step for step in edited if step.begun.digest == asked.digest), None)
 
 
-def _has_only_a_name(asked: Identity) -> bool:
-    return (
-        asked.kind == "step" and asked.origin.values is not None and asked.origin.values.given == NO_ARGUMENTS
-    )
-
-
 def _digests(joined: bytes) -> set[bytes]:
     return {joined[at : at + VALUE_BYTES] for at in range(0, len(joined), VALUE_BYTES)}
 
@@ -416,6 +428,8 @@ def lanes_of(transcript: Transcript, version: str) -> defaultdict[str, Records]:
     for place, timer in transcript.timers.items():
         lanes[timer.lane].timers[timer.name] = place
         events.append((place, timer.lane, timer.branch))
+    for (lane, name), due_s in transcript.deadlines.items():
+        lanes[lane].deadlines[name] = due_s
     for step in sorted(transcript.steps.values(), key=_order):
         begun = step.begun
         if step.is_dropped:

@@ -8,6 +8,9 @@ attempts. Each step and timer has a *slot*, which passes through these states:
         │          │         └──────► parked       the step waits for a person or a time, or its error ends the attempt
         └──────────┴────► replayed                 a recorded step: it waits until earlier records are replayed
 
+After a pause, several waits may have ended. Each then stays `due` before it is recorded, until the others have looked for their
+events. They are let go one by one, in the order in which their events arrived and their timers expired (W33).
+
 A replay *stalls* if all tasks wait, but none has requested the next recorded step. This happens when the code or its state has
 changed. The sequencer then tries four remedies in order. First, it matches `held` steps to similar records. Second, it starts
 the `held` steps that have no side effects. Third, it delivers the earliest requested record out of order. Last, it starts the
@@ -36,8 +39,11 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 from ...errors import AIPError, Cancelled, Sleeping
 from .. import waits
 from ..ports import Clock, RunningTurn
-from ..transcripts.transcript import ACTS, CANCELLED, Step, StepBegun, TimerFired
+from ..transcripts.transcript import ACTS, CANCELLED, Deadline, Step, StepBegun, TimerFired
+from .event_claims import CLAIM_FAMILY
 from .replay import Event, Identity, Path, Records, is_related
+from .step_request import DEADLINE, QUESTION, SLEEP
+from .time_outs import lasting_deadlines
 
 if TYPE_CHECKING:
     from ..executor import Tasks
@@ -65,7 +71,9 @@ _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 
 # The states of a step (see the module docstring). A streaming step is also `paused` while the agent's code handles one of the
 # stream's parts.
-SlotState = Literal["entering", "held", "replayed", "running", "paused", "ready", "parked", "doomed", "given"]
+SlotState = Literal[
+    "entering", "held", "replayed", "running", "paused", "due", "ready", "parked", "doomed", "given"
+]
 
 
 class _Loop(Protocol):
@@ -134,7 +142,11 @@ class Slot:
     start: Event
     state: SlotState = "entering"
     timer: str = ""  # The kind of timer: "sleep" or "timeout" for asyncio, "wake" for `ctx.sleep`.
-    due_s: float = 0.0
+    name: str = ""  # The name under which a timer is recorded.
+    due_s: float = 0.0  # When a timer expires, or when the outcome of a `due` step came about.
+    looked_s: float = math.inf  # When the step last asked the broker for its event.
+    looks_again: bool = False  # True if the step was `parked`, and was woken to ask for its event again.
+    parked_s: float = math.inf
     record: Step | None = None
     begun: StepBegun | None = None
     is_written: bool = False  # Whether the entry for the step's start (`begun`) is in the journal.
@@ -164,8 +176,10 @@ class Sequencer:
         self._outside_s = math.inf
         self._loop = asyncio.get_running_loop()
         self._entering = 0
-        # The time at which each step began a wait that may suspend the work.
-        self._parked: dict[Slot, float] = {}
+        self.deadlines: list[Deadline] = []  # Those of the time-outs that outlast the suspension.
+        self._parked: dict[Slot, None] = {}  # The steps whose wait may suspend the work.
+        self._waits: dict[Slot, None] = {}  # The steps that begin a wait, or look whether it has ended.
+        self._due: dict[Slot, None] = {}
         self._is_frozen = False  # While true, no step starts and no outcome is delivered.
         self._failed_s: float | None = None  # The time at which the capability raised.
         self._active_s = self._loop.time()
@@ -179,11 +193,14 @@ class Sequencer:
     def enter(self, slot: Slot) -> None:
         slot.lane.slots[slot] = self.lanes[slot.lane] = None
         self._entering += 1
+        if not slot.has_code and slot.asked.family in (CLAIM_FAMILY, DEADLINE, QUESTION, SLEEP):
+            self._waits[slot] = None
 
     def leave(self, slot: Slot) -> None:
         lane = slot.lane
         self.move(slot, "given")
         lane.records.due.pop(slot.place, None)
+        self._waits.pop(slot, None)
         del lane.slots[slot]
         if not lane.slots:
             del self.lanes[lane]
@@ -201,9 +218,11 @@ class Sequencer:
                 lane.ready.remove(slot)
             case "parked":
                 del self._parked[slot]
+            case "due":
+                del self._due[slot]
         slot.state = state
-        # Reset the idle clock, except for unrecorded timers such as heartbeats.
-        if not slot.timer or slot.place:
+        # Reset the idle clock, except for unrecorded timers such as heartbeats, and the looks for events that they cause.
+        if not (slot.timer or slot.looks_again) or slot.place:
             self._active_s = self._loop.time()
         self._poke()
 
@@ -228,6 +247,28 @@ class Sequencer:
             await self._wait(slot)
         slot.lane.place = slot.place
 
+    async def let_earlier_waits_end(self, slot: Slot, happened_s: float) -> None:
+        """Hold back the end of the wait in `slot` until the code has got the outcomes that came about before `happened_s`."""
+        slot.looks_again = False
+        if not self.is_over and (self._due or len(self._waits) > (slot in self._waits)):
+            self.move(slot, "due")
+            self._due[slot], slot.due_s = None, min(happened_s, self._turn.cell.clock())
+            await self._wait(slot)
+
+    def _give_earliest_due(self) -> bool:
+        due = [slot for slot in self._due if not self._is_stopped(slot.lane)]
+        if (
+            not due
+            or any(slot.state == "running" for slot in self._waits)
+            or any(lane.ready and not self._is_stopped(lane) for lane in self.lanes)
+        ):
+            return False
+        first = min(due, key=lambda slot: (slot.due_s, bool(slot.timer)))
+        stale = [slot for slot in self._waits if slot.state == "parked" and slot.looked_s < first.due_s]
+        for slot in stale:
+            slot.looks_again = True
+        return self._give(*stale) or self._give(first)
+
     async def deliver(self, slot: Slot, written: asyncio.Future[None] | None) -> None:
         """Wait until a new outcome is written and all earlier outcomes are delivered."""
         if not self.is_over and not self._is_alone(slot):
@@ -247,7 +288,8 @@ class Sequencer:
         """
         if not self.is_over:
             self.move(slot, "parked")
-            slot.error, self._parked[slot] = error, self._loop.time()
+            slot.error, self._parked[slot] = error, None
+            slot.parked_s = min(slot.parked_s, self._loop.time())
             self._is_frozen |= not isinstance(error, waits.WAITS)
             alarm = None if for_s is None else self._loop.call_later(for_s, self._give, slot)
             try:
@@ -293,7 +335,7 @@ class Sequencer:
         if not (self._is_cancel_due() or (is_stalled and any(slot.state == "doomed" for slot in slots))):
             return False
         is_busy = any(
-            slot.state in ("held", "ready") or (slot.state == "running" and not slot.has_code)
+            slot.state in ("held", "due", "ready") or (slot.state == "running" and not slot.has_code)
             for slot in slots
         )
         working = working & {0, *(slot.asked.origin.serial for slot in slots if slot.state == "running")}
@@ -432,7 +474,7 @@ class Sequencer:
             await code.settle()
             if self._entering:
                 await self._pause(None)
-            elif self._each_lane(self._advance):
+            elif self._each_lane(self._advance) or self._give_earliest_due():
                 await asyncio.sleep(0)
             elif self._is_ending or self._cancel or any(lane.held or lane.records.due for lane in self.lanes):
                 changes = self._changes
@@ -462,7 +504,7 @@ class Sequencer:
 
     def _is_needed(self) -> bool:
         is_awaited = self._is_ending or any(lane.held or lane.replayed or lane.ready for lane in self.lanes)
-        return (is_awaited or self.is_cancelling) and self._turn.stopped is None
+        return (is_awaited or self.is_cancelling or bool(self._due)) and self._turn.stopped is None
 
     async def _pause(self, most_s: float | None) -> None:
         self._changed = self._loop.create_future()
@@ -532,7 +574,9 @@ class Sequencer:
         if self._give(*(slot for slot in in_the_way if slot.timer != "timeout" or first is None)):
             return True
         busy = [
-            slot for slot in lane.slots if slot.state in ("running", "ready") and not _is_graph_tool(slot)
+            slot
+            for slot in lane.slots
+            if slot.state in ("running", "due", "ready") and not _is_graph_tool(slot)
         ]
         is_busy = any(slot.timer in ("", "wake") or (slot.timer == "sleep" and is_patient) for slot in busy)
         if is_busy and (first or lane.records.has_acts) and is_patient:
@@ -564,7 +608,8 @@ class Sequencer:
     def _is_idle(self, working: set[int]) -> bool:
         """Return whether the attempt can end without interrupting a branch."""
         now = self._loop.time()
-        since_s = next(iter(self._parked.values()), now) if self._failed_s is None else self._failed_s
+        parked_s = min((slot.parked_s for slot in self._parked), default=now)
+        since_s = parked_s if self._failed_s is None else self._failed_s
         self._is_frozen |= now - since_s >= self._limit_s(PARKED_S_MAX)
         is_patient = now - self._active_s < self._limit_s(PATIENCE_S)
         for slot in self._slots():
@@ -573,7 +618,7 @@ class Sequencer:
                 if not is_failing and _is_at_work(slot, working, is_patient):
                     return False
             elif not self._is_stopped(slot.lane) and (
-                slot.state in ("ready", "replayed")
+                slot.state in ("due", "ready", "replayed")
                 or (
                     slot.state == "running"
                     and (slot.timer == "wake" or (slot.timer == "sleep" and is_patient))
@@ -591,6 +636,10 @@ class Sequencer:
             errors.append(
                 Sleeping(f"{self._turn.agent} goes on in a moment", until_s=self._turn.cell.clock())
             )
+        if errors and fatal is None:
+            self.deadlines = lasting_deadlines(self._turn, self._slots())
+            for kept in self.deadlines:
+                errors.append(Sleeping(f"{self._turn.agent} waits until its time-out", until_s=kept.due_s))
         self._turn.stop(
             fatal or (waits.combined(errors) if errors else Cancelled("the work has cancelled itself"))
         )
@@ -637,7 +686,7 @@ def _was_recorded_before(slot: Slot) -> bool:
 
 def _is_cut_short(slot: Slot) -> bool:
     return (
-        slot.state in ("held", "ready", "running")
+        slot.state in ("held", "due", "ready", "running")
         and slot.timer != "timeout"
         and not (slot.has_code and slot.state == "running")
     )

@@ -24,6 +24,10 @@ HANDED = "handed."
 # The name prefix of a scope with a single model request. The request may match a record with different content (rule 3 of
 # `replay.py`). So the model's instructions may change between attempts.
 LIKE = "like."
+# The name prefix of a step that records whether the work takes the new branch of a `ctx.patched`.
+PATCHED = "aip.patched."
+# The families of the steps that read the state, set the end of a sleep or of a wait for an event, and ask a question.
+STATE, SLEEP, DEADLINE, QUESTION = "step aip.state", "step sleep", "step aip.deadline", "step aip.question"
 MODEL_CAPABILITIES = ("chat", "chat_stream", EMBED)
 READ_IN_STEPS = (
     "the code has not changed, so it reads something that has: read the clock, random values, sets and databases in "
@@ -76,6 +80,7 @@ class StepRequest:
     # Earlier tool calls without a recorded outcome, which this step would repeat.
     repeat: Repeat | None = None
     event: str = ""  # The name of the outside event that this step claims.
+    happened_s: float = 0.0  # When the claimed event arrived, or else the wait's deadline.
 
     @property
     def is_of_framework(self) -> bool:
@@ -115,7 +120,7 @@ def identity_of(asked: StepRequest, is_explicit: bool = False) -> Identity:
         else digest
     )
     # Under `aip/v2` only a sleep may match a record inexactly, since a code update may change its duration.
-    is_loose &= not is_explicit or family == "step sleep"
+    is_loose &= not is_explicit or family == SLEEP
     is_single = scope.single and kind not in ACTS
     if is_single and family.startswith(LIKE):
         return Identity(kind, family, known_by, origin, True, False, (name, digest))

@@ -953,8 +953,8 @@ def _with_successors(state: bytes) -> bytes:
 # for full upgrades. Version 4 adds deleted and paged-out agents. Version 5 lists effects in doubt, and 6 may compress the
 # directory of paged-out agents. Version 7 adds the archive of effects, and stores with each state which changes of durable work
 # it includes (`durable/state_marks.py`). Version 8 adds the effect status `made`. Version 9 adds logs of acts, effects that
-# replicas and runs share, and twins that were taken over.
-FORM = Form((Lift(state=_with_successors), *(Lift(),) * 7))
+# replicas and runs share, and twins that were taken over. Version 10 adds the exact values of a `State`.
+FORM = Form((Lift(state=_with_successors), *(Lift(),) * 8))
 
 
 def _kept(old: bytes, new: bytes) -> tuple[int, int]:

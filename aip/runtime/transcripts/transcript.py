@@ -327,6 +327,14 @@ class Ungoverned(msgspec.Struct, frozen=True, array_like=True, tag="u"):
     is_refused: bool
 
 
+class Deadline(msgspec.Struct, frozen=True, array_like=True):
+    """The end of an asyncio time-out that outlasts the work's suspension. `lane` and `name` are as in `TimerFired`."""
+
+    lane: str
+    name: str
+    due_s: float
+
+
 class Outcome(msgspec.Struct, frozen=True, array_like=True, tag="o"):
     """Records the end of an attempt. `parted` describes where it diverged from the records of earlier attempts."""
 
@@ -337,6 +345,7 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True, tag="o"):
     parted: str = ""
     # The transcript positions of the step outcomes that the next attempt discards.
     again: tuple[float, ...] = ()
+    deadlines: tuple[Deadline, ...] = ()
 
 
 Entry = (
@@ -484,6 +493,7 @@ class Transcript:
         self.outcomes: dict[int, Outcome] = {}  # Keyed by the index of the attempt.
         self.steps: dict[int, Step] = {}  # By number, in the order of their first entries.
         self.timers: dict[float, TimerFired] = {}  # Keyed by position.
+        self.deadlines: dict[tuple[str, str], float] = {}  # Keyed by the time-out's lane and name.
         self.notes: list[bytes] = []
         # The first report of each ungoverned request over all attempts, keyed by (what was requested, whether it was refused).
         self.ungoverned: dict[tuple[str, bool], Ungoverned] = {}
@@ -536,6 +546,7 @@ class Transcript:
                 self.timers[place] = entry
             case Outcome():
                 self.outcomes[len(self.attempts) - 1] = entry
+                self.deadlines |= {(kept.lane, kept.name): kept.due_s for kept in entry.deadlines}
                 self._forget(set(entry.again))
 
     def _follow_time_outside(self, entry: Entry) -> None:
@@ -594,11 +605,13 @@ class Transcript:
                 follows_another = first < step.begun_place or (was_replayed and not has_failed)
                 if follows_another and not step.is_replayed and not step.may_have_acted:
                     lanes.add(f"#{number}")
-        self.timers = {
-            place: timer
-            for place, timer in self.timers.items()
-            if place not in places and timer.lane not in lanes
-        }
+        self._forget_timers(
+            [place for place, timer in self.timers.items() if place in places or timer.lane in lanes]
+        )
+
+    def _forget_timers(self, places: list[float]) -> None:
+        for timer in map(self.timers.pop, places):
+            self.deadlines.pop((timer.lane, timer.name), None)
 
     def _end_older_attempt(self) -> None:
         """Discard the step errors that ended an attempt recorded by an older AIP, so that those steps run again.
@@ -627,7 +640,7 @@ class Transcript:
             is_after_model = is_after_model or step.begun.kind == "model"
             step.is_dropped = is_after_model
         first = next((step.begun_place for step in steps if step.is_dropped), self._count)
-        self.timers = {place: timer for place, timer in self.timers.items() if place < first}
+        self._forget_timers([place for place in self.timers if place >= first])
 
     def request(self, step: Step) -> Any:
         """Return the complete decoded arguments of a step, resolving the deltas of a model request."""

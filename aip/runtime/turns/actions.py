@@ -377,19 +377,24 @@ class Actions:
     async def event(self, step: str, name: str, timeout_s: float) -> list[Any]:
         raise self._not_durable("ctx.wait_for_event")
 
-    async def claim_event(self, name: str, step: str, until_s: float) -> list[Any]:
-        """Return `[data]` if the event `name` has arrived, or [] if the deadline `until_s` has passed.
+    async def patched(self, step: str) -> bool:
+        raise self._not_durable("ctx.patched")
+
+    async def claim_event(self, name: str, step: str, until_s: float) -> tuple[list[Any], float]:
+        """Return `[data]` and the time of its arrival if the event `name` has arrived, or [] and `until_s` once that has passed.
 
         Otherwise raise `Sleeping`. `step` names the step that waits for the event.
         """
         turn = self.turn
         wait, is_over = self._wait_id(name, step), turn.cell.clock() >= until_s
-        if (payload := await turn.cell.services.claim_event(self._work(), name, wait, until_s)) is not None:
+        if (claimed := await turn.cell.services.claim_event(self._work(), name, wait, until_s)) is not None:
             label_untrusted(turn)
-            event = codec.decode(payload)
-            return [event["data"] if isinstance(event, dict) and event.keys() == {"data"} else event]
+            event, arrived_s = codec.decode(claimed[0]), claimed[1]
+            return [
+                event["data"] if isinstance(event, dict) and event.keys() == {"data"} else event
+            ], arrived_s
         if is_over:
-            return []
+            return [], until_s
         until = datetime.fromtimestamp(until_s, UTC).isoformat(timespec="seconds")
         raise Sleeping(f"waits for the event {name} until {until}", until_s=until_s, event=name, wait=wait)
 

@@ -469,7 +469,21 @@ class DurableTurn:
         claim.is_exact = False
         claim.event = name
         self._known_by(claim, name)
-        return list(await self._step(claim, lambda _, key, __: self._actions.claim_event(name, key, until_s)))
+
+        async def make(_: str, key: str, __: None) -> list[Any]:
+            events, claim.happened_s = await self._actions.claim_event(name, key, until_s)
+            return events
+
+        return list(await self._step(claim, make))
+
+    async def patched(self, step: str) -> bool:
+        asked = self._asked("step", step)
+        asked.is_exact = False  # `aip.testing.play` would take the step for a sleep.
+
+        async def decide(*_: Any) -> bool:
+            return self._recorder.is_patched(asked)
+
+        return bool(await self._step(asked, decide))
 
     async def timer(self, origin: Origin, name: str, delay_s: float) -> None:
         """Wait for an asyncio timer through the recorder."""

@@ -184,7 +184,9 @@ class TurnServices:
             if len(self._noted) > NOTED_MAX:
                 del self._noted[next(iter(self._noted))]
 
-    async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
+    async def claim_event(
+        self, work: Envelope, name: str, wait: str, until_s: float
+    ) -> tuple[bytes, float] | None:
         self.check_live("ctx.wait_for_event")
         if self._resolver is None:
             raise UsageError("this cell has no broker, so no event can reach it")

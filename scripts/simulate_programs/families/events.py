@@ -199,7 +199,7 @@ class EventBroker(Broker):
             if event.name == name and not event.holder and event.arrives_s <= until_s
         )
 
-    def _claim(self, name: str, wait: str, until_s: float) -> bytes | None:
+    def _claim(self, name: str, wait: str, until_s: float) -> tuple[bytes, float] | None:
         if self._event_rng.random() < self._other_share and (
             taken := next(self._unclaimed(name, time.time()), None)
         ):
@@ -209,7 +209,7 @@ class EventBroker(Broker):
         if claimed is None and (claimed := next(self._unclaimed(name, min(until_s, time.time())), None)):
             claimed.holder = wait
             self.world.note(f"wait {wait[:6]} claims {claimed.data}")
-        return codec.encode({"data": claimed.data}) if claimed else None
+        return (codec.encode({"data": claimed.data}), claimed.arrives_s) if claimed else None
 
     def _release(self, waits: list[tuple[str, str]]) -> None:
         for event in self.events:

@@ -52,3 +52,13 @@ async def test_work_that_sleeps_or_fails_consumes_only_the_winning_event(
         with pytest.raises(error):
             await p.call("market/a", "trade", rounds=1, then=then, fields={"idempotency_key": then})
         assert await p.call("market/a", "drain") == left
+
+
+async def test_an_event_that_has_come_in_time_wins_a_declared_race(p) -> None:
+    fields = {"idempotency_key": "close"}
+    with pytest.raises(Sleeping):
+        await p.call("market/a", "close", fields=fields)
+    p.send_event("close", 5)
+    await p.clock.reach(p.clock() + 3 * 86_400)
+    assert await p.call("market/a", "close", fields=fields) == [True, "closed", 5]
+    await p.call("market/a", "drain")

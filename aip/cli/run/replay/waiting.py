@@ -36,6 +36,7 @@ from ....errors import AIPError, Sleeping
 from ....orchestration.parse import parse
 from ....orchestration.stored_runs.transcripts import transcript_reader
 from ....runtime.durable.recorder import Recorder, StepRequest
+from ....runtime.durable.step_request import PATCHED
 from ....runtime.guard.credential import Claims
 from ....runtime.state.checkpoint import CheckpointTable
 from ....runtime.transcripts.step_log import Log
@@ -79,6 +80,8 @@ class _StoredSteps:
     async def _make(self, asked: StepRequest, make: Callable[..., Awaitable[bytes]], *given: Any) -> bytes:
         if asked.diverged:
             raise StepsDiverged(asked.diverged)
+        if asked.name.rpartition("/")[2].startswith(PATCHED):
+            return await make(*given)
         recorder = (turn := CURRENT.get()) and turn.recording
         if asked.kind == "step" and asked.has_code and isinstance(recorder, Recorder) and recorder.is_behind:
             try:

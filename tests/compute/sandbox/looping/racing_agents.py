@@ -33,3 +33,8 @@ class Market(aip.Agent):
             except aip.errors.EventTimeout:
                 continue
         return events
+
+    @aip.capability(durable=True)
+    async def close(self, ctx: aip.Context) -> list[object]:
+        is_new = await ctx.patched("deadline")
+        return [is_new, *await ctx.first(late=ctx.sleep("2d"), closed=ctx.wait_for_event("close"))]

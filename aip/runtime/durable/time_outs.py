@@ -1,0 +1,58 @@
+"""Decides what becomes of the asyncio timers that are running when durable work is suspended (semantics W34).
+
+Under `aip/v2`, a time-out around `ctx.sleep` or `ctx.wait_for_event` keeps its deadline, which the attempt's outcome records. Any
+other timer starts anew in the next attempt, and a warning says so. A time-out around a call is usually meant for the call itself,
+and not for the hours that its approval takes.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from ..transcripts.transcript import Deadline
+from .event_claims import CLAIM_FAMILY
+
+if TYPE_CHECKING:
+    from .sequencer import RecordedTurn, Slot
+
+# A shorter `asyncio.sleep` is not reported, since it is the pause of a loop rather than a deadline.
+REPORTED_SLEEP_S_MIN = 60.0
+STARTS_ANEW = (
+    "%s is suspended, so its asyncio %s starts anew in the next attempt; "
+    "for a deadline that lasts, race the wait against ctx.sleep with ctx.first"
+)
+_log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
+
+
+def lasting_deadlines(turn: RecordedTurn, slots: Sequence[Slot]) -> list[Deadline]:
+    """Return the deadlines of the timers in `slots` that outlast the suspension, and warn of the other timers."""
+    waits = [
+        slot
+        for slot in slots
+        if slot.state == "parked" and (slot.timer == "wake" or slot.asked.family == CLAIM_FAMILY)
+    ]
+    deadlines, restarted = [], dict[str, None]()
+    for slot in slots:
+        may_last = slot.timer == "timeout" and turn.keys.is_explicit
+        if may_last and (
+            slot.name in slot.lane.records.deadlines or any(_encloses(slot, wait) for wait in waits)
+        ):
+            deadlines.append(Deadline(slot.lane.name, slot.name, slot.due_s))
+            continue
+        is_long_sleep = slot.timer == "sleep" and slot.due_s - turn.cell.clock() >= REPORTED_SLEEP_S_MIN
+        if slot.timer == "timeout" or is_long_sleep:
+            function = slot.name.rpartition(" ")[2].rpartition("-")[0]
+            kind = "sleep" if is_long_sleep else "time-out"
+            restarted[f"{kind} in {function}()" if function else kind] = None
+    for timer in restarted:
+        _log.warning(STARTS_ANEW, turn.agent, timer, extra={"agent": turn.agent, "run": turn.run})
+    return deadlines
+
+
+def _encloses(timer: Slot, wait: Slot | None) -> bool:
+    while wait is not None and wait.lane is not timer.lane:
+        wait = wait.lane.parent
+    path = timer.asked.origin.branch
+    return wait is not None and wait.asked.origin.branch[: len(path)] == path

@@ -1,0 +1,187 @@
+"""Races go by when things happened, and asyncio's time-outs hold or are reported (semantics W33, W34)."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import itertools
+
+import pytest
+from replay_kit import attempt, book, note, wait
+from replay_kit import desks as desks_of_any_version
+
+from aip.errors import AgentFailed, InputNeeded, Sleeping, UsageError
+
+desks = functools.partial(desks_of_any_version, api_version="aip/v2")
+DAY_S = 86_400
+
+
+async def skip(p, days):
+    await p.clock.reach(p.clock() + days * DAY_S)
+
+
+async def by_first(ctx):
+    return (
+        await ctx.first(yes=ctx.wait_for_event("yes"), no=ctx.wait_for_event("no"), late=ctx.sleep("2d"))
+    )[0]
+
+
+async def by_hand(ctx):
+    waits = {"late": ctx.sleep("2d"), "yes": ctx.wait_for_event("yes"), "no": ctx.wait_for_event("no")}
+    tasks = {asyncio.create_task(wait): name for name, wait in waits.items()}
+    done, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in pending:
+        task.cancel()
+    (winner,) = done
+    return tasks[winner]
+
+
+async def by_timeout(ctx):
+    try:
+        async with asyncio.timeout(2 * DAY_S):
+            return (await ctx.first(yes=ctx.wait_for_event("yes"), no=ctx.wait_for_event("no")))[0]
+    except TimeoutError:
+        return "late"
+
+
+@pytest.mark.parametrize("race", [by_first, by_hand, by_timeout])
+@pytest.mark.parametrize("order", list(itertools.permutations(("yes", "no", "late"))), ids="-".join)
+async def test_what_has_happened_first_wins_after_a_pause_and_in_each_replay(race, order):
+    async def program(ctx):
+        await ctx.effect("decide", note, winner := await race(ctx))
+        await wait(ctx)
+        return winner, [await ctx.wait_for_event(name) for name in ("yes", "no") if name != winner]
+
+    async with desks(approver=lambda asked: True) as p:  # An event is untrusted text.
+        with pytest.raises(Sleeping):
+            await attempt(p, program)
+        for name in order:
+            await skip(p, 2 if name == "late" else 0.1)
+            if name != "late":
+                p.send_event(name, name)
+        with pytest.raises(InputNeeded):
+            await attempt(p, program)
+        p.answers["go"] = True
+        assert await attempt(p, program) == [order[0], [name for name in ("yes", "no") if name != order[0]]]
+    assert book == [order[0]]
+
+
+@pytest.mark.parametrize("version", ["aip/v1", "aip/v2"])
+async def test_two_events_in_a_row_beat_a_deadline_that_has_passed_since(version):
+    async def both(ctx):
+        return [await ctx.wait_for_event(name) for name in ("paid", "packed")]
+
+    async def program(ctx):
+        return await ctx.first(late=ctx.sleep("2d"), ready=both(ctx))
+
+    async with desks_of_any_version(api_version=version) as p:
+        with pytest.raises(Sleeping):
+            await attempt(p, program)
+        p.send_event("paid", 1), p.send_event("packed", 2)
+        await skip(p, 3)
+        assert await attempt(p, program) == ["ready", [1, 2]]
+
+
+async def test_an_event_that_arrives_during_a_short_sleep_beats_it():
+    async def program(ctx):
+        return await ctx.first(paid=ctx.wait_for_event("paid"), late=ctx.sleep(0.2))
+
+    async with desks() as p:
+        (cell,) = p.cells.values()
+        claim, arrived_s = cell.services.claim_event, p.clock()
+
+        async def claim_and_then_arrive(*wait):
+            claimed = await claim(*wait)
+            p._events.send("paid", b"\x05", arrived_s)
+            return claimed
+
+        cell.services.claim_event = claim_and_then_arrive
+        assert await attempt(p, program) == ["paid", 5]
+
+
+async def test_an_answer_that_is_there_beats_a_deadline():
+    async def program(ctx):
+        return await ctx.first(late=ctx.sleep("2d"), answer=wait(ctx))
+
+    async with desks() as p:
+        with pytest.raises(InputNeeded):
+            await attempt(p, program)
+        p.answers["go"] = True
+        await skip(p, 3)
+        assert await attempt(p, program) == ["answer", True]
+
+
+async def test_the_losers_have_cleaned_up_when_the_race_returns():
+    async def hold(ctx):
+        try:
+            await ctx.wait_for_event("never")
+        finally:
+            await ctx.effect("release", note, "released")
+
+    async def program(ctx):
+        await ctx.first(held=hold(ctx), late=ctx.sleep("1d"))
+        return await ctx.effect("tell", note, "told")
+
+    async with desks(skip_time=True) as p:
+        assert await attempt(p, program) == "told"
+    assert book == ["released", "told"]
+
+
+@pytest.mark.parametrize("failing", ["winner", "loser"])
+async def test_an_error_of_the_winner_or_of_a_clean_up_fails_the_race(failing):
+    async def arm(ctx, name, days):
+        try:
+            await ctx.sleep(f"{days}d")
+        finally:
+            if await ctx.now() and name == failing:
+                raise ValueError(name)
+
+    async def program(ctx):
+        return await ctx.first(a=arm(ctx, "winner", 1), b=arm(ctx, "loser", 2))
+
+    async with desks(skip_time=True) as p:
+        with pytest.raises(AgentFailed, match=failing):
+            await attempt(p, program)
+
+
+async def test_a_race_needs_awaitables():
+    async with desks() as p:
+        with pytest.raises(UsageError, match="`paid` is not awaitable"):
+            await attempt(p, lambda ctx: ctx.first(late=ctx.sleep(1), paid=80))
+        with pytest.raises(UsageError, match="nothing to wait for"):
+            await attempt(p, lambda ctx: ctx.first(), key="other")
+
+
+@pytest.mark.parametrize("waited", ["event", "sleep", "event in a step"])
+async def test_a_time_out_wakes_the_work_and_keeps_its_deadline_across_suspensions(waited, caplog):
+    async def offer(ctx):
+        await ctx.sleep("1d")
+        await (ctx.sleep("5d") if waited == "sleep" else ctx.wait_for_event("sold"))
+
+    async def program(ctx):
+        began = await ctx.now()
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(
+                ctx.step("offer", offer, ctx) if "step" in waited else offer(ctx), 2 * DAY_S
+            )
+        return round((await ctx.now() - began).total_seconds() / DAY_S)
+
+    async with desks(skip_time=True) as p:
+        assert await attempt(p, program) == 2
+    assert "starts anew" not in caplog.text
+
+
+@pytest.mark.parametrize(("version", "waited"), [("aip/v2", "question"), ("aip/v1", "event")])
+async def test_a_time_out_that_starts_anew_is_reported(version, waited, caplog):
+    async def program(ctx):
+        async with asyncio.timeout(3_600):
+            return await (wait(ctx) if waited == "question" else ctx.wait_for_event("go"))
+
+    async with desks_of_any_version(api_version=version) as p:
+        with pytest.raises((InputNeeded, Sleeping)):
+            await attempt(p, program)
+        assert "its asyncio time-out in program() starts anew" in caplog.text
+        await skip(p, 2)
+        p.answers["go"] = True
+        p.send_event("go", True)
+        assert await attempt(p, program) is True
