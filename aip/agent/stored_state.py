@@ -175,7 +175,8 @@ def carried_over(stored: Stored, agent: str) -> Stored:
 def _carried(exact: Any, old: Any, new: Any, what: str, path: str) -> Any:
     if is_same(old, new):
         return exact
-    if not all(type(part) is dict for part in (exact, old, new)):
+    # An integer key is a position, which need not mean the same item any more.
+    if not all(type(part) is dict for part in (exact, old, new)) or int in map(type, exact):
         _log.warning(
             "%s: `on_upgrade` has changed `%s`, which is now read from its plain data alone; "
             "check its classes, time zones and validated values",

@@ -38,6 +38,10 @@ class Output:
         self.schema: dict[str, Any] | None = output if self._type is None else self._type.json_schema()
         if self.schema is not None:
             check_schema(self.schema)
+        if self._type is not None:
+            from ..runtime.transcripts.message_values import Receiver
+
+            self._receiver = Receiver(output, warns=False)
 
     def parsed(self, text: str) -> tuple[Any, list[str]]:
         """Parse and validate a model's answer `text`. Return `(value, [])`, or `(None, problems)` if it is invalid.
@@ -51,6 +55,9 @@ class Output:
             return value, problems
         try:
             typed = self._type.validate_json(_unfenced(text))
+            self._receiver.check(value, typed, "the value")
+        except InvalidPayload as error:
+            return None, [error.message[:PROBLEM_CHARS_MAX]]
         except ValidationError as error:
             return None, [
                 f"{'.'.join(map(str, issue['loc'])) or 'the value'}: {issue['msg']}"[:PROBLEM_CHARS_MAX]

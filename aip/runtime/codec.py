@@ -125,9 +125,10 @@ def has_objects(value: Any, levels: int = DEFAULT_LIMITS.payload_depth_max) -> b
         value = value.values()
     elif kind is not list:
         return kind not in _SCALARS
-    return not _SCALARS.issuperset(map(type, value)) and (
-        not levels or any(has_objects(item, levels - 1) for item in value if type(item) not in _SCALARS)
-    )
+    for item in value:  # noqa: SIM110 - every call passes here, and `any` would triple the cost
+        if type(item) not in _SCALARS and (not levels or has_objects(item, levels - 1)):
+            return True
+    return False
 
 
 async def all_parts(

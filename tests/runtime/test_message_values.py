@@ -113,6 +113,13 @@ async def test_a_value_that_contains_itself_is_still_refused():
             await p.call("till/a", "pay", to=loop)
 
 
+def test_a_model_is_asked_again_for_a_field_that_its_type_would_ignore():
+    assert Output(Invoice).parsed('{"discount_usd": 30}') == (
+        None,
+        ["the value: the field `discount_usd` of Invoice is read only under its alias `discountUsd`"],
+    )
+
+
 def test_typed_output_has_the_keys_that_its_type_reads():
     class Read(BaseModel):
         discount_usd: int = Field(0, serialization_alias="discountUsd")

@@ -142,3 +142,16 @@ def test_an_http_error_keeps_its_response_and_not_its_credentials() -> None:
     again = unpack_error(data).response
     assert (again.status_code, again.json(), again.headers["Retry-After"]) == (402, {"code": "declined"}, "3")
     assert b"hush" not in data
+
+
+def test_a_models_post_init_does_not_change_its_fields_again():
+    class Parcel(pydantic.BaseModel):
+        stamps: list[str] = []
+        cents: int = 0
+
+        def model_post_init(self, context):
+            self.stamps.append("checked")
+            self.cents += 50
+
+    parcel = Parcel()
+    assert unpack(pack(parcel)) == parcel

@@ -109,7 +109,7 @@ def declare(agent: object, state: Any) -> None:
         with contextlib.suppress(InvalidPayload):
             memory, plain = memory_of(agent), codec.encode(state)
             old = memory.declared or Stored(plain)
-            memory.declared = Stored(plain, old.exact, b"" if old.plain == plain else old.plain)
+            memory.declared = Stored(plain, old.exact, old.plain if old.exact and old.plain != plain else b"")
 
 
 def split(saved: Any) -> tuple[Any, dict[str, Any]]:

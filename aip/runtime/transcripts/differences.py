@@ -16,7 +16,7 @@ from __future__ import annotations
 import dataclasses
 import typing
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import datetime, time
 from decimal import Decimal
 from enum import Enum
@@ -28,6 +28,7 @@ from . import record_fit
 Path = tuple[str | int, ...]
 
 _SCALARS = frozenset({type(None), bool, int, str, bytes})
+_NUMBERS = (float, Decimal)
 
 
 class Difference(NamedTuple):
@@ -75,15 +76,34 @@ def parts_of(value: Any) -> dict[Any, Any] | None:
 
     An item's key is its position, unless it has a text as its key in a dict.
     """
-    if has_fields(kind := type(value)):
-        names = record_fit.fields_of(kind)
-        if not hasattr(kind, "model_construct"):
-            return {name: getattr(value, name) for name in names if hasattr(value, name)}
-        fields = {name: item for name, item in vars(value).items() if name in names}
-        return (value.__pydantic_extra__ or {}) | fields | (value.__pydantic_private__ or {})
-    if isinstance(value, dict):
-        return {key if type(key) is str else at: item for at, (key, item) in enumerate(value.items())}
-    return dict(enumerate(value)) if isinstance(value, list | tuple | deque) else None
+    read = _reader_of(type(value))
+    return read(value) if read else None
+
+
+@record_fit.cached_for_class
+def _reader_of(kind: type) -> Callable[[Any], dict[Any, Any]] | None:
+    if issubclass(kind, dict):
+        return lambda value: {
+            key if type(key) is str else at: item for at, (key, item) in enumerate(value.items())
+        }
+    if issubclass(kind, list | tuple | deque):
+        return lambda value: dict(enumerate(value))
+    if not has_fields(kind):
+        return None
+    names = record_fit.fields_of(kind).keys()
+    if not hasattr(kind, "model_construct"):
+        return lambda value: {name: getattr(value, name) for name in names if hasattr(value, name)}
+
+    def of_model(value: Any) -> dict[Any, Any]:
+        fields, extra, private = vars(value), value.__pydantic_extra__, value.__pydantic_private__
+        if fields.keys() == names and not (extra or private):
+            return dict(fields)
+        # `fields` may also hold the values of cached properties.
+        return (
+            dict(extra or ()) | {name: fields[name] for name in names if name in fields} | dict(private or ())
+        )
+
+    return of_model
 
 
 def objects_in(value: Any) -> list[Any]:
@@ -92,7 +112,7 @@ def objects_in(value: Any) -> list[Any]:
     while waiting:
         if id(value := waiting.pop()) not in objects:
             objects[id(value)] = value
-            waiting += [part for part in (parts_of(value) or {}).values() if type(part) not in _SCALARS]
+            waiting += [part for part in (parts_of(value) or {}).values() if _reader_of(type(part))]
     return [found for found in objects.values() if has_fields(type(found))]
 
 
@@ -113,9 +133,13 @@ def differences(
         yield Difference(path, owners, written, read)
     elif id(written) not in map(id, owners):  # An object may refer to its parent.
         for key, part in parts.items():
-            other = others[key]
-            if type(part) not in _SCALARS or type(part) is not type(other) or part != other:
-                yield from differences(part, other, (*path, key), (*owners, written))
+            other, kind = others[key], type(part)
+            # Most parts are equal leaves, for which a further generator would double the cost.
+            if kind is type(other) and (
+                part == other if kind in _SCALARS else not _reader_of(kind) and _is_same_leaf(part, other)
+            ):
+                continue
+            yield from differences(part, other, (*path, key), (*owners, written))
 
 
 def _is_same_frame(written: Any, read: Any) -> bool:
@@ -125,7 +149,7 @@ def _is_same_frame(written: Any, read: Any) -> bool:
 
 
 def _is_same_leaf(written: Any, read: Any) -> bool:
-    if isinstance(written, float | Decimal):
+    if isinstance(written, _NUMBERS):
         return repr(written) == repr(read)
     if isinstance(written, datetime | time):
         return _clock(written) == _clock(read)

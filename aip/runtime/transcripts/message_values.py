@@ -108,15 +108,18 @@ def warn_of_changes(written: Any, read: Any) -> None:
 
 
 class Receiver:
-    """Checks the objects that were validated from a message against its plain data. `annotations` are their declared types."""
+    """Checks the objects that were validated from a message against its plain data.
 
-    def __init__(self, *annotations: Any) -> None:
+    `annotations` are their declared types. `warns` is false for data that was never an object, such as a model's answer.
+    """
+
+    def __init__(self, *annotations: Any, warns: bool = True) -> None:
         classes = {
             kind: others
             for kind, others in declared_classes(tuple[annotations]).items()  # type: ignore[valid-type]
             if has_fields(kind) and record_fit.is_authors_class(kind)
         }
-        self._others = {kind: others for kind, others in classes.items() if others}
+        self._others = {kind: others for kind, others in classes.items() if others and warns}
         self._aliased = {kind: names for kind in classes if (names := _aliased_fields(kind))}
         self.has_checks = bool(self._others or self._aliased)
 

@@ -254,7 +254,10 @@ def _made(kind: Any, content: Any, more: Any) -> Any:
             # Since the recording, the class has lost one private attribute and gained another. That is probably a rename, so
             # stop rather than lose the recorded value.
             raise record_fit.missing_field(kind, gone[0])
+        containers = content.items() if kind.__pydantic_post_init__ else ()
+        copies = {name: item.copy() for name, item in containers if type(item) in (list, dict, set)}
         value = kind.model_construct(_fields_set=set(more[0]), **content)
+        content |= {name: item for name, item in copies.items() if item != content[name]}
         # Set the fields again: `model_construct` takes a field's name for another field's alias, and runs `model_post_init`.
         fields = record_fit.fields_of(kind)
         vars(value).update({name: item for name, item in content.items() if name in fields})
