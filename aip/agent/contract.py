@@ -127,15 +127,14 @@ class Capability:
     terms: Terms = PLAIN
     _takes: Any = field(default=None, repr=False)
     _gives: Any = field(default=None, repr=False)
-    _receiver: Any = field(
-        default=None, repr=False
-    )  # A `Receiver`, if the arguments' classes need its checks.
     file_parameters: tuple[str, ...] = ()  # The parameters that can hold files; set by the first `bind`.
     _gives_files: bool = False
     _is_for_model: bool = False
     _defaults: Mapping[str, Any] = field(default_factory=dict)  # Parameter defaults other than `Field`s.
     # Whether the rules of `aip/v2` apply. Only `for_model` sets this, in its copy.
     _is_explicit: bool = False
+    # A `Receiver`, if the arguments have models or dataclasses.
+    _receiver: Any = field(default=None, repr=False)
 
     @classmethod
     def of(cls, owner: type, method: str, function: Callable[..., Any], mark: Mark) -> Capability:
