@@ -49,7 +49,6 @@ LISTED = {
     "ray/test_ray_metrics.py::test_who_only_looks_does_not_keep_an_idle_platform_up": (
         "the client has to join a platform that ends after 5 s"
     ),
-    "ray/test_ray_tools.py::test_a_call_ends_at_its_timeout_and_the_server_serves_on": "a server has to answer within 1 s",
     "ray/test_ray_upgrade.py::test_a_version_that_fails_one_turn_in_five_goes_back_and_loses_nothing": (
         "enough turns have to fit into the time of a trial"
     ),

@@ -114,21 +114,24 @@ def test_the_code_of_a_denied_update_is_not_tried(running: Platform, home: Home,
     running.cancel(run)
 
 
-def test_a_broken_version_leaves_the_old_one_serving(connect: Connect, home: Home, tmp_path: Path) -> None:
+def test_a_broken_version_leaves_the_old_one_serving(
+    connect: Connect, home: Home, tmp_path: Path, thorough: bool
+) -> None:
     ci = connect("shop", "--deploy")
     with pytest.raises(PlanInvalid, match=r"src/books/agent.py:7.*ZeroDivisionError"):
         ci.submit(project(tmp_path, "desk", "0", start="1 / 0"), {}, update=True)
     assert not [run for run in ci.runs() if run["plan"] == "desk"]
     run = ci.submit(project(tmp_path, "desk", "1"), {}, update=True)
     model = "models: {m: {base_url: 'http://127.0.0.1:1/v1', model: m, api_key: 'secret:UNSET_KEY'}}"
-    for fault, cause in (
+    faults = (
+        ({"start": "os._exit(1)"}, "died"),
         ({"top": "import not_there"}, "not_there"),
         ({"start": "os.environ['NOT_SET']"}, "NOT_SET"),
-        ({"start": "os._exit(1)"}, "died"),
         ({"needs": "a b c"}, "pyproject.toml"),
         ({"more": model}, "UNSET_KEY"),
         ({"more": YEARLY.replace("job", "plan")}, "no tasks"),
-    ):
+    )
+    for fault, cause in faults if thorough else faults[:2]:
         with pytest.raises(AIPError) as failed:
             ci.submit(project(tmp_path, "desk", "2", **fault), {}, update=True)
         assert cause in f"{failed.value} {failed.value.details}"

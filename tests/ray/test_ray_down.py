@@ -21,6 +21,7 @@ from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
+PATIENCE_S = 240.0
 AGENTS = """
 import asyncio
 from pathlib import Path
@@ -63,15 +64,15 @@ kind: Plan
 metadata: {name: drained}
 agents:
   one: {use: "agents:Tally"}
-  other: {use: "agents:Tally"}
 tasks:
   short: {agent: one, capability: hold, with: {name: short}, retry: {attempts: 1}}
-  next: {agent: one, capability: hold, with: {name: next}, needs: [short], retry: {attempts: 1}}
-  long: {agent: other, capability: hold, with: {name: long}, retry: {attempts: 1}}
+  long: {agent: one, capability: hold, with: {name: long}, needs: [short], retry: {attempts: 1}}
 """
 
 
-def test_calls_runs_and_messages_go_through_a_stop_of_the_platform(tmp_path: Path) -> None:
+@pytest.mark.timeout(600)
+def test_calls_runs_and_messages_go_through_a_stop_of_the_platform(tmp_path: Path, thorough: bool) -> None:
+    """The first stop waits for work that ends, and the second cuts off work that does not. So neither races its deadline."""
     home, code, said = Home(tmp_path / "home"), tmp_path / "code", list[str]()
     code.mkdir()
     (code / "agents.py").write_text(AGENTS.format(here=str(tmp_path)))
@@ -83,6 +84,9 @@ def test_calls_runs_and_messages_go_through_a_stop_of_the_platform(tmp_path: Pat
 
     def begun(*names: str) -> list[int]:
         return [len((tmp_path / name).read_text()) if (tmp_path / name).exists() else 0 for name in names]
+
+    def cut_off() -> list[str]:
+        return [line for line in said if line.startswith("cut off")]
 
     def is_refused() -> bool:
         try:
@@ -96,32 +100,38 @@ def test_calls_runs_and_messages_go_through_a_stop_of_the_platform(tmp_path: Pat
             kind = platform.deploy(code, "agents:Tally/a").partition("/")[0]
             assert platform.call(f"{kind}/a", "add", {}) == 1
             run = platform.submit(code / "plan.yaml", {})
-            message = platform.send(f"{kind}/b", {"name": "message"}, "hold")
-            call = threads.submit(platform.call, f"{kind}/c", "hold", {"name": "call"})
-            until(lambda: all(begun("short", "long", "message", "call")))
-            # The test has to see the refusal and end two calls within this time, also if a process stalls.
-            stopped = threads.submit(launcher.stop, home, on_progress=said.append, drain_s=10.0)
+            call = threads.submit(platform.call, f"{kind}/c", "hold", {"name": "call"}, timeout_s=PATIENCE_S)
+            until(lambda: all(begun("short", "call")))
+            stopped = threads.submit(launcher.stop, home, on_progress=said.append, drain_s=PATIENCE_S)
             until(is_refused)
             go("short", "call")
             assert call.result() == "call"
             assert stopped.result().left == ()
-        (cut_off,) = [line for line in said if line.startswith("cut off")]
-        assert f"{kind}/b" in cut_off
-        assert begun("next") == [0]
+        assert (cut_off(), begun("long")) == ([], [0])
 
-        go("next", "long", "message")
         with connect(home, start=True) as platform:
             assert platform.call(f"{kind}/a", "add", {}) == 2
+            message = platform.send(f"{kind}/b", {"name": "message"}, "hold")
+            until(lambda: all(begun("long", "message")))
+        assert launcher.stop(home, on_progress=said.append, drain_s=1.0).left == ()
+        (line,) = cut_off()
+        assert f"{kind}/b" in line
+
+        go("long", "message")
+        with connect(home, start=True) as platform:
+            assert platform.call(f"{kind}/a", "add", {}) == 3
             until(lambda: platform.run(run)["state"] in ("succeeded", "failed"))
             assert platform.run(run)["state"] == "succeeded"
             until(lambda: platform.message(message)["state"] == "done")
             assert platform.message(message)["failures"] == 0
-            assert begun("short", "next", "long", "message") == [1, 1, 2, 2]
+            assert begun("short", "long", "message") == [1, 2, 2]
             head = psutil.Process(platform.record.pid)
+        if not thorough:  # test_ray_foreground.py also ends a platform with SIGTERM.
+            return
         head.send_signal(signal.SIGTERM)
         until(lambda: launcher.find(home) is None)
         with connect(home, start=True) as platform:
-            assert platform.call(f"{kind}/a", "add", {}) == 3
+            assert platform.call(f"{kind}/a", "add", {}) == 4
     finally:
         launcher.stop(home)
 

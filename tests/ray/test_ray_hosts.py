@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import tempfile
 from collections import Counter
@@ -18,6 +19,7 @@ from ray_kit import CommandLine, until
 import aip
 from aip.actors.launch import launcher
 from aip.errors import Killed, Unavailable
+from aip.governance.policy import rollout
 from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -100,7 +102,7 @@ rules:
 
 
 class Shop:
-    def __init__(self, stack: ExitStack, folder: Path) -> None:
+    def __init__(self, stack: ExitStack, folder: Path, policy: Path) -> None:
         self.home = Home(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="aip-test-"))))
         stack.callback(launcher.stop, self.home, drain_s=None)
         self._stack, self._ledger, self.plan = stack, folder / "ledger", folder / "app" / "plan.yaml"
@@ -110,9 +112,9 @@ class Shop:
         self.plan.write_text(
             PLAN.replace("URL", stack.enter_context(stand_in())).replace("PATH", str(self._ledger))
         )
-        (folder / "rules.yaml").write_text(RULES)
         self.aip = CommandLine(self.home)
-        self.aip("policy", "reload", folder / "rules.yaml")
+        self.home.make()
+        shutil.copytree(policy, rollout.folder(self.home))
         self.platform = stack.enter_context(aip.connect(self.home, lazy=True))
         self.customer = self.platform.as_user(1, app="shop", timeout_s=240)
         self.manager = self.platform.as_user(2, app="shop", role="approver", timeout_s=240)
@@ -137,10 +139,19 @@ class Shop:
         until(lambda: all(self.platform.message(id)["state"] == "done" for id in ids))
 
 
+@pytest.fixture(scope="module")
+def policy(tmp_path_factory):
+    """The folder of an active policy with the rules. Each activation would compare the engines for seconds."""
+    home, rules = Home(tmp_path_factory.mktemp("policy")), tmp_path_factory.mktemp("rules") / "rules.yaml"
+    rules.write_text(RULES)
+    CommandLine(home)("policy", "reload", rules)
+    return rollout.folder(home)
+
+
 @pytest.fixture
-def shop(tmp_path):
+def shop(tmp_path, policy):
     with ExitStack() as stack:
-        yield Shop(stack, tmp_path)
+        yield Shop(stack, tmp_path, policy)
 
 
 @pytest.mark.parametrize("host_type", [Application, OnRay])

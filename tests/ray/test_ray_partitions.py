@@ -101,15 +101,18 @@ def office(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Office]:
     assert launcher.stop(made.home).left == ()
 
 
+@pytest.mark.timeout(900)
 def test_waiting_turns_move_to_their_partitions_and_each_later_one_is_done_once_across_kills(
-    office: Office,
+    office: Office, thorough: bool
 ) -> None:
-    office.up(1)
+    """CI starts with three partitions and kills one. `tests/actors/test_broker_partitions.py` moves turns there."""
+    office.up(1 if thorough else 3)
     held = office.hold_all()
     with office.of(PEOPLE[0]) as first:
         link = first.chat.upload(File("a.txt", b"marmalade"))
-    office.aip("down")
-    office.up(3)
+    if thorough:
+        office.aip("down")
+        office.up(3)
     office.answer_all(held)
 
     stop, asked = threading.Event(), []
@@ -122,7 +125,7 @@ def test_waiting_turns_move_to_their_partitions_and_each_later_one_is_done_once_
     with ThreadPoolExecutor(len(PEOPLE)) as pool, connect(office.home) as platform:
         talking = [pool.submit(keep_talking, one) for one in PEOPLE]
         try:
-            for name in ("broker-1", "broker", "broker-2"):
+            for name in ("broker-1", "broker", "broker-2") if thorough else ("broker-1",):
                 kill9(pid := pids(platform)[name])
                 until(lambda: pids(platform).get(name, pid) != pid)  # noqa: B023
                 count = len(asked) + len(PEOPLE)

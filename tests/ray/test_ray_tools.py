@@ -187,9 +187,9 @@ def test_a_call_ends_at_its_timeout_and_the_server_serves_on(platform, folder):
         f"  mark: {{agent: tools.marker, capability: mark, with: {{path: {path}}}, retry: {{attempts: 1}}}}\n"
         "  add: {agent: tools.marker, capability: add, with: {number: 1}, needs: [mark], when: always}\n"
     )
-    view = last(platform.watch(platform.submit(planned(folder, tasks, "timeout: 1s"), {})))
+    view = last(platform.watch(platform.submit(planned(folder, tasks, "timeout: 15s"), {})))
     assert (view["state"], view["error"]["code"]) == ("failed", "undelivered.deadline")
-    assert "marker.mark did not answer within 1 s" in view["error"]["message"]
+    assert "marker.mark did not answer within 15 s" in view["error"]["message"]
     assert view["tasks"]["add"]["state"] == "succeeded", view["tasks"]
 
 
