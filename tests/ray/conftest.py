@@ -7,12 +7,16 @@ import signal
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from ray_kit import AGENTS, until
 
 from aip.actors.launch import launcher
 from aip.client import Platform, connect
+from aip.governance.policy import load_gate, rollout
+from aip.governance.policy.bundle import unpack
 from aip.storage.settings import Home
 from aip.storage.settings.file import FILE
 
@@ -24,6 +28,28 @@ LIMITS = "limits: {idle_passivate_s: 15, idle_pool_s: 15}"
 def ends_its_platforms_when_told_to_end() -> None:
     """Like Ctrl-C, which a run in the background does not hear."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def engines_are_compared_only_at_night(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Let a policy that this process activates use the shipped policy's certificate.
+
+    The comparison of the engines takes ten seconds for each policy, and is the subject of `tests/governance/policy` and
+    `tests/cli/test_policy_command.py`. The policy's own tests and the other checks of the load gate still run.
+    """
+    run_child = load_gate._run_child
+
+    def certified(order: Any) -> load_gate.Trial:
+        if not order.inputs:
+            return run_child(order)
+        bundle, shipped = unpack(order.archive), rollout.certificate_of(rollout.shipped())
+        return load_gate.Trial(certificate=replace(shipped, digest=bundle.digest, revision=bundle.revision))
+
+    with pytest.MonkeyPatch.context() as patch:
+        # The fixture `thorough` would mark every test as sampled.
+        if request.config.getoption("hypothesis_profile") != "search":
+            patch.setattr(load_gate, "_run_child", certified)
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -141,7 +141,7 @@ class Shop:
 
 @pytest.fixture(scope="module")
 def policy(tmp_path_factory):
-    """The folder of an active policy with the rules. Each activation would compare the engines for seconds."""
+    """The folder of an active policy with the rules. Each activation takes seconds."""
     home, rules = Home(tmp_path_factory.mktemp("policy")), tmp_path_factory.mktemp("rules") / "rules.yaml"
     rules.write_text(RULES)
     CommandLine(home)("policy", "reload", rules)
