@@ -25,9 +25,10 @@ def test_the_site_builds_without_a_broken_link_and_has_a_search(tmp_path: Path) 
     shutil.copytree(DOCS, tmp_path / "docs")
     done = build(tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
-    searched = (tmp_path / "site" / "search.json").read_text(encoding="utf-8").lower()
-    terms = ("human-in-the-loop", "saga", "canary", "durable execution")
-    assert [term for term in terms if term not in searched] == []
+    searched = (tmp_path / "site" / "search.json").read_text(encoding="utf-8")
+    guides = [page.removesuffix(".md") for page in PAGES if page.startswith("guides/")]
+    assert guides
+    assert [guide for guide in guides if guide not in searched] == []
 
 
 def test_a_link_to_a_missing_heading_fails_the_build(tmp_path: Path) -> None:
