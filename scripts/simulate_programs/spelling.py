@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import warnings
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,6 +13,9 @@ V1, V2 = "aip/v1", "aip/v2"
 REFUSED, DIVERGED = "user.usage", "steps.diverged"
 SLOPPY_SHARE = 0.35  # Of the programs for `aip/v2`.
 SLIP_SHARE = 0.4  # Of the places in such a program.
+
+# Programs for `aip/v1` state no version, since they also run on releases that know of none.
+warnings.filterwarnings("ignore", "no plan or api_version is given")
 
 
 def version_of(seed: int, kinds: int = 1) -> str:
