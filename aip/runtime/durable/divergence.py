@@ -25,17 +25,16 @@ class Divergence:
         self.text = ""  # Describes the first point at which the attempt diverged from the records.
         self._orders: dict[Lane, RecordOrder] = {}
 
-    def _order(self, slot: Slot, asked: StepRequest) -> RecordOrder | None:
-        """Return the order that the request must keep. None if a framework makes the request, or if there are no records."""
-        if asked.scope.single or asked.is_of_framework:
-            return None
-        if (lane := slot.lane) not in self._orders and lane.records.steps:
+    def _order(self, lane: Lane) -> RecordOrder | None:
+        if lane not in self._orders and lane.records.steps:
             self._orders[lane] = RecordOrder(lane.records)
         return self._orders.get(lane)
 
     def arrive(self, slot: Slot, asked: StepRequest, record: Step) -> None:
         """Raise `StepsDiverged` unless `record`, whose turn it is, surely belongs to the request `asked`."""
-        if (order := self._order(slot, asked)) and (doubt := order.arrive(slot.asked, record)):
+        if (order := self._order(slot.lane)) and (
+            doubt := order.arrive(slot.asked, record, _is_authors(asked))
+        ):
             raise self._unsure(doubt, asked)
 
     def _unsure(self, doubt: Doubt, asked: StepRequest | None = None) -> StepsDiverged:
@@ -51,6 +50,7 @@ class Divergence:
     def admit(self, slot: Slot, asked: StepRequest) -> None:
         """Raise `StepsDiverged` if executing this step might repeat a recorded side effect."""
         records = slot.lane.records
+        order = self._order(slot.lane) if slot.record is None and _is_authors(asked) else None
         if slot.record is None:
             if refusal := asked.origin.refusal:
                 raise StepsDiverged(refusal[0], hint=refusal[-1], work=self._id)
@@ -60,7 +60,7 @@ class Divergence:
             # same change by assigning to an attribute. The change would then apply twice.
             if asked.kind == "update" and not records.is_explicit and (other := records.ahead(slot.asked)):
                 raise self.error(other, asked)
-            if (order := self._order(slot, asked)) and (doubt := order.add(slot.asked)):
+            if order and (doubt := order.add(slot.asked)):
                 raise self._unsure(doubt, asked)
             if slot.asked.family.startswith(LIKE) and (other := records.unasked_model(slot.asked, LIKE)):
                 self._check_input(records, other, asked)
@@ -79,8 +79,7 @@ class Divergence:
                 # Allow the call but forbid its effects, since it may be a read that refills a cache after a restart.
                 asked.diverged = error.message
             level = level.lane.parent
-        is_new_act = slot.record is None and asked.kind in ACTS and not asked.diverged
-        if is_new_act and (order := self._order(slot, asked)) and (doubt := order.act(slot.asked)):
+        if order and asked.kind in ACTS and not asked.diverged and (doubt := order.act(slot.asked)):
             error = self._unsure(doubt, asked)
             if asked.kind != "call":
                 raise error
@@ -125,3 +124,7 @@ class Divergence:
         for lane, order in self._orders.items():
             if not lane.name and (doubt := order.end()):
                 raise self._unsure(doubt)
+
+
+def _is_authors(asked: StepRequest) -> bool:
+    return not asked.scope.single and not asked.is_of_framework

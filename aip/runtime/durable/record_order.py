@@ -77,21 +77,19 @@ class RecordOrder:
             Request, Step
         ] = {}  # The records that another task has used than the one that made them.
 
-    def arrive(self, asked: Identity, step: Step) -> Doubt | None:
-        """Note that it is the turn of the record `step`, which answers `asked`."""
-        if not _is_compared(step):
-            return None
+    def arrive(self, asked: Identity, step: Step, is_authors: bool) -> Doubt | None:
+        """Note that it is the turn of the record `step`, which answers `asked`. A framework's record only marks the place."""
         path, branch = asked.origin.branch, self._branches[asked.origin.branch]
-        doubt = self._check_task(step, path)
+        doubt = self._check_task(step, path) if is_authors and _is_compared(step) else None
         if (instead := self._skipped.pop(step, None)) is not None:
             branch.is_reordered = True
-            if self._is_strict(step) and not _may_swap(step, instead):
+            if is_authors and self._is_strict(step) and not _may_swap(step, instead):
                 doubt = Doubt(step, f"now follows step {instead.begun.number} ({instead.begun.name})")
         # A stream is recorded after the steps of its reader.
         elif not step.begun.family.endswith(" stream"):
             for skipped in self._skip_to(step, path):
                 doubt = doubt or self._check_skipped(skipped, step)
-        if not _is_read(step):
+        if not (is_authors and _is_read(step)):
             self._retire(path)
         # A step that an earlier attempt has inserted, at a fractional place, says nothing of where the replay is.
         if step.place != int(step.place):
@@ -152,9 +150,8 @@ class RecordOrder:
         """Let no skipped read answer a later request, since the task `path` has acted or waited after skipping it."""
         for step in [step for step in self._records.skipped if is_related(step.begun.branch, path)]:
             is_bare = _given(step.begun.values) in (b"", NO_ARGUMENTS)
-            if (self._is_edited(step) or is_bare) and not (
-                step.may_have_acted or step.begun.family in _ANSWERED
-            ):
+            is_kept = step.may_have_acted or step.begun.kind == "model" or step.begun.family in _ANSWERED
+            if (self._is_edited(step) or is_bare) and not is_kept:
                 self._records.retire(step)
 
     def add(self, asked: Identity) -> Doubt | None:
