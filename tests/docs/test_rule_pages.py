@@ -97,9 +97,7 @@ async def test_work_that_began_under_the_older_rules_keeps_them():
 
 
 async def test_an_event_races_against_a_deadline():
-    async with platform(
-        shop(excerpt("guides/durable.md", "ctx.first"), order="A17"), skip_time=True
-    ) as p:
+    async with platform(shop(excerpt("guides/durable.md", "ctx.first"), order="A17"), skip_time=True) as p:
         assert await p.call("shop/a", "work") == "too late"
         p.send_event("confirmed:A17")
         assert await p.call("shop/b", "work") == "bought"
