@@ -211,7 +211,14 @@ class Draft:
     def stored(self) -> Stored:
         """Return the changed state for its checkpoint. Raises `UsageError` or `InvalidPayload`, which name the field."""
         plain, found = self._read_back()
-        if not found or not has_fields(type(self.state)):
+        if not found:
+            return Stored(plain)
+        if not has_fields(type(self.state)):
+            for difference in found:
+                _warn(
+                    f"a value in {type(self._instance).__name__}.State comes back {difference.change}: "
+                    "declare the State as a dataclass or a pydantic model, which keeps exact values"
+                )
             return Stored(plain)
         if self._settle(found):
             plain, found = self._read_back()

@@ -25,6 +25,7 @@ from ..runtime import codec
 from ..runtime.delivery.live_text import LiveText
 from .chat import Maps
 from .chat_events import turn_events
+from .typed_results import check_sent
 
 T = TypeVar("T")
 
@@ -101,6 +102,7 @@ class ChatClient:
         return self._cell.live_text
 
     async def resume(self, conversation: str, answers: Maps) -> TurnView:
+        check_sent(answers)
         fields = [msgspec.structs.asdict(answer) for answer in _read(answers, list[Answer], "answers")]
         checked = _read(codec.decode(codec.encode(fields)), list[Answer], "answers")
         return await _sent(self._broker.chat_resume(self._who, conversation, checked))

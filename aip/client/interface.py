@@ -101,6 +101,9 @@ class Sent(msgspec.Struct, frozen=True, gc=False):
     capability: str = ""
     idempotency_key: str = ""
 
+    def __post_init__(self) -> None:
+        check_sent(self.message)
+
 
 @dataclass(frozen=True, slots=True)
 class Call:
@@ -126,6 +129,7 @@ class Call:
         return ":" in self.target.partition("/")[0]
 
     def repeated(self, needed: InputNeeded, answers: Json) -> Call:
+        check_sent(answers)
         key = needed.details["idempotency_key"]
         return replace(
             self, idempotency_key=key, answers={**(self.answers or {}), **answers}, began_s=time.monotonic()
@@ -294,6 +298,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
             StepsDiverged: The update uses `aip/v2`, and its code does not match the recorded steps of waiting work.
             KeyReused: The idempotency key belongs to a different submission.
         """
+        check_sent(inputs)
         return self._submit(Path(plan_path), inputs, idempotency_key, by, rank_by, update)
 
     def _submit(
@@ -612,6 +617,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
     def _prepared(self, call: Call) -> tuple[Call, Callable[[Any], Any]]:
         check_sent(call.arguments)
+        check_sent(call.answers)
         convert = converter(call.result_type, f"{call.target}.{call.capability}")
         return replace(call, target=self._address(call.target)), convert
 
@@ -639,7 +645,6 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         Raises:
             QueueFull: Too many messages wait. Nothing was accepted.
         """
-        check_sent(message)
         return self._send(Sent(target, message, capability, idempotency_key))
 
     def send_event(self, name: str, data: Any = None, *, idempotency_key: str = "") -> str:
@@ -654,7 +659,6 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """
         from ..base.ids import event_queue
 
-        check_sent(data)
         return self._send(Sent(event_queue(name), {"data": data}, "", idempotency_key))
 
     def _send(self, sent: Sent) -> str: ...

@@ -44,6 +44,7 @@ from .interface import Call, Json, KillSwitch, PlatformAPI, Sent, TranscriptSour
 from .interface import whoami as whoami
 from .lifetime import GRACE_S, time_limit
 from .local_connection import LocalConnection, per_start
+from .typed_results import check_sent
 
 if TYPE_CHECKING:
     from aip.actors.clients.audit import AuditClient
@@ -529,6 +530,7 @@ class Platform(LocalConnection, PlatformAPI):
         """
         from .deployment.build import prepare_schedule
 
+        check_sent(inputs)
         density = self.record.in_force.density
         spec, declared = prepare_schedule(
             self.home, Path(plan_path), inputs, schedule, by or whoami(), density
@@ -683,6 +685,7 @@ class Platform(LocalConnection, PlatformAPI):
         )
 
     def answer_message(self, id: str, answers: Mapping[str, Any]) -> MessageView:
+        check_sent(answers)
         return self._answer_as(whoami(), id, answers)
 
     def _answer_as(self, by: str, id: str, answers: Mapping[str, Any]) -> MessageView:

@@ -49,6 +49,7 @@ from .http_values import EVENT, JSON, MSGPACK, encode_body
 from .interface import Call, Json, Place, PlatformAPI, Sent
 from .lifetime import GRACE_S, HEARTBEAT_S, remaining_s, timed_out
 from .remote_chat import RemoteChat
+from .typed_results import check_sent
 
 if TYPE_CHECKING:
     from ..results.agents import AgentView
@@ -417,6 +418,7 @@ class RemotePlatform(PlatformAPI):
         return int(self._post("/messages/dismiss", body)["dismissed"])
 
     def answer_message(self, id: str, answers: Mapping[str, Any]) -> MessageView:
+        check_sent(answers)
         return self._post(f"/messages/{_part(id)}/answers", {"answers": answers})
 
     def take_messages(self, queue: str, count: int = 1, lease_s: float = 60.0) -> list[TakenMessage]:

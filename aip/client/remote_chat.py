@@ -11,6 +11,7 @@ from ..errors import NotFound
 from ..file import File, Files, links_in, opened, with_links
 from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 from .chat import LISTED, TURNS, ChatAPI, Maps
+from .typed_results import check_sent
 
 CONVERSATIONS = "/chat/conversations"
 
@@ -64,6 +65,7 @@ class RemoteChat(ChatAPI):
         return self._stream(path, after, last="end", wait=wait)
 
     def resume(self, conversation: str, answers: Maps) -> TurnView:
+        check_sent(answers)
         return cast(TurnView, self._post(f"{_path(conversation)}/resume", {"answers": answers}))
 
     def stop(self, conversation: str, turn: str = "") -> ConversationRow:

@@ -223,7 +223,7 @@ class LocalPlatform:
             "budget": self._account,
             "run": RUN,
             "tenant": project_of(target),
-            "answers": encode_answers(self.answers),
+            "answers": encode_answers(sent(self.answers)),
             **({"conversation": f"{RUN}/{target}"} if self.is_service else {}),
             **fields,
         }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from datetime import datetime
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import Annotated, Literal
 from zoneinfo import ZoneInfo
 
@@ -12,8 +13,10 @@ import pytest
 from pydantic import AfterValidator, BaseModel, Field
 
 import aip
+from aip.client.interface import Call, PlatformAPI, Sent
 from aip.errors import InputNeeded, InvalidPayload
 from aip.models.structured_output import Output
+from aip.runtime.transcripts.message_values import _warn
 from aip.testing import platform
 
 
@@ -91,6 +94,22 @@ async def test_the_receiver_warns_of_a_union_and_the_sender_of_a_validator(caplo
         await p.call("till/a", "forward")
     assert "read as Card, but may have been sent as Account" in caplog.text
     assert "Price.cents is sent as plain data, which its class reads back as another value" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "send",
+    [
+        lambda values: Sent("till/a", values),
+        lambda values: PlatformAPI.submit(SimpleNamespace(_submit=lambda *_: "run"), "plan.yaml", values),
+        lambda values: Call("till/a", "ask").repeated(InputNeeded("Price?", idempotency_key="k"), values),
+    ],
+    ids=["message", "inputs", "answers"],
+)
+def test_a_client_warns_of_messages_inputs_and_answers(send, caplog):
+    _warn.cache_clear()
+    send({"price": Price(cents=1000)})
+    assert "Price.cents is sent as plain data" in caplog.text
+    _warn.cache_clear()
 
 
 async def test_a_field_with_an_alias_never_falls_back_to_its_default():

@@ -208,3 +208,10 @@ async def test_on_upgrade_gets_plain_data_and_loses_only_what_it_changes(caplog)
         120,
     )
     assert "`on_upgrade` has changed `price.cents`" in caplog.text
+
+
+async def test_a_dict_state_warns_of_a_value_that_comes_back_changed(caplog):
+    await Customer().state(lambda state: state.update(usd=12), kind=dict)
+    assert "comes back" not in caplog.text
+    assert await Customer().state(lambda state: state.update(usd=Decimal(12)), kind=dict) == {"usd": "12"}
+    assert "a value in Keeper.State comes back as str instead of Decimal" in caplog.text
