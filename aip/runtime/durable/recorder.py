@@ -102,6 +102,7 @@ from .step_request import NODE, PATCHED, identity_of
 from .step_request import StepRequest as StepRequest
 from .step_request import kind_of as kind_of
 from .stream_parts import Parts, decode_parts
+from .time_outs import lasting_deadlines
 from .turn_keys import Code, StepKeys, Unsettled
 from .unrecorded_calls import UnrecordedCalls
 
@@ -168,7 +169,7 @@ class Recorder:
         # The calls of other capabilities that have no outcome yet, and those that the code has cancelled, by name and key.
         self._open_calls: set[Slot] = set()
         self._cancelled_calls: dict[tuple[str, str], CancelledCall] = {}
-        self._sequencer = Sequencer(turn)
+        self._sequencer = Sequencer(turn, lasting_deadlines)
         self._catching_up = asyncio.Lock()
         self._is_effect = False
         self._has_succeeded = False

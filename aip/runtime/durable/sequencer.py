@@ -43,7 +43,6 @@ from ..transcripts.transcript import ACTS, CANCELLED, Deadline, Step, StepBegun,
 from .event_claims import CLAIM_FAMILY
 from .replay import Event, Identity, Path, Records, is_related
 from .step_request import DEADLINE, QUESTION, SLEEP
-from .time_outs import lasting_deadlines
 
 if TYPE_CHECKING:
     from ..executor import Tasks
@@ -167,10 +166,13 @@ class Slot:
 class Sequencer:
     """Schedules the steps and timers of one attempt, so that their outcomes reach the code in journal order."""
 
-    def __init__(self, turn: RecordedTurn) -> None:
+    def __init__(
+        self, turn: RecordedTurn, lasting: Callable[[RecordedTurn, list[Slot]], list[Deadline]]
+    ) -> None:
+        """`lasting` returns the deadlines that outlast a suspension (`time_outs.py`)."""
         self.lanes: dict[Lane, None] = {}  # The lanes that have slots.
         self.is_over = False
-        self._turn = turn
+        self._turn, self._lasting = turn, lasting
         self._cancel: Callable[[], bool] | None = None  # Set while a cancellation of the code is pending.
         self._top: Records | None = None
         self._outside_s = math.inf
@@ -637,7 +639,7 @@ class Sequencer:
                 Sleeping(f"{self._turn.agent} goes on in a moment", until_s=self._turn.cell.clock())
             )
         if errors and fatal is None:
-            self.deadlines = lasting_deadlines(self._turn, self._slots())
+            self.deadlines = self._lasting(self._turn, self._slots())
             for kept in self.deadlines:
                 errors.append(Sleeping(f"{self._turn.agent} waits until its time-out", until_s=kept.due_s))
         self._turn.stop(

@@ -9,13 +9,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from ..transcripts.transcript import Deadline
 from .event_claims import CLAIM_FAMILY
-
-if TYPE_CHECKING:
-    from .sequencer import RecordedTurn, Slot
+from .sequencer import RecordedTurn, Slot
 
 # A shorter `asyncio.sleep` is not reported, since it is the pause of a loop rather than a deadline.
 REPORTED_SLEEP_S_MIN = 60.0
