@@ -9,7 +9,7 @@ reads its plain data back, and stores each place that differs beside it, in the 
     exact values    {"payout": [PACKED_ACCOUNT]}
 
 The exact values are a tree with the keys of `differences.parts_of`, and each leaf is a list of one packed value. Most states
-have none.
+have none. For an enum whose values are numbers, a leaf is the member's name, since a new member may shift the numbers.
 
 An update still gets from its classes what validation has always given it. It is refused if it breaks a constraint. A value
 that lacks its declared type is converted. And a validator that *settles*, so that a second pass changes nothing, is applied:
@@ -24,6 +24,7 @@ import logging
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
+from enum import Enum
 from typing import Any
 
 from ..errors import InvalidPayload, UsageError
@@ -114,6 +115,8 @@ def _corrected(value: Any, exact: Any, find: typed_values.FindClass) -> Any:
     """Return `value` with the exact values in their places. Containers are copied, since a default value may be shared."""
     if type(exact) is list:
         return typed_values.unpack(exact[0], find=find)
+    if type(exact) is str:
+        return type(value).__members__.get(exact, value) if isinstance(value, Enum) else value
     kind, parts = type(value), parts_of(value) or {}
     fields = record_fit.fields_of(kind) if has_fields(kind) else {}
     renamed = {
@@ -211,8 +214,6 @@ class Draft:
     def stored(self) -> Stored:
         """Return the changed state for its checkpoint. Raises `UsageError` or `InvalidPayload`, which name the field."""
         plain, found = self._read_back()
-        if not found:
-            return Stored(plain)
         if not has_fields(type(self.state)):
             for difference in found:
                 _warn(
@@ -220,9 +221,10 @@ class Draft:
                     "declare the State as a dataclass or a pydantic model, which keeps exact values"
                 )
             return Stored(plain)
-        if self._settle(found):
+        if found and self._settle(found):
             plain, found = self._read_back()
-        exact: dict[Any, Any] = {}
+        names = _member_names(self.state) if _has_numbered_enum(type(self.state)) else None
+        exact: dict[Any, Any] = {None: names} if names else {}
         for difference in found:
             if leaf := self._leaf(difference):
                 node = exact
@@ -275,6 +277,20 @@ class Draft:
                 _set_field(owner, name, value)
                 is_changed = True
         return is_changed
+
+
+@record_fit.cached_for_class
+def _has_numbered_enum(state_class: type) -> bool:
+    enums = (kind for kind in declared_classes(state_class) if issubclass(kind, Enum))
+    return any(type(member.value) is int for kind in enums for member in kind)
+
+
+def _member_names(value: Any, owners: tuple[int, ...] = ()) -> Any:
+    """Return the tree of the names of the enum members in `value` whose values are numbers. It is false if there are none."""
+    if isinstance(value, Enum):
+        return type(value.value) is int and value.name in type(value).__members__ and value.name
+    parts = {} if id(value) in owners else parts_of(value) or {}
+    return {key: names for key, part in parts.items() if (names := _member_names(part, (*owners, id(value))))}
 
 
 def _is_exact_already(exact: Any, difference: Difference) -> bool:

@@ -4,6 +4,7 @@ import threading
 from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
+from enum import Enum
 from typing import Annotated, Any
 from zoneinfo import ZoneInfo
 
@@ -11,10 +12,10 @@ import pytest
 from pydantic import AfterValidator, BaseModel, Field, PrivateAttr, SecretStr, create_model, model_validator
 
 import aip
-from aip.agent.stored_state import carried_over, loaded
+from aip.agent.stored_state import Draft, carried_over, loaded
 from aip.errors import InvalidPayload, UsageError
 from aip.runtime import codec
-from aip.runtime.durable.state_marks import declare, memory_of, restored, split
+from aip.runtime.durable.state_marks import Stored, declare, memory_of, restored, split
 from aip.testing import configured, platform
 
 WAKE_AT = datetime(2027, 3, 1, 9, tzinfo=ZoneInfo("Europe/Zurich"))
@@ -215,3 +216,16 @@ async def test_a_dict_state_warns_of_a_value_that_comes_back_changed(caplog):
     assert "comes back" not in caplog.text
     assert await Customer().state(lambda state: state.update(usd=Decimal(12)), kind=dict) == {"usd": "12"}
     assert "a value in Keeper.State comes back as str instead of Decimal" in caplog.text
+
+
+def test_a_member_of_an_enum_keeps_its_name_when_the_numbers_shift():
+    def agent_with(names):
+        status = Enum("Status", names)
+        return type("Shop", (), {"State": create_model("Order", lines=(list[status], []))})(), status
+
+    shop, status = agent_with("OPEN PAID")
+    draft = Draft(shop, "shop/a", Stored(codec.encode({})))
+    draft.state.lines += [status.PAID, status.OPEN]
+    stored = draft.stored()
+    for names, expected in [("DRAFT OPEN PAID", ["PAID", "OPEN"]), ("DUE DONE", ["DONE", "DUE"])]:
+        assert [line.name for line in loaded(agent_with(names)[0], "shop/a", stored).lines] == expected

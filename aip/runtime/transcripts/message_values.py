@@ -35,7 +35,15 @@ from .differences import (
 
 WARNINGS_MAX = 1_024  # A process remembers this many warnings, so as to give each once.
 # These words in a class's core schema show that it may not read its own plain data back.
-_NOT_FLAT = ("'function", "union'", "_alias'", "'post_init': '", "'post_init': True", "'definition-ref'")
+_NOT_FLAT = (
+    "'function",
+    "union'",
+    "_alias'",
+    "'post_init': '",
+    "'post_init': True",
+    "'init': False",
+    "'definition-ref'",
+)
 _TAG = "declare its class in a union, and give each member a `Literal` field of its own"
 _BY_NAME = "set `validate_by_name=True` in the class's config"
 
