@@ -182,7 +182,7 @@ async def attempt(p, version, program):
             await p.clock.reach(sleeping.details["until_s"])
 
 
-async def across_the_update(old, new):
+async def across_the_update(old, new, version=2):
     """Return what the old code has read, and the new code's answer, which is None if the work has stopped."""
     world.acts.clear()
     versions = (configured(Desk, f"desk@00000000000{number}") for number in (1, 2))
@@ -190,14 +190,15 @@ async def across_the_update(old, new):
         assert await attempt(p, 1, old) is None
         recorded = dict(world.read)
         table = p.checkpoints.table
-        table.apply(table.decide_release("desk@000000000001/a", 1))
-        table.apply(table.decide_succeed("desk@000000000002", ["desk@000000000001"]))
+        if version == 2:
+            table.apply(table.decide_release("desk@000000000001/a", 1))
+            table.apply(table.decide_succeed("desk@000000000002", ["desk@000000000001"]))
         for _ in range(2):  # A retry must stop too.
             try:
-                await attempt(p, 2, new)
+                await attempt(p, version, new)
                 p.send_event("go")
                 p.answers["go"] = True
-                return recorded, await attempt(p, 2, new)
+                return recorded, await attempt(p, version, new)
             except StepsDiverged:
                 pass
     return recorded, None
@@ -250,3 +251,24 @@ async def test_work_continues_on_its_old_branch_after_any_declared_edit(thorough
         check_ledger(new, recorded, updates)
         assert len(world.acts) == len(set(world.acts))
         assert {id: world.read[id] for id in recorded} == recorded
+
+
+@pytest.mark.parametrize(
+    "version", [1, 2], ids=["in code that the version does not cover", "in a new version"]
+)
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (Op(1, "charge", "pay"), Op(1, "pay", "pay")),
+        (Op(1, "charge", "pay"), Op(1, "pay", "settle")),
+        (Op(1, "pay", "pay"), Op(1, "charge", "pay")),
+        (Op(1, "charge", "pay"), Op(1, "charge", "settle")),
+    ],
+    ids=["step to effect", "step to renamed effect", "effect to step", "renamed step"],
+)
+async def test_work_stops_at_a_step_or_an_effect_that_has_become_another(old, new, version):
+    rest = Op(2, "event"), Op(3, "pay", "ship")
+    _, answer = await across_the_update((old, *rest), (new, *rest), version)
+    assert answer is None
+    # A step is taken for a read, so its renamed form runs before AIP can see that the old one is gone.
+    assert world.acts == [1] * (1 + (old.kind == new.kind))

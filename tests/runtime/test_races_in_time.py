@@ -7,7 +7,7 @@ import functools
 import itertools
 
 import pytest
-from replay_kit import attempt, book, note, wait
+from replay_kit import NEW, attempt, book, note, wait
 from replay_kit import desks as desks_of_any_version
 
 from aip.errors import AgentFailed, InputNeeded, Sleeping, UsageError
@@ -185,3 +185,60 @@ async def test_a_time_out_that_starts_anew_is_reported(version, waited, caplog):
         p.answers["go"] = True
         p.send_event("go", True)
         assert await attempt(p, program) is True
+
+
+@pytest.mark.parametrize("is_in_step", [False, True])
+async def test_held_work_acts_on_an_event_before_a_later_time_out(is_in_step):
+    async def book_slowly(usd):
+        await asyncio.sleep(0.05)
+        return note(usd)
+
+    async def collect(ctx):
+        async with asyncio.timeout(2 * DAY_S):
+            while True:
+                await ctx.step("book", book_slowly, await ctx.wait_for_event("paid"))
+
+    async def program(ctx):
+        with pytest.raises(TimeoutError):
+            await (ctx.step("collect", collect, ctx) if is_in_step else collect(ctx))
+
+    async with desks(approver=lambda asked: True) as p:
+        with pytest.raises(Sleeping):
+            await attempt(p, program)
+        for usd in (1, 2, 3):
+            await skip(p, 0.9)
+            p.send_event("paid", usd)
+        await attempt(p, program)
+    assert book == [1, 2]
+
+
+@pytest.mark.parametrize("order", [slice(None), slice(None, None, -1)], ids=["event", "question"])
+async def test_an_event_beats_an_answer_that_held_work_finds_with_it(order):
+    async def program(ctx):
+        waits = [("cancelled", ctx.wait_for_event("cancelled")), ("answer", wait(ctx))]
+        return (await ctx.first(**dict(waits[order])))[0]
+
+    async with desks() as p:
+        with pytest.raises(InputNeeded):
+            await attempt(p, program)
+        p.send_event("cancelled")
+        p.answers["go"] = True
+        assert await attempt(p, program) == "cancelled"
+
+
+async def test_a_time_out_that_an_update_adds_does_not_get_the_deadline_of_another():
+    def program_with(outer_s):
+        async def program(ctx):
+            async with asyncio.timeout(outer_s):
+                with pytest.raises(TimeoutError):
+                    async with asyncio.timeout(3 * DAY_S):
+                        await ctx.wait_for_event("paid")
+                return "reminded"
+
+        return program
+
+    async with desks() as p:
+        with pytest.raises(Sleeping):
+            await attempt(p, program_with(None))
+        await skip(p, 3.1)
+        assert await attempt(p, program_with(9 * DAY_S), NEW) == "reminded"

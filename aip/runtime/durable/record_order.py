@@ -10,11 +10,13 @@ order of the requests with the order of the records. A record is *skipped* once 
     reorders two records, unless both read or both are effects   a read would show another moment              stops
     replaces a step by one with the same arguments               it may be the same step, renamed              stops
     acts before a recorded step                                  the step may have become this act             stops
+    adds a step before a recorded effect of its name             the effect may have become this step          stops
     adds a read of the state before a recorded update            the read would show the later state           stops
 
-The first two rows hold for unchanged code too, which may have taken another path. Work under `aip/v1` has these two rows after
-an update, and stops if a step has become an effect of its name. The steps of agent frameworks are not compared, since a
-framework may resume in the middle.
+A version does not cover all code, such as that of an installed package, and unchanged code may take another path. So without a
+new version the rows on equal requests, equal names and equal arguments hold too. Work under `aip/v1` has the rows on equal
+requests and names, and only after an update. The steps of agent frameworks are not compared, since a framework may resume in
+the middle.
 """
 
 from __future__ import annotations
@@ -121,13 +123,12 @@ class RecordOrder:
         path = skipped.begun.branch
         if (equal := self._equal_to(_request_of(skipped), path)) is not None:
             return _one_of_two(equal, "is missing")
-        if not self._is_strict(skipped):
-            return None
-        if skipped.may_have_acted and not _may_swap(skipped, instead):
+        if self._is_strict(skipped) and skipped.may_have_acted and not _may_swap(skipped, instead):
             return Doubt(
                 skipped, f"no longer comes before step {instead.begun.number} ({instead.begun.name})"
             )
-        if _is_authors_step(skipped) and _given(skipped.begun.values) in self._branches[path].added:
+        is_replaced = _is_authors_step(skipped) and _given(skipped.begun.values) in self._branches[path].added
+        if is_replaced and self._records.is_explicit:
             return Doubt(
                 skipped, "has been replaced by a step with the same arguments, which would read anew"
             )
@@ -163,12 +164,14 @@ class RecordOrder:
         equal = self._equal_to(request, path) or self._moved.get(request)
         if equal is not None and any(self._is_checked(step, path) for step in self._ahead(path)):
             return _one_of_two(equal, "has been added")
-        if asked.family == STATE:
-            for step in self._ahead(path):
-                if step.begun.kind == "update" and self._is_strict(step):
-                    return Doubt(
-                        step, "has changed the state, which a new `ctx.state` would read as if it had not"
-                    )
+        namesake = "effect " + asked.family.removeprefix("step ")
+        for step in self._ahead(path) if asked.kind == "step" and self._records.has_acts else ():
+            if step.begun.family == namesake and self._is_checked(step, path):
+                return Doubt(step, f"has become the {asked.family}, which would act again")
+            if asked.family == STATE and step.begun.kind == "update" and self._is_strict(step):
+                return Doubt(
+                    step, "has changed the state, which a new `ctx.state` would read as if it had not"
+                )
         if asked.kind in ACTS or asked.family in (SLEEP, DEADLINE, QUESTION):
             self._retire(path)
         if asked.kind == "step":
@@ -179,12 +182,15 @@ class RecordOrder:
         """Check an act that has no record."""
         path, namesake = asked.origin.branch, "step " + asked.family.removeprefix("effect ")
         for step in self._skipped:
-            if step.begun.family == namesake and self._is_edited(step):
+            if step.begun.family == namesake and self._is_checked(step, path):
                 return Doubt(step, f"has become the {asked.family}, which would act again")
         for step in self._ahead(path):
-            if not step.is_replayed or not self._is_edited(step):
+            if not step.is_replayed or not self._is_checked(step, path):
                 continue
-            if step.begun.family == namesake or (self._is_strict(step) and _is_authors_step(step)):
+            may_be_it = self._is_strict(step) or _given(step.begun.values) == _given(asked.origin.values)
+            if step.begun.family == namesake or (
+                self._records.is_explicit and may_be_it and _is_authors_step(step)
+            ):
                 return Doubt(step, f"has not been reached, so the new {asked.family} may repeat it")
             if step.begun.family == STATE and asked.kind == "update" and self._is_strict(step):
                 return Doubt(step, f"would not show the new {asked.family}")

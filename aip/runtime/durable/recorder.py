@@ -98,11 +98,11 @@ from .open_calls import CancelledCall, OpenCall
 from .replay import Event, forgettable, lanes_of, state_records
 from .sequencer import Lane, RecordedTurn, Sequencer, Slot
 from .step_request import MODEL_CAPABILITIES as MODEL_CAPABILITIES
-from .step_request import NODE, PATCHED, identity_of
+from .step_request import NODE, PATCHED, QUESTION, identity_of
 from .step_request import StepRequest as StepRequest
 from .step_request import kind_of as kind_of
 from .stream_parts import Parts, decode_parts
-from .time_outs import lasting_deadlines
+from .time_outs import lasting_deadlines, restore_deadline
 from .turn_keys import Code, StepKeys, Unsettled
 from .unrecorded_calls import UnrecordedCalls
 
@@ -487,6 +487,8 @@ class Recorder:
                         raise refusal from None
                     await self._end(slot, asked, error=error)
                     raise
+                if slot.asked.family == QUESTION:
+                    await self._sequencer.let_earlier_waits_end(slot, self._clock())
                 await self._end(slot, asked, result)
                 return result
             except asyncio.CancelledError:
@@ -608,7 +610,9 @@ class Recorder:
                 if slot.timer == "wake"
                 else f"{'.'.join(map(str, asked.origin.branch))} {asked.name}"
             )
-            slot.due_s = lane.records.deadlines.get(name, due_s)
+            slot.due_s, slot.duration_s = due_s, delay_s
+            if slot.timer == "timeout":
+                restore_deadline(slot)
             if slot.timer == "wake":
                 # Track the start of the sleep in `events`. If a retry discards the sleep, it then also discards the record of
                 # the sleep's end. Otherwise the replay would wait for a record that the code never requests.

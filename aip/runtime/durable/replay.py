@@ -42,6 +42,7 @@ from ..transcripts.transcript import (
     ACTS,
     PARTED,
     VALUE_BYTES,
+    Deadline,
     Origin,
     StateRecords,
     Step,
@@ -84,7 +85,9 @@ class Records:
     due: dict[float, Path] = field(default_factory=dict)
     timers: dict[str, float] = field(default_factory=dict)
     steps: list[Step] = field(default_factory=list)  # All records, also the used ones.
-    deadlines: dict[str, float] = field(default_factory=dict)  # Of the time-outs that outlast a suspension.
+    deadlines: dict[str, Deadline] = field(
+        default_factory=dict
+    )  # Of the time-outs that have not been set again.
     # The unused records that their asyncio task has got past.
     skipped: dict[Step, None] = field(default_factory=dict)
     # If true, a record of a side effect is never matched inexactly: a step with other values may be a different effect.
@@ -428,8 +431,8 @@ def lanes_of(transcript: Transcript, version: str) -> defaultdict[str, Records]:
     for place, timer in transcript.timers.items():
         lanes[timer.lane].timers[timer.name] = place
         events.append((place, timer.lane, timer.branch))
-    for (lane, name), due_s in transcript.deadlines.items():
-        lanes[lane].deadlines[name] = due_s
+    for (lane, name), deadline in transcript.deadlines.items():
+        lanes[lane].deadlines[name] = deadline
     for step in sorted(transcript.steps.values(), key=_order):
         begun = step.begun
         if step.is_dropped:

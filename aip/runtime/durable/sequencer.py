@@ -9,7 +9,8 @@ attempts. Each step and timer has a *slot*, which passes through these states:
         └──────────┴────► replayed                 a recorded step: it waits until earlier records are replayed
 
 After a pause, several waits may have ended. Each then stays `due` before it is recorded, until the others have looked for their
-events. They are let go one by one, in the order in which their events arrived and their timers expired (W33).
+events. They are let go one by one, in the order in which their events arrived and their timers expired (W33). The code's
+steps then get the time that they would have had between two of them, so that it can act on an event before a later time-out.
 
 A replay *stalls* if all tasks wait, but none has requested the next recorded step. This happens when the code or its state has
 changed. The sequencer then tries four remedies in order. First, it matches `held` steps to similar records. Second, it starts
@@ -143,6 +144,8 @@ class Slot:
     timer: str = ""  # The kind of timer: "sleep" or "timeout" for asyncio, "wake" for `ctx.sleep`.
     name: str = ""  # The name under which a timer is recorded.
     due_s: float = 0.0  # When a timer expires, or when the outcome of a `due` step came about.
+    duration_s: float = 0.0
+    has_lasted: bool = False  # True if a time-out has the deadline of an earlier attempt.
     looked_s: float = math.inf  # When the step last asked the broker for its event.
     looks_again: bool = False  # True if the step was `parked`, and was woken to ask for its event again.
     parked_s: float = math.inf
@@ -182,6 +185,7 @@ class Sequencer:
         self._parked: dict[Slot, None] = {}  # The steps whose wait may suspend the work.
         self._waits: dict[Slot, None] = {}  # The steps that begin a wait, or look whether it has ended.
         self._due: dict[Slot, None] = {}
+        self._latest_end = (0.0, 0.0)  # When the latest wait was let go, and when its outcome had come about.
         self._is_frozen = False  # While true, no step starts and no outcome is delivered.
         self._failed_s: float | None = None  # The time at which the capability raised.
         self._active_s = self._loop.time()
@@ -252,10 +256,20 @@ class Sequencer:
     async def let_earlier_waits_end(self, slot: Slot, happened_s: float) -> None:
         """Hold back the end of the wait in `slot` until the code has got the outcomes that came about before `happened_s`."""
         slot.looks_again = False
-        if not self.is_over and (self._due or len(self._waits) > (slot in self._waits)):
+        slot.due_s = min(happened_s, self._turn.cell.clock())
+        if not self.is_over and (
+            self._due or len(self._waits) > (slot in self._waits) or self._is_early(slot)
+        ):
             self.move(slot, "due")
-            self._due[slot], slot.due_s = None, min(happened_s, self._turn.cell.clock())
+            self._due[slot] = None
             await self._wait(slot)
+        self._latest_end = self._turn.cell.clock(), slot.due_s
+
+    def _is_early(self, slot: Slot) -> bool:
+        """Return whether the code would have had more time before this outcome, if the work had not been held."""
+        given_s, happened_s = self._latest_end
+        left_s = min(slot.due_s - happened_s, CATCH_UP_S_MAX) - (self._turn.cell.clock() - given_s)
+        return slot.due_s < given_s and left_s > 0
 
     def _give_earliest_due(self) -> bool:
         due = [slot for slot in self._due if not self._is_stopped(slot.lane)]
@@ -266,6 +280,12 @@ class Sequencer:
         ):
             return False
         first = min(due, key=lambda slot: (slot.due_s, bool(slot.timer)))
+        if self._is_early(first) and any(map(_is_performing, self._slots())):
+            return False
+        if (
+            first.timer
+        ):  # An answer has no time of its own. It was given before the deadline, which ends its question.
+            first = next((slot for slot in due if slot.asked.family == QUESTION), first)
         stale = [slot for slot in self._waits if slot.state == "parked" and slot.looked_s < first.due_s]
         for slot in stale:
             slot.looks_again = True
@@ -495,7 +515,7 @@ class Sequencer:
                     return
                 await self._pause(LOOK_S + (self._loop.time() - self._active_s) / 4)
             elif self._is_needed():
-                await self._pause(None)
+                await self._pause(MARGIN_S if self._due else None)
 
     def _each_lane(self, act: Callable[..., bool], *more: Any) -> bool:
         return sum(act(lane, *more) for lane in list(self.lanes) if not self._is_stopped(lane)) > 0
@@ -684,6 +704,10 @@ def _was_recorded_before(slot: Slot) -> bool:
     """
     is_newer_kind = slot.timer in ("sleep", "wake") or slot.asked.family.startswith(("send ", "step aip."))
     return slot.state in ("held", "replayed") and not is_newer_kind
+
+
+def _is_performing(slot: Slot) -> bool:
+    return slot.state == "running" and not slot.timer and not (slot.inner and slot.inner.slots)
 
 
 def _is_cut_short(slot: Slot) -> bool:

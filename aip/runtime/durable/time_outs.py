@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from itertools import chain
 
 from ..transcripts.transcript import Deadline
 from .event_claims import CLAIM_FAMILY
@@ -16,11 +17,21 @@ from .sequencer import RecordedTurn, Slot
 
 # A shorter `asyncio.sleep` is not reported, since it is the pause of a loop rather than a deadline.
 REPORTED_SLEEP_S_MIN = 60.0
+SAME_LENGTH_S = 1.0  # asyncio passes a time-out's end, so its length varies a little between attempts.
 STARTS_ANEW = (
     "%s is suspended, so its asyncio %s starts anew in the next attempt; "
     "for a deadline that lasts, race the wait against ctx.sleep with ctx.first"
 )
 _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
+
+
+def restore_deadline(slot: Slot) -> None:
+    """Give the time-out in `slot` its recorded deadline, which is one of its asyncio task and of its length."""
+    deadlines, task = slot.lane.records.deadlines, slot.name.partition(" ")[0]
+    for kept in chain([deadlines[slot.name]] if slot.name in deadlines else (), deadlines.values()):
+        if kept.name.partition(" ")[0] == task and abs(kept.duration_s - slot.duration_s) < SAME_LENGTH_S:
+            slot.due_s, slot.has_lasted = deadlines.pop(kept.name).due_s, True
+            return
 
 
 def lasting_deadlines(turn: RecordedTurn, slots: Sequence[Slot]) -> list[Deadline]:
@@ -33,10 +44,8 @@ def lasting_deadlines(turn: RecordedTurn, slots: Sequence[Slot]) -> list[Deadlin
     deadlines, restarted = [], dict[str, None]()
     for slot in slots:
         may_last = slot.timer == "timeout" and turn.keys.is_explicit
-        if may_last and (
-            slot.name in slot.lane.records.deadlines or any(_encloses(slot, wait) for wait in waits)
-        ):
-            deadlines.append(Deadline(slot.lane.name, slot.name, slot.due_s))
+        if may_last and (slot.has_lasted or any(_encloses(slot, wait) for wait in waits)):
+            deadlines.append(Deadline(slot.lane.name, slot.name, slot.due_s, slot.duration_s))
             continue
         is_long_sleep = slot.timer == "sleep" and slot.due_s - turn.cell.clock() >= REPORTED_SLEEP_S_MIN
         if slot.timer == "timeout" or is_long_sleep:

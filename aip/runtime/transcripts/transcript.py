@@ -333,6 +333,7 @@ class Deadline(msgspec.Struct, frozen=True, array_like=True):
     lane: str
     name: str
     due_s: float
+    duration_s: float  # The time-out's length, by which it is known if an update has shifted the names.
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True, tag="o"):
@@ -493,7 +494,7 @@ class Transcript:
         self.outcomes: dict[int, Outcome] = {}  # Keyed by the index of the attempt.
         self.steps: dict[int, Step] = {}  # By number, in the order of their first entries.
         self.timers: dict[float, TimerFired] = {}  # Keyed by position.
-        self.deadlines: dict[tuple[str, str], float] = {}  # Keyed by the time-out's lane and name.
+        self.deadlines: dict[tuple[str, str], Deadline] = {}  # Keyed by the time-out's lane and name.
         self.notes: list[bytes] = []
         # The first report of each ungoverned request over all attempts, keyed by (what was requested, whether it was refused).
         self.ungoverned: dict[tuple[str, bool], Ungoverned] = {}
@@ -546,7 +547,7 @@ class Transcript:
                 self.timers[place] = entry
             case Outcome():
                 self.outcomes[len(self.attempts) - 1] = entry
-                self.deadlines |= {(kept.lane, kept.name): kept.due_s for kept in entry.deadlines}
+                self.deadlines |= {(kept.lane, kept.name): kept for kept in entry.deadlines}
                 self._forget(set(entry.again))
 
     def _follow_time_outside(self, entry: Entry) -> None:
