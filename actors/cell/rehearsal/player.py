@@ -25,6 +25,7 @@ from aip.runtime import codec, waits
 from aip.runtime.durable.blocked_io import FLAG
 from aip.runtime.durable.playback import NotReplayed, Player
 from aip.runtime.durable.recorder import ENDS_THE_ATTEMPT, StepRequest
+from aip.runtime.durable.step_request import PATCHED
 from aip.runtime.envelope import Kind
 from aip.runtime.guard import approval
 from aip.runtime.guard.arguments import with_defaults
@@ -160,6 +161,8 @@ class RehearsalPlayer(Player):
         is_question = asked.name.rpartition("/")[2].startswith("aip.question")
         if asked.is_exact and not is_question:
             return codec.encode(0)  # This ends a sleep at once.
+        if asked.name.rpartition("/")[2].startswith(PATCHED):
+            return codec.encode(True)  # A rehearsal shows what new work would do.
         if asked.is_own and OWN_STEP.match(asked.name):
             return None
         match = next((step for step in self._recorded.steps if step.begun.name == asked.name), None)

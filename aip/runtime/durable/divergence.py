@@ -20,13 +20,16 @@ DECLARE_THE_CHANGE = (
 
 
 class Divergence:
-    def __init__(self, turn: RecordedTurn, id: str, records: Mapping[str, Records]) -> None:
+    def __init__(
+        self, turn: RecordedTurn, id: str, records: Mapping[str, Records], keeps_order: bool = True
+    ) -> None:
+        self._keeps_order = keeps_order
         self._turn, self._id, self._records = turn, id, records
         self.text = ""  # Describes the first point at which the attempt diverged from the records.
         self._orders: dict[Lane, RecordOrder] = {}
 
     def _order(self, lane: Lane) -> RecordOrder | None:
-        if lane not in self._orders and lane.records.steps:
+        if lane not in self._orders and lane.records.steps and self._keeps_order:
             self._orders[lane] = RecordOrder(lane.records)
         return self._orders.get(lane)
 

@@ -25,7 +25,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from ..transcripts.transcript import ACTS, Step, Values
+from ..transcripts.transcript import ACTS, Step, Transcript, Values
 from .arguments import NO_ARGUMENTS
 from .event_claims import CLAIM_FAMILY
 from .replay import Identity, Path, Records, is_related
@@ -51,9 +51,8 @@ class Doubt:
 class _Branch:
     """What one asyncio task has done since it last came to a record in order."""
 
-    latest: list[Step] = field(
-        default_factory=list
-    )  # That record, and all later ones once it has reordered any.
+    # That record, and all later ones once the task has reordered any.
+    latest: list[Step] = field(default_factory=list)
     added: set[bytes] = field(default_factory=set)  # The argument digests of the steps that were inserted.
     is_reordered: bool = False
     made_by: Path | None = None  # The path of the task that has made its records.
@@ -75,9 +74,7 @@ class RecordOrder:
         self._branches: defaultdict[Path, _Branch] = defaultdict(_Branch)
         # The first record that each started task has used. An update may shift the numbers of tasks.
         self._firsts: dict[Request, Step] = {}
-        self._moved: dict[
-            Request, Step
-        ] = {}  # The records that another task has used than the one that made them.
+        self._moved: dict[Request, Step] = {}  # The records that have passed to another task.
 
     def arrive(self, asked: Identity, step: Step, is_authors: bool) -> Doubt | None:
         """Note that it is the turn of the record `step`, which answers `asked`. A framework's record only marks the place."""
@@ -230,6 +227,15 @@ class RecordOrder:
     def _is_checked(self, step: Step, path: Path) -> bool:
         """Return whether the task `path` is to have asked for this record. In unchanged code, another task may only be slow."""
         return self._is_edited(step) or (self._records.is_explicit and step.begun.branch == path)
+
+
+def has_accepted_edit(transcript: Transcript, version: str) -> bool:
+    """Return whether an older release has let the work go on after an update to `version`, by matches that must then stay."""
+    versions = [attempt.agent.partition("/")[0] for attempt in transcript.attempts]
+    return any(
+        versions[0] != versions[at] == version and not attempt.keeps_order
+        for at, attempt in enumerate(transcript.attempts)
+    )
 
 
 def _one_of_two(step: Step, how: str) -> Doubt:

@@ -95,6 +95,7 @@ from .entry_writer import References as References
 from .event_claims import EventClaims, EventWait, Release
 from .keyless import KeylessKeys, equal_effect
 from .open_calls import CancelledCall, OpenCall
+from .record_order import has_accepted_edit
 from .replay import Event, forgettable, lanes_of, state_records
 from .sequencer import Lane, RecordedTurn, Sequencer, Slot
 from .step_request import MODEL_CAPABILITIES as MODEL_CAPABILITIES
@@ -232,7 +233,7 @@ class Recorder:
         )
         arguments = refs.arguments if refs else envelope.payload
         begun = Attempt(
-            clock(), turn.agent, envelope.id, name, arguments, False, True, True, True, True, turn.keys.is_explicit
+            clock(), turn.agent, envelope.id, name, arguments, False, True, True, True, True, turn.keys.is_explicit, True
         )  # fmt: skip
         first = encode_entry(begun)
         attempt, entries = await steps.open(work, first)
@@ -258,7 +259,8 @@ class Recorder:
         recorder._event_claims.recover(before)
         recorder._number, recorder._timers = max(before.steps, default=0), len(before.timers)
         recorder._records = lanes_of(before, turn.agent.partition("/")[0])
-        recorder._divergence = Divergence(turn, id, recorder._records)
+        is_accepted = has_accepted_edit(before, recorder._records[""].version)
+        recorder._divergence = Divergence(turn, id, recorder._records, keeps_order=not is_accepted)
         recorder._is_effect, recorder.is_older = is_effect, not before.attempts[0].has_frameworks
         recorder.ran_methods_in_place = not before.attempts[0].has_method_calls
         for step in before.steps.values():

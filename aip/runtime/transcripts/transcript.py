@@ -253,6 +253,8 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     has_method_calls: bool = False
     # Whether the work follows the rules of `aip/v2`. The first attempt's value counts.
     is_explicit: bool = False
+    # False in attempts from releases that did not compare the order of records (`durable/record_order.py`).
+    keeps_order: bool = False
 
 
 class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
