@@ -109,7 +109,7 @@ def test_an_update_is_refused_if_it_would_stop_waiting_work(platform, service, t
         StepsDiverged, match=r"would stop work that waits \(1 of 1\):\n  account\.close"
     ) as refusal:
         platform.submit(tmp_path / "plan.yaml", {}, update=True)
-    assert "second capability" in refusal.value.hint
+    assert "ctx.patched" in refusal.value.hint
     (tmp_path / "accounts.py").write_text(AGENTS.replace("refunded {usd}", "paid back {usd}"))
     with caplog.at_level(logging.WARNING, "aip.submit"):
         platform.submit(tmp_path / "plan.yaml", {}, update=True)
