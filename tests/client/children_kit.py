@@ -78,6 +78,17 @@ class Shop:
     def submit(self, plan: Path, order: str) -> str:
         return self.platform.submit(plan, {"order": order})
 
+    def remove(self, run: str) -> None:
+        """Remove an ended run. The orchestrator refuses that until it has heard of the end, a moment after the clients."""
+
+        def is_removed() -> bool:
+            try:
+                return bool(self.platform.get(self.platform.orchestrator.remove_run(run, "user:ada")))
+            except aip.errors.UsageError:
+                return False
+
+        until(is_removed)
+
     def ended(self, run: str) -> Any:
         return until(lambda: (view := self.platform.run(run))["state"] in ENDED and view)
 

@@ -269,7 +269,7 @@ def test_a_removed_child_is_not_started_again_without_fresh(shop, fulfil):
     order = shop.order(fails=1)
     run = failed(shop, shop.plan({"sub": runs(fulfil)}), order)
     (child,) = shop.children(run)
-    shop.platform.get(shop.platform.orchestrator.remove_run(child, "user:ada"))
+    shop.remove(child)
     for _ in range(2):
         shop.platform.retry(run, "sub")
         assert "has been removed" in shop.ended(run)["error"]["message"]

@@ -205,7 +205,7 @@ def test_scheduled_runs_follow_the_current_rules_of_their_service(shop):
     outlasting = waiting()
     shop.platform.cancel(service)
     shop.ended(service)
-    shop.platform.get(shop.platform.orchestrator.remove_run(service, "user:ada"))
+    shop.remove(service)
     assert (state(*outlasting), shop.ledger(order)) == ("failed", ["charge"] * 3)
 
 

@@ -160,9 +160,7 @@ async def test_leftover_child_processes_are_killed_without_waiting() -> None:
 
 async def test_a_program_that_is_given_up_is_ended_with_its_group(tmp_path: Path) -> None:
     started = tmp_path / "started"
-    code = (
-        f"import os, time\nos.fork()\nopen({str(started)!r}, 'w').write(str(os.getpgid(0)))\ntime.sleep(600)"
-    )
+    code = f"import os, time\nif os.fork(): open({str(started)!r}, 'w').write(str(os.getpgid(0)))\ntime.sleep(600)"
     connector = make_connector(code)
     prepared = await connector.prepare(connector.check({"command": "go"}), "key", 0.0)
     prepared.commit()
