@@ -119,6 +119,25 @@ def test_an_update_is_refused_if_it_would_stop_waiting_work(platform, service, t
 
 
 @pytest.mark.nightly
+def test_an_update_is_refused_if_a_record_would_not_fit_its_read_unless_it_is_declared(
+    platform, service, tmp_path
+):
+    first, read = "        await ctx.update(Books.take, usd)\n", "await ctx.state()"
+    message = service("accounts-reads", AGENTS.replace(first, f"{first}        {read}\n        {read}\n"))
+    for edited, why in [
+        (f"{first}        {read}\n", "an equal one is missing"),
+        (f"        {read}\n{first}        {read}\n", "no longer comes before"),
+    ]:
+        (tmp_path / "accounts.py").write_text(AGENTS.replace(first, edited))
+        with pytest.raises(StepsDiverged, match=f"(?s)the update is refused.*{why}"):
+            platform.submit(tmp_path / "plan.yaml", {}, update=True)
+    declared = f'{first}        if not await ctx.patched("one-read"): {read}\n        {read}\n'
+    (tmp_path / "accounts.py").write_text(AGENTS.replace(first, declared))
+    platform.submit(tmp_path / "plan.yaml", {}, update=True)
+    assert approved(platform, message) == ["charged 30", "refunded 30", 70]
+
+
+@pytest.mark.nightly
 def test_a_playback_goes_past_a_new_step_or_says_that_it_cannot(platform, service, tmp_path, caplog):
     service("accounts-steps")
     first = "        await ctx.update(Books.take, usd)\n"
