@@ -258,8 +258,10 @@ class Recorder:
         turn.keys.is_explicit = before.attempts[0].is_explicit
         recorder._event_claims.recover(before)
         recorder._number, recorder._timers = max(before.steps, default=0), len(before.timers)
-        recorder._records = lanes_of(before, turn.agent.partition("/")[0])
-        is_accepted = has_accepted_edit(before, recorder._records[""].version)
+        # The check of an update runs the new code at the old address, and so sets `version`.
+        version = vars(steps).get("version") or turn.agent.partition("/")[0]
+        recorder._records = lanes_of(before, version)
+        is_accepted = has_accepted_edit(before, version)
         recorder._divergence = Divergence(turn, id, recorder._records, keeps_order=not is_accepted)
         recorder._is_effect, recorder.is_older = is_effect, not before.attempts[0].has_frameworks
         recorder.ran_methods_in_place = not before.attempts[0].has_method_calls

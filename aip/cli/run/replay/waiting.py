@@ -64,8 +64,10 @@ WORK_TIMEOUT_S = 20.0
 class _StoredSteps:
     """A `Steps` store that returns the recorded steps in the transcript `log`, and discards all writes."""
 
-    def __init__(self, log: Log) -> None:
+    def __init__(self, log: Log, version: str) -> None:
         self._log = log
+        # The type that the agent would have on the platform. The recorder is stricter if that is not the recorded one.
+        self.version = version
         # Why a step failed in the replay, if one did. The later recorded steps are not checked.
         self.failure = ""
         self.watch = self._make  # The recorder calls this instead of executing a step.
@@ -152,7 +154,7 @@ class _Playback:
             "credential": testing.CREDENTIALS.issue(claims) if work.person else "",
         }
         arguments: Any = msgspec.Raw(first.arguments or b"\x80")
-        steps = _StoredSteps(log)
+        steps = _StoredSteps(log, self._version.spec.types.get(self._name_of(log), ""))
         with tempfile.TemporaryDirectory(prefix="aip-replay-") as scratch:
             async with testing.platform(*self._kinds(log, Path(scratch)), skip_time=True) as platform:
                 for cell in platform.cells.values():
