@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import itertools
 
@@ -242,3 +243,17 @@ async def test_a_time_out_that_an_update_adds_does_not_get_the_deadline_of_anoth
             await attempt(p, program_with(None))
         await skip(p, 3.1)
         assert await attempt(p, program_with(9 * DAY_S), NEW) == "reminded"
+
+
+async def test_each_round_of_a_loop_keeps_the_deadline_of_its_own_time_out():
+    async def program(ctx):
+        began, days = await ctx.now(), []
+        for _ in range(3):
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(ctx.wait_for_event("bid"), DAY_S)
+            days.append(round((await ctx.now() - began).total_seconds() / DAY_S))
+        return days
+
+    async with desks(skip_time=True) as p:
+        p.send_event("bid")
+        assert await attempt(p, program) == [0, 1, 2]

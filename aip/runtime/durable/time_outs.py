@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from itertools import chain
 
 from ..transcripts.transcript import Deadline
 from .event_claims import CLAIM_FAMILY
@@ -18,6 +17,7 @@ from .sequencer import RecordedTurn, Slot
 # A shorter `asyncio.sleep` is not reported, since it is the pause of a loop rather than a deadline.
 REPORTED_SLEEP_S_MIN = 60.0
 SAME_LENGTH_S = 1.0  # asyncio passes a time-out's end, so its length varies a little between attempts.
+DISPLACED = "~"  # This marks a deadline whose name another time-out has taken.
 STARTS_ANEW = (
     "%s is suspended, so its asyncio %s starts anew in the next attempt; "
     "for a deadline that lasts, race the wait against ctx.sleep with ctx.first"
@@ -26,11 +26,20 @@ _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 
 
 def restore_deadline(slot: Slot) -> None:
-    """Give the time-out in `slot` its recorded deadline, which is one of its asyncio task and of its length."""
+    """Give the time-out in `slot` its recorded deadline.
+
+    That is the deadline of its name, unless that one has another length: an update has then shifted the names.
+    """
     deadlines, task = slot.lane.records.deadlines, slot.name.partition(" ")[0]
-    for kept in chain([deadlines[slot.name]] if slot.name in deadlines else (), deadlines.values()):
+    if slot.name in deadlines:
+        deadlines[own := DISPLACED + slot.name] = deadlines.pop(slot.name)
+        names = [own, *deadlines]
+    else:
+        names = [name for name in deadlines if name.startswith(DISPLACED)]
+    for name in names:
+        kept = deadlines[name]
         if kept.name.partition(" ")[0] == task and abs(kept.duration_s - slot.duration_s) < SAME_LENGTH_S:
-            slot.due_s, slot.has_lasted = deadlines.pop(kept.name).due_s, True
+            slot.due_s, slot.has_lasted = deadlines.pop(name).due_s, True
             return
 
 
