@@ -49,7 +49,7 @@ class Doubt:
 
 @dataclass(slots=True)
 class _Branch:
-    """What one asyncio task has done since it last came to a record in order."""
+    """The progress of one asyncio task since it last came to a record in order."""
 
     # That record, and all later ones once the task has reordered any.
     latest: list[Step] = field(default_factory=list)

@@ -85,9 +85,8 @@ class Records:
     due: dict[float, Path] = field(default_factory=dict)
     timers: dict[str, float] = field(default_factory=dict)
     steps: list[Step] = field(default_factory=list)  # All records, also the used ones.
-    deadlines: dict[str, Deadline] = field(
-        default_factory=dict
-    )  # Of the time-outs that have not been set again.
+    # The recorded deadlines of the time-outs that this attempt has not set again.
+    deadlines: dict[str, Deadline] = field(default_factory=dict)
     # The unused records that their asyncio task has got past.
     skipped: dict[Step, None] = field(default_factory=dict)
     # If true, a record of a side effect is never matched inexactly: a step with other values may be a different effect.

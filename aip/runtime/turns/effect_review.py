@@ -87,7 +87,7 @@ class EffectReview(Review):
         try:
             await self._admit_and_count()
         except AIPError as refusal:
-            self._recall = None  # Nothing is counted, so `around` has nothing to give back.
+            self._recall = None  # The refused effect is in no total.
             return refusal
         return None
 
