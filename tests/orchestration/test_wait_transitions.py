@@ -124,7 +124,7 @@ class InMessage:
         self.write(self.messages.begin("m-1", self.now))
         held = approvals.hold(self.messages, "m-1", record, self.progress, self.now)
         self.write(held or timers.sleep(self.messages, "m-1", record, self.now))
-        [self.id] = self.ids()
+        self.id = self.ids()[0]
 
     @property
     def progress(self) -> Any:
