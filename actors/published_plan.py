@@ -51,8 +51,8 @@ from aip.errors import (
     UserError,
 )
 from aip.governance.projects import Role
+from aip.orchestration.machine.run_lifecycle import ENDED
 from aip.orchestration.parse import parse, resolve_inputs
-from aip.orchestration.run_lifecycle import ENDED
 from aip.protocols.mcp.long_runs import WAIT, Wait
 from aip.results.runs import GateView, RunView, TaskView
 from aip.runtime.envelope import work_ids

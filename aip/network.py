@@ -166,8 +166,8 @@ def _open_gateway(home: Home, host: str, port: int, public: str = "") -> str:
     """Add this endpoint, and optionally a public agent type, to the gateway's deployment. Return the gateway's URL."""
     from aip.actors.serving import deployment as serving
 
-    from .gateway.listen import Endpoint
     from .gateway.settings import APP, load
+    from .gateway.transport.listen import Endpoint
 
     chosen, endpoint = load(home), Endpoint(host, port)
     former = serving.read(home) or serving.Deployment(APP, ())

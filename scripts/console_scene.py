@@ -25,17 +25,17 @@ from aip.base.ids import new_id
 from aip.client.local_runs import StoredRuns
 from aip.errors import ErrorRecord
 from aip.gateway.app import application
-from aip.gateway.listen import Endpoint, listening
+from aip.gateway.transport.listen import Endpoint, listening
 from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.governance.projects.sign_in import new_code
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as msg
 from aip.orchestration.artifact import ArtifactRef
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as msg
+from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import parse
-from aip.orchestration.run import RunMachine
-from aip.orchestration.run_view import view
 from aip.orchestration.stored_runs import VIEW_FILE
 from aip.orchestration.stored_runs.index import RunIndex
+from aip.orchestration.views.run_view import view
 from aip.results.runs import RunRow, RunView, TaskDetail
 from aip.runtime import codec
 from aip.runtime.journal.disk import DiskStorage

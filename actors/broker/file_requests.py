@@ -1,5 +1,5 @@
 """File requests: people upload and download their files, agents use the files of the person they work for, and the gateway
-opens a call's files for its approvers (`aip/gateway/inbox_routes.py`).
+opens a call's files for its approvers (`aip/gateway/rest/inbox_routes.py`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The broker's part of the inbox history (`aip/gateway/decisions.py`).
+"""The broker's part of the inbox history (`aip/gateway/rest/decisions.py`).
 
 It audits answers, and returns requests that have been approved or denied.
 """

@@ -93,7 +93,7 @@ def guard_of(process: Process, policy: LocalPolicy, ledger: LedgerClient) -> tup
 
 
 def _holds(condition: str, arguments: Any) -> bool:
-    from aip.orchestration.conditions import holds  # Imported late: few agents have conditions.
+    from aip.orchestration.expressions.conditions import holds  # Imported late: few agents have conditions.
 
     return holds(condition, arguments)
 

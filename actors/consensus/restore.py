@@ -22,7 +22,7 @@ from aip.base.system.private_file import append_private, sync_folder, write_priv
 from aip.compute.bundle import make_readable
 from aip.consensus.client import GroupClient
 from aip.consensus.file_table import Claim, File, FileTable
-from aip.consensus.replication_rules import Treatment, treatment_of
+from aip.consensus.file_treatment import Treatment, treatment_of
 from aip.consensus.settings import RESTORE, GroupRecord, write_group
 from aip.errors import Corrupt, NoMajority, NotFound, UsageError
 from aip.governance.audit.log_writer import LogWriter

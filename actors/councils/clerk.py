@@ -18,7 +18,7 @@ from aip.consensus.council.messages import encode
 from aip.consensus.council.store import CouncilStore
 from aip.errors import AIPError, Denied, NotFound
 from aip.governance.projects import DEFAULT
-from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.machine.run_lifecycle import ENDED
 from aip.orchestration.stored_runs import last_view
 from aip.results.platform import CouncilView, DecisionView, ProcessTree, QuestionRow, ReplicaRow
 from aip.runtime.delivery.peer_identity import VISITOR

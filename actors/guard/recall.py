@@ -48,8 +48,8 @@ from aip.governance.policy.rule_memory import (
     encode,
 )
 from aip.governance.policy.rules import DENIED, EARLIER, Concern, InheritedRule, Rule, Verdict
+from aip.orchestration.expressions.strict_conditions import value_strictly
 from aip.orchestration.platform_ledger import pseudonym
-from aip.orchestration.strict_conditions import value_strictly
 from aip.runtime import codec
 from aip.runtime.envelope import OWN, Envelope
 from aip.runtime.guard.arguments import with_defaults

@@ -82,7 +82,9 @@ def _check_rule(rule: Rule, book: RuleBook) -> None:
 
 
 def _names_in(texts: Iterable[str], allowed: Collection[str]) -> set[str]:
-    from aip.orchestration.conditions import compiled  # Policies without rules do not need this engine.
+    from aip.orchestration.expressions.conditions import (
+        compiled,  # Policies without rules do not need this engine.
+    )
 
     paths = [reference.path for text in filter(None, texts) for reference in compiled(text).references]
     for root, *rest in paths:
@@ -113,7 +115,7 @@ def _applies(rule: Rule, scope: Mapping[str, Any], is_validated: bool) -> bool:
 
     Spellings that occur in the call's arguments are tried too, but can only make a rule stricter.
     """
-    from aip.orchestration.strict_conditions import holds_strictly
+    from aip.orchestration.expressions.strict_conditions import holds_strictly
 
     person = scope.get("person") or {}
     own = person.get("id", "")

@@ -26,9 +26,9 @@ from aip.governance.policy.rules import (
     Rule,
     RuleBook,
 )
-from aip.orchestration.cel import Node, path_of
-from aip.orchestration.conditions import compiled
-from aip.orchestration.expression import Reference
+from aip.orchestration.expressions.cel import Node, path_of
+from aip.orchestration.expressions.conditions import compiled
+from aip.orchestration.expressions.expression import Reference
 from aip.runtime.guard.checks import ALL_ARGUMENTS
 
 from .rule_conditions import EFFECT

@@ -27,7 +27,7 @@ from aip.governance.kill import DRILL, PLATFORM, operations, reset, settings
 from aip.governance.kill.nodes import Node, NodeReports, node_states
 from aip.governance.kill.orders import capability_targets, names_of
 from aip.governance.projects import ProjectStore
-from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.machine.run_lifecycle import ENDED
 from aip.orchestration.stored_runs import VIEW_FILE
 from aip.results.kill import KillStatus, Reach
 from aip.storage import stores

@@ -13,7 +13,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from aip.consensus.replication_rules import Treatment, treatment_of
+from aip.consensus.file_treatment import Treatment, treatment_of
 from aip.storage.settings import Home
 
 IN_POD = "KUBERNETES_SERVICE_HOST"  # The kubelet sets this variable in every container.

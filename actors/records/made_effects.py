@@ -16,13 +16,13 @@ from typing import Any
 from aip.errors import AIPError
 from aip.governance.audit.lookup import about_run
 from aip.governance.audit.segments import log_path
-from aip.orchestration import run_events as ev
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine.run_state import Run
+from aip.orchestration.machine.run_tasks import DONE, TaskRun
+from aip.orchestration.machine.run_values import Scopes, default_key, key_after_undoing
 from aip.orchestration.plan import Role
-from aip.orchestration.run_state import Run
-from aip.orchestration.run_tasks import DONE, TaskRun
-from aip.orchestration.run_values import Scopes, default_key, key_after_undoing
-from aip.orchestration.stored_journal import events_in, journaled_run, loader
 from aip.orchestration.stored_runs import has_begun
+from aip.orchestration.views.stored_journal import events_in, journaled_run, loader
 from aip.results.runs import MadeEffect
 from aip.storage.settings import DEFAULT_LIMITS, Home
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from aip.orchestration.run_lifecycle import BY_KILL_ORDER
+from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER
 from aip.orchestration.stored_runs import last_view
 from aip.runtime.addresses import Service
 from aip.storage.settings import DEFAULT_LIMITS, Home

@@ -30,7 +30,7 @@ import msgspec
 from aip.base.ids import KEY
 from aip.errors import AIPError, NotFound, PlatformUnavailable
 from aip.orchestration.artifact import ArtifactStore
-from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.machine.run_lifecycle import ENDED
 from aip.orchestration.stored_runs import USD, has_begun, stored_run
 from aip.orchestration.stored_runs.catalog import CatalogWriter, Entry, Progress
 from aip.results.runs import RunView

@@ -15,7 +15,7 @@ import msgspec
 from aip.errors import AIPError, Killed, NotFound
 from aip.governance.kill.orders import PLAN
 from aip.governance.projects import RunQueued
-from aip.orchestration.run_lifecycle import BY_KILL_ORDER, ENDED
+from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, ENDED
 from aip.orchestration.stored_runs import last_view
 from aip.runtime.journal.disk_space import is_no_room, with_room
 

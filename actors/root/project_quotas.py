@@ -44,7 +44,7 @@ from aip.governance.projects import (
 )
 from aip.governance.projects.quota import DAY_S, USD, Use, exceeded
 from aip.orchestration.budget import AMOUNT_MAX
-from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.machine.run_lifecycle import ENDED
 from aip.orchestration.stored_runs import VIEW_FILE
 from aip.orchestration.stored_runs.catalog import reading
 from aip.runtime.delivery.frame_auth import SenderNotAllowed

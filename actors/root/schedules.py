@@ -31,7 +31,7 @@ import msgspec
 from aip.errors import AIPError, Corrupt, NotFound, UsageError, UserError
 from aip.governance.projects import QuotaExceeded
 from aip.orchestration import schedules as core
-from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.machine.run_lifecycle import ENDED
 from aip.orchestration.schedules import Progress, Schedule
 from aip.orchestration.stored_runs import VIEW_FILE, last_view
 from aip.results.platform import ScheduleView

@@ -13,12 +13,12 @@ from collections.abc import Iterable
 
 from aip.base.formats.amounts import UNPRICED_USD_MICRO
 from aip.errors import AIPError, ErrorRecord, NotFound, to_record
-from aip.orchestration import run_messages as msg
 from aip.orchestration.budget import MESSAGE_COST, Amounts, account_of, task_of
+from aip.orchestration.machine import run_messages as msg
+from aip.orchestration.machine.run_driver import RunDriver
+from aip.orchestration.machine.run_state import Run
 from aip.orchestration.plan import Plan
 from aip.orchestration.platform_ledger import Account, Terms, is_low, plan_account
-from aip.orchestration.run_driver import RunDriver
-from aip.orchestration.run_state import Run
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.delivery.placement import CellRecord

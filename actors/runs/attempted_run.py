@@ -9,9 +9,9 @@ from typing import Any, Protocol
 
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.kill import KillOrder
+from aip.orchestration.machine.run import RunMachine
+from aip.orchestration.machine.run_driver import RunDriver
 from aip.orchestration.plan import Plan
-from aip.orchestration.run import RunMachine
-from aip.orchestration.run_driver import RunDriver
 from aip.runtime.hosting.cell import Cell
 
 from ..guard.local_policy import LocalPolicy

@@ -14,14 +14,14 @@ import msgspec
 from aip.base.ids import PLAN_RULES
 from aip.errors import AIPError, Cancelled, ErrorRecord, InputNeeded, from_record, plain, to_record
 from aip.governance.policy.approval import refuse_unanswerable
-from aip.orchestration import run_messages as msg
-from aip.orchestration.added_tasks import added_specs, not_yet_added
-from aip.orchestration.decision import grants_for
+from aip.orchestration.machine import run_messages as msg
+from aip.orchestration.machine.added_tasks import added_specs, not_yet_added
+from aip.orchestration.machine.decision import grants_for
+from aip.orchestration.machine.run_state import Run
+from aip.orchestration.machine.run_tasks import MESSAGES_CLEAN_UP
 from aip.orchestration.parse import check
 from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.parse.problem import invalid
-from aip.orchestration.run_state import Run
-from aip.orchestration.run_tasks import MESSAGES_CLEAN_UP
 from aip.runtime import codec
 from aip.runtime.delivery.calls import Listener
 from aip.runtime.delivery.router import Overtaken

@@ -29,11 +29,11 @@ import msgspec
 
 from aip.errors import AgentFailed, AIPError, NotFound, UsageError
 from aip.governance.kill.fence import Lineage
-from aip.orchestration import run_messages as msg
+from aip.orchestration.machine import run_messages as msg
+from aip.orchestration.machine.run_children import CHILD_STARTED, ENDED_CHILD
+from aip.orchestration.machine.run_lifecycle import ENDED
+from aip.orchestration.machine.run_tasks import ACTIVE, DELAYED, DONE
 from aip.orchestration.parse import parse
-from aip.orchestration.run_children import CHILD_STARTED, ENDED_CHILD
-from aip.orchestration.run_lifecycle import ENDED
-from aip.orchestration.run_tasks import ACTIVE, DELAYED, DONE
 from aip.orchestration.stored_runs import has_begun, last_view
 from aip.results.runs import RunView
 from aip.runtime import codec

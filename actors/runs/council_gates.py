@@ -21,9 +21,9 @@ from aip.consensus.council.store import CouncilStore
 from aip.errors import AIPError, PlatformUnavailable
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.projects import DEFAULT
-from aip.orchestration import run_messages as msg
-from aip.orchestration.run_driver import RunDriver
-from aip.orchestration.run_lifecycle import TaskState
+from aip.orchestration.machine import run_messages as msg
+from aip.orchestration.machine.run_driver import RunDriver
+from aip.orchestration.machine.run_lifecycle import TaskState
 
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.run import RunClient

@@ -11,12 +11,12 @@ from aip.governance.audit.feed import AuditFeed
 from aip.identity.evidence import Address, marks_of
 from aip.identity.outside_agents import record_of
 from aip.identity.reputation import NO_EVIDENCE, Evidence, Marks
-from aip.orchestration import run_events as ev
+from aip.orchestration.machine import run_events as ev
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.agents import REMOTE_AGENT
 from aip.orchestration.plan import Plan
-from aip.orchestration.stored_journal import events_in, loader
 from aip.orchestration.stored_runs import VIEW_FILE
+from aip.orchestration.views.stored_journal import events_in, loader
 from aip.runtime.journal.log import journal_files
 from aip.storage.settings import DEFAULT_LIMITS, Home
 

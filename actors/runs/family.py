@@ -1,4 +1,4 @@
-"""Answers the requests with which a parent run and its child let each other go on (`aip/orchestration/run_retries.py`).
+"""Answers the requests with which a parent run and its child let each other go on (`aip/orchestration/machine/run_retries.py`).
 
     a further attempt of the parent's task ──resume_child──► the child goes on from its failed tasks
     a person retries a task of the child ───follow_child──► the parent's failed task waits for the child again
@@ -21,13 +21,13 @@ from typing import TypeVar
 
 from aip.errors import AIPError, PlatformUnavailable, UsageError
 from aip.governance.projects import RunQueued
-from aip.orchestration import run_messages as msg
+from aip.orchestration.machine import run_messages as msg
+from aip.orchestration.machine.retry import family
+from aip.orchestration.machine.run_lifecycle import RunState, TaskState
+from aip.orchestration.machine.run_retries import going_on, is_ending, unfinished_tasks
+from aip.orchestration.machine.run_tasks import ACTIVE, DONE, FAILED, TaskRun
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Role
-from aip.orchestration.retry import family
-from aip.orchestration.run_lifecycle import RunState, TaskState
-from aip.orchestration.run_retries import going_on, is_ending, unfinished_tasks
-from aip.orchestration.run_tasks import ACTIVE, DONE, FAILED, TaskRun
 from aip.orchestration.stored_runs import last_view
 from aip.storage.settings import DEFAULT_LIMITS
 

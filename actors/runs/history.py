@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from aip.errors import AIPError
-from aip.orchestration import run_events as ev
+from aip.orchestration.machine import run_events as ev
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan
 from aip.orchestration.planner import Measured, measure, weights

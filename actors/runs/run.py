@@ -1,6 +1,6 @@
 """Executes one run inside its process (`host.py`).
 
-`aip.orchestration.run` decides what happens next, and `ActiveRun` does it: it calls agents (`attempts.py`), stores values,
+`RunMachine` decides what happens next, and `ActiveRun` does it: it calls agents (`attempts.py`), stores values,
 keeps the budget, and answers people's requests.
 
     input ──► machine.handle ──► events ──► journal (one write) ──► commands ──► messages, timers, artifacts ──► inputs …
@@ -30,15 +30,15 @@ from aip.governance.kill import ENDING, KillOrder
 from aip.governance.kill.check import refusal
 from aip.governance.kill.orders import PLAN
 from aip.models.profiles.serving import served
-from aip.orchestration import run_messages as msg
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.budget import account_of
-from aip.orchestration.decision import approval_record, awaited, check_decision
+from aip.orchestration.machine import run_messages as msg
+from aip.orchestration.machine.decision import approval_record, awaited, check_decision
+from aip.orchestration.machine.run_driver import RunDriver
+from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, RunState
 from aip.orchestration.plan import Plan
-from aip.orchestration.run_driver import RunDriver
-from aip.orchestration.run_lifecycle import BY_KILL_ORDER, RunState
-from aip.orchestration.run_view import short_view, view
 from aip.orchestration.stored_runs import VIEW_FILE, stored_run
+from aip.orchestration.views.run_view import short_view, view
 from aip.results.runs import RunView, Waiting
 from aip.runtime import codec
 from aip.runtime.delivery.mailbox import PASSED_ON

@@ -25,10 +25,10 @@ from aip.errors import (
 from aip.governance.projects import Demand
 from aip.governance.projects.quota import USD
 from aip.governance.projects.slot_market import most
+from aip.orchestration.machine.run_children import CHILD_STARTED, ENDED_CHILD
+from aip.orchestration.machine.run_lifecycle import ENDED
 from aip.orchestration.parse import parse, resolve_inputs
 from aip.orchestration.plan import OnExceeded, Plan
-from aip.orchestration.run_children import CHILD_STARTED, ENDED_CHILD
-from aip.orchestration.run_lifecycle import ENDED
 from aip.orchestration.stored_runs import last_view
 from aip.results.runs import RunView
 from aip.runtime.guard.sessions import PLAN_SETTING

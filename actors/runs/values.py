@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from aip.orchestration import run_events as ev
 from aip.orchestration.artifact import ArtifactRef
+from aip.orchestration.machine import run_events as ev
 from aip.runtime import codec
 from aip.storage.settings import DEFAULT_LIMITS
 

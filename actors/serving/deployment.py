@@ -4,9 +4,9 @@
 builds the configured ASGI app (`module:function`). Replicas are clients of the platform, over its Unix sockets, and so run on the
 control node, where Ray has the resource `HEAD`.
 
-Replicas open their ports themselves (`aip.gateway.listen`), without a proxy of Serve. Ray 2.61 has two proxies: one in Python,
-which answers 180 requests a second, and HAProxy, which binds to all interfaces without TLS and publishes its statistics.
-`--serve-port` enables HAProxy, for a cluster with a load balancer in a private network.
+Replicas open their ports themselves (`aip.gateway.transport.listen`), without a proxy of Serve. Ray 2.61 has two proxies:
+one in Python, which answers 180 requests a second, and HAProxy, which binds to all interfaces without TLS and publishes its
+statistics. `--serve-port` enables HAProxy, for a cluster with a load balancer in a private network.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ DEPLOYMENT = worker.SERVE  # The environment variable that passes the deployment
 
 @dataclass(frozen=True, slots=True)
 class Deployment:
-    """The configuration of the gateway. `places` holds its listening addresses (`aip.gateway.listen.Endpoint`) as dicts."""
+    """The configuration of the gateway. `places` holds its listening addresses (each an `Endpoint`) as dicts."""
 
     app: str  # The "module:function" name of the factory that builds the gateway's ASGI app.
     places: tuple[dict[str, Any], ...]

@@ -27,7 +27,7 @@ import msgspec
 
 from aip.base.system import NO_ROOM
 from aip.errors import AIPError, Corrupt, NotFound, to_record
-from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.machine.run_lifecycle import ENDED
 from aip.orchestration.stored_runs import last_view, last_view_changed
 from aip.runtime.batcher import MESSAGE_BYTES_MAX
 from aip.runtime.delivery.frame_auth import SenderNotAllowed

@@ -44,9 +44,9 @@ from ..runtime import codec
 from ..runtime.durable.declarations import KEPT, declared
 from ..runtime.durable.state_marks import marked
 from ..runtime.guard.conversations import conversation_owner
+from .calls.request_view import Room
+from .calls.turn_limits import APPROVAL, TurnLimits
 from .errors import Table, Unpriced, translated
-from .request_view import Room
-from .turn_limits import APPROVAL, TurnLimits
 
 STEPS_MAX = 2_000  # The maximum `steps_max` that a plan may configure.
 STEPS = 12  # The default `steps_max`, in plans and in `agent_of`.

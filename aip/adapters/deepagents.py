@@ -53,8 +53,8 @@ from ..base.ids import WORKSPACE
 from ..errors import AIPError, Denied, NotFound, UsageError
 from ..models.input.model_tools import PICTURE_MIMES, error_text, result_text
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT
-from .recorded_call import OF_AN_AGENT, OF_WORKSPACE
-from .turn_limits import NO_TOOLS, TurnLimits, governed_turn
+from .calls.recorded_call import OF_AN_AGENT, OF_WORKSPACE
+from .calls.turn_limits import NO_TOOLS, TurnLimits, governed_turn
 
 __all__ = ["WorkspaceBackend", "share"]
 

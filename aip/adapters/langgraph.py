@@ -32,11 +32,11 @@ from ..errors import UsageError
 from ..runtime.guard.conversations import conversation_owner
 from ..runtime.transcripts.transcript import REHEARSAL
 from .adapted_agent import AdaptedAgent, OwnModel, Report, adapted_class
+from .calls.turn_limits import APPROVAL, TurnLimits
 from .errors import Misbehaved, StepsExhausted, Table, missing
-from .turn_limits import APPROVAL, TurnLimits
 
 if TYPE_CHECKING:
-    from .langgraph_model import PlanModel
+    from .langchain.langgraph_model import PlanModel
 
 # The default limit on graph steps. LangGraph counts a model request and its tool calls as two steps.
 STEPS = 25
@@ -56,7 +56,7 @@ class LangGraphAgent(AdaptedAgent):
             _expect_workspace_use(cls.framework_agent)
 
     async def on_start(self, ctx: Context) -> None:
-        from .langgraph_checkpointer import Threads
+        from .langchain.langgraph_checkpointer import Threads
 
         await super().on_start(ctx)
         if workspace_of(type(self), self.config.model_dump(exclude_unset=True)):
@@ -102,11 +102,11 @@ class LangGraphAgent(AdaptedAgent):
         self, prompt: str, turn: TurnLimits, report: Report, *, streamed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
         """Run a graph whose state is a message list until it answers. A retry streams the saved messages, then continues."""
-        from .langgraph_interrupts import answered, approve_breakpoints, is_review, resumable
-        from .langgraph_model import final_answer, usage_in
-        from .langgraph_state import ChatState
-        from .langgraph_stream import AnswerStream
-        from .langgraph_tools import CALLS_APART, set_calls_apart
+        from .langchain.langgraph_interrupts import answered, approve_breakpoints, is_review, resumable
+        from .langchain.langgraph_model import final_answer, usage_in
+        from .langchain.langgraph_state import ChatState
+        from .langchain.langgraph_stream import AnswerStream
+        from .langchain.langgraph_tools import CALLS_APART, set_calls_apart
 
         ctx, name = turn.ctx, turn.ctx.idempotency_key
         # A chat, a durable message or a task has no caller to call `resume`, so the agent asks the person itself.
@@ -204,7 +204,7 @@ class LangGraphAgent(AdaptedAgent):
         """
         from langgraph.types import Command
 
-        from .langgraph_model import stream_parts
+        from .langchain.langgraph_model import stream_parts
 
         ctx, graph = turn.ctx, await self._built(turn)
         name, turn.keeps_threads = thread or ctx.idempotency_key, True
@@ -241,7 +241,7 @@ class LangGraphAgent(AdaptedAgent):
         """Yield the LangGraph config for a run, and store the run's token usage in `report` afterwards."""
         from langchain_core.callbacks import UsageMetadataCallbackHandler
 
-        from .langgraph_tools import task_name
+        from .langchain.langgraph_tools import task_name
 
         usage = UsageMetadataCallbackHandler()
         if turn.keeps_threads:
@@ -272,7 +272,7 @@ class LangGraphAgent(AdaptedAgent):
         """Return the author's graph, building it first if the author supplied a function."""
         from langgraph.pregel import Pregel
 
-        from .langgraph_model import PlanModel, tools_of
+        from .langchain.langgraph_model import PlanModel, tools_of
 
         # Rebuild the graph whenever the tools change, such as when a server goes down or comes back.
         if self._graph is None or turn.tools != self._graph_tools:
@@ -286,7 +286,7 @@ class LangGraphAgent(AdaptedAgent):
 
     def _saved(self, graph: Any, turn: TurnLimits, thread: str = "", earlier: Sequence[Any] = ()) -> Any:
         """Return a copy of `graph` whose checkpointer stores the LangGraph threads in the AIP agent's own checkpoint."""
-        from .langgraph_checkpointer import ThreadSaver
+        from .langchain.langgraph_checkpointer import ThreadSaver
 
         if _needs_all_checkpoints(graph):
             raise UsageError(
@@ -304,8 +304,8 @@ def _in_memory(graph: Any, turn: TurnLimits) -> Any:
     """Return a copy of the graph whose thread lives in memory and ends with this attempt."""
     from langgraph.checkpoint.memory import InMemorySaver
 
-    from .langgraph_checkpointer import Threads, ThreadSaver
-    from .langgraph_rewind import FRESH
+    from .langchain.langgraph_checkpointer import Threads, ThreadSaver
+    from .langchain.langgraph_rewind import FRESH
 
     async def unsaved(_: Any) -> None:
         pass
@@ -322,7 +322,7 @@ def _context(turn: TurnLimits) -> dict[str, Any]:
 
 
 def _outcome_of(graph: Any, snapshot: Any, thread: str) -> dict[str, Any]:
-    from .langgraph_model import output_values, plain_values
+    from .langchain.langgraph_model import output_values, plain_values
 
     interrupts = [{"id": item.id, "value": plain_values(item.value)} for item in snapshot.interrupts]
     return {"output": output_values(graph, snapshot.values), "interrupts": interrupts, "thread": thread}
@@ -402,7 +402,7 @@ def agent_of(
 
 def plan_model() -> PlanModel:
     """Return a LangChain chat model that calls the plan model configured for the current agent."""
-    from .langgraph_model import PlanModel
+    from .langchain.langgraph_model import PlanModel
 
     return PlanModel()
 
@@ -412,7 +412,7 @@ def _expect_workspace_use(graph: Any) -> None:
     from langgraph.pregel import Pregel
 
     from ..runtime.turns.reachability import is_tool, reach_of
-    from .langchain_hooks import is_of_workspace
+    from .langchain.langchain_hooks import is_of_workspace
 
     if not isinstance(graph, Pregel):
         return

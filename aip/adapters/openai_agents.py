@@ -23,6 +23,7 @@ from typing import Any
 from ..agent import Approval, Context
 from ..errors import UsageError
 from .adapted_agent import STEPS, AdaptedAgent, OwnModel, Report, adapted_class, call_part
+from .calls.turn_limits import APPROVAL, TurnLimits
 from .errors import (
     GuardrailTripped,
     Misbehaved,
@@ -34,7 +35,6 @@ from .errors import (
 )
 from .openai_agents_hooks import FIRST
 from .openai_agents_sdk import sdk as sdk
-from .turn_limits import APPROVAL, TurnLimits
 
 
 class OpenAIAgentsAgent(AdaptedAgent):

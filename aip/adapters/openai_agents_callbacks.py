@@ -11,10 +11,10 @@ from types import ModuleType
 from typing import Any
 
 from ..models.input.model_tools import digest
-from ..runtime.durable.rules import CodeOf
+from ..runtime.durable.api_versions import CodeOf
 from ..runtime.turns.object_forms import RECORDED, is_recordable
-from .recorded_call import AGAIN, TYPED
-from .turn_limits import TurnLimits, governed_turn, timeless_digest
+from .calls.recorded_call import AGAIN, TYPED
+from .calls.turn_limits import TurnLimits, governed_turn, timeless_digest
 
 HOOKS = (
     *("on_agent_start", "on_agent_end", "on_start", "on_end", "on_handoff"),

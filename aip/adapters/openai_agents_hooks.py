@@ -26,19 +26,19 @@ from typing import Any
 
 from ..agent import turn_of
 from ..models.input.model_tools import digest
-from ..runtime.durable.rules import CodeOf
+from ..runtime.durable.api_versions import CodeOf
 from ..runtime.terms import Function
 from ..runtime.turns.object_forms import is_recordable
 from . import openai_agents_callbacks as callbacks
-from .chat_completions import openai_client
+from .calls.own_client import own_answer, own_stream
+from .calls.recorded_call import AGAIN, TYPED
+from .calls.turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn
+from .calls.ungoverned import ungoverned
 from .errors import aip_error_in, not_a_function
-from .hosted_search import CALL, search_call_of, search_options
-from .model_choice import gives_way, plan_model_for
 from .openai_agents_sdk import sdk
-from .own_client import own_answer, own_stream
-from .recorded_call import AGAIN, TYPED
-from .turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn
-from .ungoverned import ungoverned
+from .vendors.chat_completions import openai_client
+from .vendors.hosted_search import CALL, search_call_of, search_options
+from .vendors.model_choice import gives_way, plan_model_for
 
 GUARDED = "_aip_guarded"  # This attribute marks the guarded copy of a tool.
 FIRST = "_aip_first"  # `agent_of` sets this attribute on the agent that starts a run.

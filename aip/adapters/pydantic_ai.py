@@ -17,9 +17,9 @@ from typing import Any
 from ..agent import Approval, Context
 from ..errors import UsageError
 from .adapted_agent import STEPS, AdaptedAgent, OwnModel, Report, adapted_class, call_part
+from .calls.turn_limits import APPROVAL, TurnLimits
 from .errors import Misbehaved, StepsExhausted, Table, cannot_wait, expected, missing, not_a_function
 from .pydantic_ai_hooks import guard_class, hosted_tools
-from .turn_limits import APPROVAL, TurnLimits
 
 
 class PydanticAIAgent(AdaptedAgent):

@@ -17,18 +17,18 @@ from dataclasses import dataclass, field, replace
 from types import ModuleType
 from typing import Any
 
-from ..runtime.durable.rules import CodeOf
+from ..runtime.durable.api_versions import CodeOf
 from ..runtime.guard.question import TEXT_CHARS_MAX
 from ..runtime.terms import Function
 from ..runtime.turns.object_forms import is_recordable
-from .chat_completions import BASE_URL, openai_client
+from .calls.own_client import own_answer
+from .calls.recorded_call import AGAIN, TYPED
+from .calls.turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn, timeless_digest
+from .calls.ungoverned import ungoverned
 from .errors import aip_error_in
-from .hosted_search import not_given, search_options
-from .model_choice import gives_way, plan_model_for
-from .own_client import own_answer
-from .recorded_call import AGAIN, TYPED
-from .turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn, timeless_digest
-from .ungoverned import ungoverned
+from .vendors.chat_completions import BASE_URL, openai_client
+from .vendors.hosted_search import not_given, search_options
+from .vendors.model_choice import gives_way, plan_model_for
 
 WITHOUT_VENDOR = ("test", "function")  # The `system` values of `TestModel` and `FunctionModel`.
 WITH_ANY_ADDRESS = (

@@ -14,7 +14,7 @@ from .framework.output import show_value
 from .framework.session import Session
 
 if TYPE_CHECKING:
-    from ..gateway.listen import Endpoint
+    from ..gateway.transport.listen import Endpoint
 
 PORT = 8700
 FILE = click.Path(dir_okay=False)
@@ -77,7 +77,7 @@ def up(
     until you run `aip gateway down`.
     """
     from ..gateway.lifecycle import Opening, open_gateway
-    from ..gateway.listen import Endpoint
+    from ..gateway.transport.listen import Endpoint
     from ..governance.projects.names import CURE, names_file
     from ..protocols.mcp import sdk_version  # noqa: F401
 

@@ -190,7 +190,7 @@ def up(
 
 def _opening(session: Session, address: str) -> Opening:
     from ..gateway.lifecycle import Opening
-    from ..gateway.listen import Endpoint
+    from ..gateway.transport.listen import Endpoint
     from .gateway import warn_of_plain_http
 
     match = re.fullmatch(r"(?:\[([^]]+)\]|([^:\[\]]+)):([0-9]{1,5})", address)

@@ -430,7 +430,7 @@ def key(
 
 
 def _known(scopes: tuple[str, ...]) -> tuple[str, ...]:
-    from ..gateway.protocols import SCOPES
+    from ..gateway.mounts.protocols import SCOPES
 
     if unknown := set(scopes) - set(SCOPES):
         raise UsageError(

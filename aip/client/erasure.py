@@ -32,8 +32,8 @@ from ..governance.projects import ProjectStore
 from ..governance.projects.names import names_file
 from ..memory.store import folders
 from ..orchestration.artifact import ArtifactStore
+from ..orchestration.machine.run_lifecycle import ENDED
 from ..orchestration.platform_ledger import pseudonym
-from ..orchestration.run_lifecycle import ENDED
 from ..orchestration.stored_runs.transcript_reader import TranscriptReader
 from ..storage import stores
 from ..storage.settings import Home

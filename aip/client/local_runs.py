@@ -11,7 +11,7 @@ from aip.actors.ipc.request import TIMEOUT_S
 from aip.actors.records.running import find
 
 from ..errors import PlatformUnavailable, UsageError
-from ..orchestration.run_lifecycle import ENDED
+from ..orchestration.machine.run_lifecycle import ENDED
 from ..orchestration.stored_runs import (
     has_begun,
     last_view,

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from aip.actors.records.made_effects import effects_of, is_keyless, read_journal
 from aip.actors.records.run_spec import read_spec
 
-from ..orchestration.run_tasks import TaskRun
-from ..orchestration.task_detail import task_of
+from ..orchestration.machine.run_tasks import TaskRun
+from ..orchestration.views.task_detail import task_of
 from ..results.runs import MadeEffect, RetryEffects
 from ..storage.settings import Home
 

@@ -11,9 +11,9 @@ from typing import Any
 
 from aip.actors.records.run_spec import folder, read_spec
 
-from ..orchestration.stored_journal import journaled_drawing, journaled_task, journaled_values
 from ..orchestration.stored_runs import has_begun
-from ..orchestration.task_detail import TaskValues
+from ..orchestration.views.stored_journal import journaled_drawing, journaled_task, journaled_values
+from ..orchestration.views.task_detail import TaskValues
 from ..results.runs import TaskDetail
 from ..storage.settings import Home
 
@@ -41,7 +41,7 @@ def stored_values(home: Home, run: str, task: str, unit: int = 0) -> TaskValues:
 
 
 def stored_drawing(home: Home, run: str) -> Json:
-    """Return the boxes and lines of a run's graph (`aip/orchestration/drawing.py`)."""
+    """Return the boxes and lines of a run's graph (`aip/orchestration/views/drawing.py`)."""
     read_spec(home, run)  # This call raises `NotFound` for an unknown run.
     if not has_begun(home, run):
         return {"boxes": [], "lines": [], "tasks": 0}

@@ -3,7 +3,7 @@
 Begin with `raft.py`. The folder `council` has the other kind of consensus: PBFT among projects that do not trust each other.
 
     files of the data directory ────► watcher.py ─► replicator.py ─► client.py ─► member.py ─► raft.py
-           (chosen by replication_rules.py)                                                 └─► member_store.py ─► file_table.py
+           (chosen by file_treatment.py)                                                    └─► member_store.py ─► file_table.py
 
     raft.py, log.py, members.py, progress.py, messages.py     the core of Raft
     requests.py                                               the requests that members handle

@@ -28,7 +28,7 @@ from inotify_simple import INotify, flags
 
 from ..errors import Unavailable
 from ..storage.settings import GROUP_RECORD
-from .replication_rules import Treatment, resting_folder, treatment_of
+from .file_treatment import Treatment, resting_folder, treatment_of
 from .replicator import Changed, OpenFile
 
 # A folder is no longer watched after this idle time. An active journal touches its folder far more often (`TOUCH_EVERY_S`).

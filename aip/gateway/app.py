@@ -24,26 +24,28 @@ from aip.actors.records.frozen import GATEWAY, watched
 from ..errors import AIPError, BulkheadFull, NotFound, UsageError
 from ..storage.settings import Home
 from ..storage.settings.dev_records import offer
-from . import console, hooks, protocols, settings, sign_on
-from .auth import OPEN_PATHS, AuthMiddleware, Tokens, refusal_of
-from .cors import CrossOriginMiddleware
-from .disconnect import disconnected
-from .kill_routes import KILL_ROUTES
-from .listen import Endpoint, listening
-from .login_routes import LOGIN_ROUTES
-from .mount import Mount, Mounted
-from .openapi import PAGE_HEADERS, document, page
-from .overload import OverloadMiddleware, capacity
-from .paid_calls import is_for_sale
-from .people import People
-from .problem import WrongMethod, problem_response, shown_error, unhandled
-from .resource_metadata import ResourceMetadata
-from .routes import IDENTITY_PATHS, ROUTES, identity_routes
-from .secret_routes import SECRET_ROUTES
+from . import console, settings, sign_on
+from .access.auth import OPEN_PATHS, AuthMiddleware, Tokens, refusal_of
+from .access.people import People
+from .mounts import protocols
+from .mounts.cors import CrossOriginMiddleware
+from .mounts.mount import Mount, Mounted
+from .mounts.resource_metadata import ResourceMetadata
+from .mounts.signatures import SignatureMiddleware, fetch_document
+from .rest import hooks
+from .rest.kill_routes import KILL_ROUTES
+from .rest.login_routes import LOGIN_ROUTES
+from .rest.paid_calls import is_for_sale
+from .rest.routes import IDENTITY_PATHS, ROUTES, identity_routes
+from .rest.secret_routes import SECRET_ROUTES
+from .rest.service_routes import SERVICE_ROUTES
+from .rest.spending_routes import SPENDING_ROUTES
 from .service import Service
-from .service_routes import SERVICE_ROUTES
-from .signatures import SignatureMiddleware, fetch_document
-from .spending_routes import SPENDING_ROUTES
+from .transport.disconnect import disconnected
+from .transport.listen import Endpoint, listening
+from .transport.openapi import PAGE_HEADERS, document, page
+from .transport.overload import OverloadMiddleware, capacity
+from .transport.problem import WrongMethod, problem_response, shown_error, unhandled
 
 V1_ROUTES = [
     *ROUTES,

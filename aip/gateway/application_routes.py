@@ -38,7 +38,7 @@ class _Routes:
         self._made_for: tuple[object, ...] = ()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        from .problem import problem_response
+        from .transport.problem import problem_response
 
         if scope["type"] != "http":
             return

@@ -19,8 +19,8 @@ from ..file import File
 from ..governance.projects import Role
 from ..messaging.chats import is_for_chat, parameters
 from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
-from .auth import Caller
-from .end_users import is_offered, shown
+from .access.auth import Caller
+from .access.end_users import is_offered, shown
 
 if TYPE_CHECKING:
     from .service import Service

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 from ..errors import BulkheadFull
 from ..governance.projects import Role
-from .auth import Caller
+from .access.auth import Caller
 from .settings import Limits
 
 RETRY_AFTER_S = 1.0

@@ -30,11 +30,11 @@ from ..errors import UsageError
 from ..governance.projects import KeyRefused, Role
 from ..governance.projects.project import origin_of
 from ..governance.projects.sign_in import end, exchange, new_code
-from .auth import Refusal
-from .mount import LOCAL, check_host
-from .openapi import Operation
-from .rate_limits import client_address
+from .access.auth import Refusal
+from .mounts.mount import LOCAL, check_host
 from .requests import RequestBody, json_response, read_body, service_of
+from .transport.openapi import Operation
+from .transport.rate_limits import client_address
 
 PATH = "/console"
 FOLDER = Path(__file__).with_name("static")

@@ -18,8 +18,8 @@ from ..base.system.private_file import sync_folder, write_private
 from ..errors import Corrupt, UsageError
 from ..storage import stores
 from ..storage.settings import Home
-from .listen import Endpoint
 from .settings import APP, load
+from .transport.listen import Endpoint
 
 
 class Opening(msgspec.Struct, frozen=True):

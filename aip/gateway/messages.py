@@ -28,8 +28,8 @@ from ..results.messages import (
 )
 from ..runtime.failure_selection import Selection
 from ..runtime.new_message import NewMessage
-from . import privacy
-from .auth import Caller
+from .access import privacy
+from .access.auth import Caller
 from .service import Service, rights_of
 
 

@@ -20,7 +20,7 @@ from ..errors import AIPError, PlatformUnavailable
 from ..storage.settings import Home
 from .app import application
 from .console import FILES
-from .problem import problem_response
+from .transport.problem import problem_response
 
 IDLE_S = 30.0
 LOOK_EVERY_S = 1.0

@@ -25,13 +25,13 @@ from ..errors import AIPError, InvalidPayload, UsageError, plain
 from ..governance.projects import Role
 from ..protocols.message_bodies import RequestBody as RequestBody
 from ..runtime import codec
-from .auth import Caller
-from .body import read_bytes
-from .disconnect import while_connected
-from .event_stream import HEADERS, escape_separators
-from .openapi import Parameter
-from .problem import Malformed, MediaType, problem_response
+from .access.auth import Caller
 from .service import Service
+from .transport.body import read_bytes
+from .transport.disconnect import while_connected
+from .transport.event_stream import HEADERS, escape_separators
+from .transport.openapi import Parameter
+from .transport.problem import Malformed, MediaType, problem_response
 
 BEAT_S = 15.0  # The keep-alive interval, which is shorter than proxies' idle timeouts.
 EVENTS = "text/event-stream"

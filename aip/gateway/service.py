@@ -71,14 +71,14 @@ from ..runtime.guard.waiting import Reader, WaitQuery
 from ..runtime.turns.caller_log import LogReader
 from ..storage import stores
 from ..storage.settings import VERSION, Home
-from . import privacy
-from .auth import TELL_EVERY_S, Caller, NotAllowed, Refusals
+from .access import privacy
+from .access.auth import TELL_EVERY_S, Caller, NotAllowed, Refusals
+from .access.credentials import CredentialExchange, give_once
+from .access.untrusted_plan import missing_secrets, violations
 from .chat_load import ChatLoad
-from .credentials import CredentialExchange, give_once
-from .overload import IS_URGENT
-from .replicas import Replicas
 from .settings import GatewaySettings
-from .untrusted_plan import missing_secrets, violations
+from .transport.overload import IS_URGENT
+from .transport.replicas import Replicas
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")

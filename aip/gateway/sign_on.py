@@ -33,13 +33,13 @@ from ..governance.projects.project import check_member
 from ..governance.projects.project_store import Page
 from ..governance.projects.sign_in import exchange, new_code
 from ..secret import resolve
-from .auth import KeySet, NotAllowed, Refusal, fetch_json
-from .claims import OF_EMAIL, attributes_in, claim_in, is_verified
+from .access.auth import KeySet, NotAllowed, Refusal, fetch_json
+from .access.claims import OF_EMAIL, attributes_in, claim_in, is_verified
 from .console import CALLBACK_BYTES_MAX, Callback, callback_url, guarded
-from .openapi import Operation
-from .rate_limits import client_address
 from .requests import RequestBody, json_response, read_body, service_of
 from .settings import ConsoleClient, Issuer
+from .transport.openapi import Operation
+from .transport.rate_limits import client_address
 
 PATH = "/console/sign-on"
 # These paths need no access key. Each maps to its rate limit, in requests per second per client address. The limit is high

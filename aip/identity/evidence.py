@@ -20,12 +20,12 @@ from collections.abc import Callable, Iterable
 
 from ..base.ids import record_name
 from ..errors import AIPError, Corrupt, DeadlineExceeded
-from ..orchestration import run_events as ev
 from ..orchestration import vote
+from ..orchestration.machine import run_events as ev
+from ..orchestration.machine.run_state import Run
+from ..orchestration.machine.run_tasks import Attempt, TaskRun
+from ..orchestration.machine.run_values import Load, OutputInvalid
 from ..orchestration.plan import Plan, Role
-from ..orchestration.run_state import Run
-from ..orchestration.run_tasks import Attempt, TaskRun
-from ..orchestration.run_values import Load, OutputInvalid
 from ..runtime import codec
 from .reputation import NO_EVIDENCE, Beta, Factor, Marks
 

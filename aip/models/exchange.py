@@ -46,7 +46,7 @@ SCHEMA_UNKNOWN = (400, 404, 415, 422, 501)  # HTTP statuses that may mean an uns
 # The maximum number of refused schemas to remember. Forgetting one only causes another refusal, which is free.
 SCHEMAS_MAX = 1_000
 ATTEMPT_S_MIN = 0.1  # With less time left, an attempt would cost money and not finish in time.
-# The longest pause before a retry. A longer wait is left to the plan's retry of the task (`orchestration/retry.py`).
+# The longest pause before a retry. A longer wait is left to the plan's retry of the task (`orchestration/machine/retry.py`).
 PAUSE_S_MAX = 60.0
 BACKOFF = Backoff(initial_s=0.5, max_s=PAUSE_S_MAX)
 

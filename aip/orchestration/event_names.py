@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ..errors import AIPError, InvalidPayload, UsageError
-from .expression import Expression
+from .expressions.expression import Expression
 
 _EXPRESSION = re.compile(r"\$\{\{(.*?)\}\}", re.DOTALL)
 

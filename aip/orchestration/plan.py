@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..base.ids import ACROSS_RUNS
 from ..runtime.backoff import Backoff
-from .expression import Template
+from .expressions.expression import Template
 
 if TYPE_CHECKING:
     from .schedules import Schedule

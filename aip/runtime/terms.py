@@ -217,7 +217,7 @@ class Function(NamedTuple):
 
 
 def result_in(record: Any) -> list[Any]:
-    """Return `[result]` from the record of a framework's tool call (`adapters/recorded_call.py`), or [] if it has no result."""
+    """Return `[result]` from the record of a framework's tool call (`adapters/calls/recorded_call.py`), or [] without one."""
     match record:
         case [_, {"json": value}]:
             return [value]

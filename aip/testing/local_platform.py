@@ -20,7 +20,7 @@ from ..file import File
 from ..governance.kill import KillOrder, Level, check_target
 from ..models.routing.model_calls import ModelCalls
 from ..orchestration.budget import Ledger
-from ..orchestration.conditions import holds
+from ..orchestration.expressions.conditions import holds
 from ..runtime import codec
 from ..runtime.addresses import AddressBook, Service
 from ..runtime.delivery.placement import AgentFacts, CellRecord, Membership, Placement

@@ -9,8 +9,8 @@ import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from ..runtime.durable.api_versions import CodeOf
 from ..runtime.durable.declarations import SERVICE, declared
-from ..runtime.durable.rules import CodeOf
 from ..runtime.durable.turn_keys import Progress
 from ..runtime.inference.context_changes import Call, shown_place
 from ..runtime.inference.context_snapshots import differences, paths_in, snapshots

@@ -24,7 +24,7 @@ from bench_peers.fleet_endpoint import STEPS
 from aip.actors.launch.ray_head import LaunchOptions
 from aip.actors.records.processes import process_costs
 from aip.errors import AIPError
-from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.machine.run_lifecycle import ENDED
 
 from .peers import FLEET
 from .row import Row, measured

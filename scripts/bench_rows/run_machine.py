@@ -11,10 +11,11 @@ import time
 import tracemalloc
 from typing import Any
 
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as cmd
-from aip.orchestration import run_messages as inp
-from aip.orchestration.expression import Template
+from aip.orchestration.expressions.expression import Template
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as cmd
+from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.plan import (
     AgentSpec,
     Isolation,
@@ -26,7 +27,6 @@ from aip.orchestration.plan import (
     TaskSpec,
     When,
 )
-from aip.orchestration.run import RunMachine
 from aip.runtime import codec
 
 HERE = Position("plan.yaml", 1, 1)

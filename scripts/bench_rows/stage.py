@@ -23,7 +23,7 @@ from aip import client
 from aip.actors.launch import launcher, ray_head
 from aip.actors.records import platform as record
 from aip.actors.records import processes
-from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.machine.run_lifecycle import ENDED
 from aip.results.runs import RunView
 from aip.storage.settings import Home
 

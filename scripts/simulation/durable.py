@@ -28,7 +28,7 @@ from typing import Any, cast
 from aip.agent import Agent, Approval, Context, capability
 from aip.errors import AIPError, ApprovalNeeded, EffectInDoubt
 from aip.models import LLMAgent
-from aip.orchestration.conditions import holds
+from aip.orchestration.expressions.conditions import holds
 from aip.runtime import codec
 from aip.runtime.batcher import Batcher
 from aip.runtime.delivery.frame_auth import BROKER

@@ -26,7 +26,7 @@ from typing import Any, cast
 from aip.agent import Agent, Context, capability
 from aip.errors import AgentLost, PlatformUnavailable
 from aip.messaging import ENDED, Delivery, Message, Messages, State
-from aip.orchestration import run_events as ev
+from aip.orchestration.machine import run_events as ev
 from aip.runtime import codec
 from aip.runtime.delivery.frame_auth import BROKER
 from aip.runtime.guard.question import encode_answers

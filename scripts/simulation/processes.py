@@ -17,11 +17,11 @@ import msgspec
 from aip.agent import Agent
 from aip.errors import AIPError, Cancelled, PlatformUnavailable, to_record
 from aip.governance.kill import KillCheck
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as msg
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as msg
+from aip.orchestration.machine.run_driver import RunDriver
+from aip.orchestration.machine.run_lifecycle import TaskState
 from aip.orchestration.plan import Plan, When
-from aip.orchestration.run_driver import RunDriver
-from aip.orchestration.run_lifecycle import TaskState
 from aip.runtime import codec
 from aip.runtime.backoff import Backoff
 from aip.runtime.delivery.peer_identity import PEER, PeerIdentity

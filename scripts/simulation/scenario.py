@@ -15,7 +15,7 @@ import random
 from dataclasses import dataclass, field
 from typing import Any
 
-from aip.orchestration.expression import Template
+from aip.orchestration.expressions.expression import Template
 from aip.orchestration.plan import (
     AgentSpec,
     Gate,

@@ -20,8 +20,8 @@ import msgspec
 from aip.agent import type_name
 from aip.errors import AIPError
 from aip.governance.kill import PLATFORM, KillCheck, KillOrder, KillOrders
-from aip.orchestration import run_messages as inp
-from aip.orchestration.run_lifecycle import TaskState
+from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine.run_lifecycle import TaskState
 from aip.runtime import codec
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.envelope import Envelope, Kind

@@ -26,7 +26,7 @@ from acceptance_checks.user import Failed
 from aip.client import connect
 from aip.client.remote import RemotePlatform
 from aip.errors import AIPError
-from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.machine.run_lifecycle import ENDED
 from aip.storage.settings import Home
 
 from .plans.agents import REMEMBERED_MAX

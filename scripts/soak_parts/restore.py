@@ -36,7 +36,7 @@ from aip.client.local import Platform
 from aip.client.restored import work_of
 from aip.operations.backup.create import back_up
 from aip.operations.backup.restore import restore
-from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.machine.run_lifecycle import ENDED
 from aip.results.approvals import ApprovalRow
 from aip.runtime.guard.restore_record import last_restore
 from aip.storage.settings import Home

@@ -44,7 +44,7 @@ from aip.actors.shard.process import CheckpointShard
 from aip.agent import manifest
 from aip.gateway import service
 from aip.gateway.app import application
-from aip.gateway.listen import Endpoint
+from aip.gateway.transport.listen import Endpoint
 from aip.governance.audit import Batch
 from aip.governance.policy import rollout
 from aip.governance.policy.engine import RegorusEngine

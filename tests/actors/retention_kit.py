@@ -26,7 +26,7 @@ from aip.actors.shard.process import CheckpointShard
 from aip.base.ids import new_id
 from aip.compute.bundle import pack
 from aip.orchestration.artifact import ArtifactStore
-from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.machine.run_lifecycle import ENDED
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.records import Record
 from aip.runtime.journal.state_journal import StateJournal

@@ -18,7 +18,7 @@ import pytest
 from processes_kit import POOL
 from test_a2a_server import Gateway, opened
 
-from aip.gateway import acp
+from aip.gateway.mounts import acp
 from aip.governance.kill.operations import raise_order
 from aip.governance.projects import ProjectStore, Role
 from aip.governance.projects.project import mint

@@ -17,8 +17,8 @@ from processes_kit import Processes, processes
 from signing_kit import sign
 
 from aip.actors.launch.ray_head import free_port
+from aip.gateway.mounts.signatures import ACCEPTED
 from aip.gateway.service import Service
-from aip.gateway.signatures import ACCEPTED
 from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.governance.projects.project import mint
 from aip.identity import proof

@@ -22,7 +22,7 @@ from aip.actors.clients.broker_partition import PartitionClient
 from aip.actors.ipc.request import Client, Request
 from aip.base.ids import event_queue, sender_of
 from aip.errors import Denied, NotFound, PlatformUnavailable
-from aip.gateway.auth import Caller
+from aip.gateway.access.auth import Caller
 from aip.gateway.chat import CallersChat
 from aip.messaging import Webhook
 from aip.runtime.delivery.frame_auth import SenderNotAllowed

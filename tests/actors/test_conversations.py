@@ -22,8 +22,8 @@ from aip.actors.clients.broker import BrokerClient
 from aip.actors.guard.principal import OtherPerson, PrincipalCheck
 from aip.actors.records.deployed_types import TypeRecord
 from aip.base.ids import KEY, key_of, memory_address, name_of_key, served_key
-from aip.gateway.auth import Caller
-from aip.gateway.privacy import reads_line
+from aip.gateway.access.auth import Caller
+from aip.gateway.access.privacy import reads_line
 from aip.gateway.service import unnamed_agent
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.projects import DEFAULT, Project, ProjectStore, Role

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from aip.actors.runs.history import LOOKED_AT_MAX, RUNS_MAX, History
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as cmd
-from aip.orchestration import run_messages as inp
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as cmd
+from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan
-from aip.orchestration.run import RunMachine
 from aip.runtime import codec
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal

@@ -23,8 +23,8 @@ from aip.actors.runs.accounts import RunAccounts
 from aip.base.formats.amounts import UNPRICED_USD_MICRO
 from aip.errors import BudgetExceeded, PlanInvalid
 from aip.orchestration import platform_ledger as core
+from aip.orchestration.machine.run_driver import RunDriver
 from aip.orchestration.parse import parse
-from aip.orchestration.run_driver import RunDriver
 from aip.runtime import codec
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal

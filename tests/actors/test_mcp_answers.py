@@ -13,7 +13,7 @@ import httpx2
 import pytest
 from processes_kit import Processes, Waiter, processes
 
-from aip.gateway import event_stream
+from aip.gateway.transport import event_stream
 
 CALLS = 20
 HEADERS = {

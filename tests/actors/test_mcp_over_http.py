@@ -187,7 +187,7 @@ async def test_a_client_without_a_key_is_told_where_to_log_in(
 async def test_a_new_session_ends_the_longest_idle_one_of_the_caller_with_the_most(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aip.gateway.mcp.SESSIONS_MAX", 3)
+    monkeypatch.setattr("aip.gateway.mounts.mcp.SESSIONS_MAX", 3)
     async with (
         two_replicas(tmp_path, monkeypatch) as (made, (url, _), ada),
         httpx2.AsyncClient(headers=ACCEPT, timeout=30) as http,

@@ -24,7 +24,8 @@ from aip.actors.clients.bank import BankClient
 from aip.actors.clients.client_cell import ClientCell
 from aip.actors.ipc.platform_keys import credentials_of
 from aip.base.system.private_file import write_private
-from aip.gateway import auth, settings
+from aip.gateway import settings
+from aip.gateway.access import auth
 from aip.gateway.service import Service
 from aip.governance.kill import Fence
 from aip.governance.projects import ProjectStore

@@ -15,11 +15,11 @@ from aip.actors.clients.ledger import LedgerClient
 from aip.actors.ipc.request import handlers_of
 from aip.actors.runs.accounts import RunAccounts
 from aip.errors import BudgetExceeded, ErrorRecord, NotFound
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as msg
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as msg
+from aip.orchestration.machine.run import RunMachine
+from aip.orchestration.machine.run_driver import RunDriver
 from aip.orchestration.parse import parse
-from aip.orchestration.run import RunMachine
-from aip.orchestration.run_driver import RunDriver
 from aip.runtime import codec
 from aip.runtime.delivery.placement import CellRecord
 from aip.runtime.journal.disk import DiskStorage
@@ -173,7 +173,7 @@ async def test_on_a_full_disk_a_call_waits_and_steps_are_journaled_later_in_thei
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """F1: nothing follows from an event that the journal lacks."""
-    monkeypatch.setattr("aip.orchestration.run_driver.ROOM_AGAIN_S", 0.01)
+    monkeypatch.setattr("aip.orchestration.machine.run_driver.ROOM_AGAIN_S", 0.01)
     first, index = run.dispatch, run.driver.journal.journal.last_index
     performed: list[Any] = []
     run.driver._command = performed.append

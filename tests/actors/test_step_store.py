@@ -16,7 +16,7 @@ from step_kit import Shard, entry, work
 
 from aip.actors.shard import step_store
 from aip.base.system import shared_sync
-from aip.consensus.replication_rules import Treatment, treatment_of
+from aip.consensus.file_treatment import Treatment, treatment_of
 from aip.errors import Corrupt
 from aip.runtime.journal import disk
 from aip.runtime.journal.disk import convert_journals

@@ -23,7 +23,7 @@ from scripted_server import Say, Stall, scripted
 from typing_extensions import TypedDict
 
 from aip.adapters import Interrupted, current_context, langgraph
-from aip.adapters.langgraph_checkpointer import THREADS_MAX, Threads
+from aip.adapters.langchain.langgraph_checkpointer import THREADS_MAX, Threads
 from aip.errors import AgentFailed, BudgetExceeded, UsageError
 from aip.runtime.delivery.placement import CellRecord, Membership, Placement
 from aip.runtime.turns.agent_type import AgentType

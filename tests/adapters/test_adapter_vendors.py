@@ -13,7 +13,7 @@ from scripted_server import scripted
 from vendors import VENDORS, Vendor, endpoint
 
 import aip
-from aip.adapters.turn_limits import ExtraFields, distinct
+from aip.adapters.calls.turn_limits import ExtraFields, distinct
 from aip.testing import platform
 
 STRICT = [

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aip.adapters.chat_completions import arguments_of, chunks, completion
-from aip.adapters.turn_limits import distinct
+from aip.adapters.calls.turn_limits import distinct
+from aip.adapters.vendors.chat_completions import arguments_of, chunks, completion
 from aip.errors import InvalidPayload
 from aip.models.chat import StreamedAnswer, read_answer
 

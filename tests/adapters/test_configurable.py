@@ -14,7 +14,7 @@ from langchain_core.runnables import RunnableConfig
 from vendor_kit import vendors
 
 import aip
-from aip.adapters.configurable import FIELDS_MAX, ConfigurableChanges, _warn
+from aip.adapters.calls.configurable import FIELDS_MAX, ConfigurableChanges, _warn
 from aip.runtime.transcripts.transcript import StepsDiverged
 from aip.testing import ScriptedModel, configured, platform, tool_call
 

@@ -19,7 +19,7 @@ from nesting_kit import KINDS, Basket, delegations, expected, generated, ledger,
 from scripted_server import scripted
 
 import aip
-from aip.adapters import turn_loop
+from aip.adapters.calls import turn_loop
 from aip.errors import Denied, EffectInDoubt
 from aip.runtime.durable import sequencer
 from aip.runtime.durable.recorder import StepsDiverged

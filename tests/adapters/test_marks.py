@@ -5,7 +5,7 @@ from adapter_kit import FRAMEWORKS, Library, find
 from model_kit import model
 from scripted_server import Say, scripted
 
-from aip.adapters.request_view import View
+from aip.adapters.calls.request_view import View
 from aip.models.input.chat_history import CUT_MARK
 from aip.testing import platform
 

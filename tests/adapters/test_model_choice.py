@@ -19,9 +19,9 @@ from scripted_server import Reply, Say, Server, scripted
 
 import aip
 from aip.adapters import openai_agents
-from aip.adapters.chat_completions import completion
-from aip.adapters.model_choice import plan_model_for
-from aip.adapters.turn_limits import current_turn_limits
+from aip.adapters.calls.turn_limits import current_turn_limits
+from aip.adapters.vendors.chat_completions import completion
+from aip.adapters.vendors.model_choice import plan_model_for
 from aip.errors import Sleeping, UserError
 from aip.runtime.turns.agent_type import AgentType
 from aip.testing import ScriptedModel, platform

@@ -14,7 +14,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 
 import aip
 from aip.adapters import langgraph
-from aip.adapters.turn_loop import LoopBlocked
+from aip.adapters.calls.turn_loop import LoopBlocked
 from aip.testing import ScriptedModel, configured, platform, tool_call
 
 paid: list[str] = []

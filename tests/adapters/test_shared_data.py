@@ -23,7 +23,7 @@ from vendor_kit import running, vendors
 
 import aip
 from aip.adapters import langgraph, openai_agents
-from aip.adapters.declared_context import DeclaredContexts
+from aip.adapters.calls.declared_context import DeclaredContexts
 from aip.adapters.pydantic_ai import agent_of
 from aip.errors import UsageError
 from aip.orchestration.stored_runs.transcript_view import view

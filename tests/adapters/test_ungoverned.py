@@ -19,8 +19,8 @@ from scripted_server import Server
 from vendor_kit import reported, running, transcript, vendors
 
 import aip
-from aip.adapters.turn_limits import current_turn_limits
-from aip.adapters.ungoverned import ungoverned
+from aip.adapters.calls.turn_limits import current_turn_limits
+from aip.adapters.calls.ungoverned import ungoverned
 from aip.cli.transcript import _Page
 from aip.errors import InputNeeded, Killed, PlanInvalid
 from aip.orchestration.parse import parse

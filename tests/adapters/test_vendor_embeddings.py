@@ -16,8 +16,8 @@ from langchain_openai import OpenAIEmbeddings
 from scripted_server import Reply, Server, scripted
 from vendor_kit import reported, running, vendors
 
-from aip.adapters import vendor_embeddings
 from aip.adapters.pydantic_ai import agent_of
+from aip.adapters.vendors import vendor_embeddings
 from aip.errors import InvalidPayload
 from aip.models import embeddings
 from aip.models.agent import ModelAgent

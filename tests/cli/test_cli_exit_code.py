@@ -6,7 +6,7 @@ import pytest
 
 from aip.cli.framework.exit_code import OF_ERROR, OF_RUN, of_error, of_run
 from aip.errors import AIPError
-from aip.orchestration.run_lifecycle import RunState
+from aip.orchestration.machine.run_lifecycle import RunState
 
 PUBLISHED = {
     "user.usage": 2,

@@ -17,7 +17,7 @@ from aip.cli.framework.session import Session
 from aip.cli.run.follow import changes
 from aip.cli.run.screen import MARKS, STATE_STYLES, RunScreen, bar
 from aip.cli.run.view import read
-from aip.orchestration.run_lifecycle import RunState, TaskState
+from aip.orchestration.machine.run_lifecycle import RunState, TaskState
 
 NOW = T0 + 42
 

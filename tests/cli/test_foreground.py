@@ -15,9 +15,9 @@ from aip.actors.serving import deployment as serving
 from aip.cli.foreground import is_logged, last_words
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
-from aip.consensus.replication_rules import Treatment, treatment_of
+from aip.consensus.file_treatment import Treatment, treatment_of
 from aip.gateway import lifecycle
-from aip.gateway.listen import Endpoint
+from aip.gateway.transport.listen import Endpoint
 from aip.storage.settings import GATEWAY_RECORD, Home
 
 UNIT = Path(__file__).parents[2] / "configs" / "systemd" / "aip.service"

@@ -20,12 +20,12 @@ from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.compute.bundle import pack
 from aip.errors import AgentFailed, ErrorRecord, to_record
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as cmd
-from aip.orchestration import run_messages as inp
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as cmd
+from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import parse
-from aip.orchestration.run import RunMachine
-from aip.orchestration.run_view import view
+from aip.orchestration.views.run_view import view
 from aip.runtime import codec
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal

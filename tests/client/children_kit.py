@@ -18,7 +18,7 @@ import aip
 from aip.actors.base.host import EMBEDDED
 from aip.actors.records.run_spec import ownership
 from aip.actors.runs.run import ActiveRun
-from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.machine.run_lifecycle import ENDED
 
 ORDER = {"order": "${{ inputs.order }}"}
 CLERK = {"clerk": {"use": "shop_of_children:Clerk"}}

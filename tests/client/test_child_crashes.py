@@ -5,8 +5,8 @@ from children_kit import ORDER, THRICE, call, opened, runs, until
 
 from aip.actors.runs.run import ActiveRun
 from aip.errors import AIPError
-from aip.orchestration.run_driver import RunDriver
-from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.machine.run_driver import RunDriver
+from aip.orchestration.machine.run_lifecycle import ENDED
 
 STRIDE = 7  # Each change tries every seventh record, and a thorough run tries all.
 

@@ -12,7 +12,7 @@ from aip.actors.runs.run import LINGER_S, ActiveRun
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
 from aip.errors import AIPError
-from aip.orchestration.run_messages import Tick
+from aip.orchestration.machine.run_messages import Tick
 
 
 @pytest.fixture(scope="module")

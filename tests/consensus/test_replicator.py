@@ -20,7 +20,7 @@ from aip.base.system.private_file import cut_file, write_private
 from aip.consensus import replicator, watcher
 from aip.consensus.client import GroupClient
 from aip.consensus.file_table import Batch, Claim, FileTable, Superseded
-from aip.consensus.replication_rules import Treatment, treatment_of
+from aip.consensus.file_treatment import Treatment, treatment_of
 from aip.consensus.replicator import TAIL_BYTES, Replicator
 from aip.consensus.requests import PART_BYTES_MAX, decode_request
 from aip.consensus.settings import GroupRecord, HomeTokens, group_of, write_group

@@ -33,9 +33,9 @@ USERS = {
     "documents": ("aip/documents/formats/",),
     "embed": ("aip/memory/transformer.py",),
     "langgraph": ("aip/adapters/langgraph", "aip/adapters/langchain"),
-    "openai": ("aip/adapters/chat_completions.py", "aip/adapters/vendor_embeddings.py"),
+    "openai": ("aip/adapters/vendors/chat_completions.py", "aip/adapters/vendors/vendor_embeddings.py"),
     "openai-agents": ("aip/adapters/openai_agents",),
-    "otel": ("aip/telemetry/otel.py", "aip/adapters/application_spans.py"),
+    "otel": ("aip/telemetry/otel.py", "aip/adapters/calls/application_spans.py"),
     "pydantic-ai": ("aip/adapters/pydantic_ai",),
     "releases": ("aip/client/deployment/releases/", "aip/cli/release.py"),
     "tee": ("aip/compute/attestation/tdx.py",),
@@ -119,7 +119,7 @@ def test_each_import_is_required_or_in_an_extra_of_its_file() -> None:
     allowed["deepagents"] = ("aip/adapters/deepagents.py",)  # Only the author of a deep agent imports it.
     allowed["langchain-core"] += allowed["deepagents"]
     # Only for a request of that SDK, and for one that has lists of tokens.
-    allowed["google-genai"] = allowed["tiktoken"] = ("aip/adapters/vendor_embeddings.py",)
+    allowed["google-genai"] = allowed["tiktoken"] = ("aip/adapters/vendors/vendor_embeddings.py",)
     undeclared = [
         f"{file} imports {name}"
         for name, files in imported().items()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from console_scene import Outcome
 
 from aip.errors import ErrorRecord
-from aip.orchestration import run_messages as msg
+from aip.orchestration.machine import run_messages as msg
 
 AGENTS = '''"""The agents of a release gate."""
 

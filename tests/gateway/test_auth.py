@@ -22,11 +22,17 @@ from starlette.routing import Mount, Route
 
 from aip.client.remote import value_of
 from aip.errors import AgentFailed, AIPError, CircuitOpen, Denied, NotFound, PlanInvalid
+from aip.gateway.access.auth import NAMED_MAX, AuthMiddleware, Refusal, Refusals, Tokens
 from aip.gateway.app import error_response
-from aip.gateway.auth import NAMED_MAX, AuthMiddleware, Refusal, Refusals, Tokens
-from aip.gateway.problem import problem_response, status_of
-from aip.gateway.rate_limits import NAMES_MAX, CallerLimits, TooOften, UnauthenticatedLimits, client_address
 from aip.gateway.settings import Issuer, Limits, load
+from aip.gateway.transport.problem import problem_response, status_of
+from aip.gateway.transport.rate_limits import (
+    NAMES_MAX,
+    CallerLimits,
+    TooOften,
+    UnauthenticatedLimits,
+    client_address,
+)
 from aip.governance.projects import DEFAULT, KeyRefused, ProjectStore, QuotaExceeded, Role
 from aip.governance.projects.project import mint
 from aip.storage.settings import Home
@@ -97,7 +103,9 @@ async def test_revoked_key_is_refused_from_the_next_request(home: Home) -> None:
 def stopped_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Stop the clock of the rate limits, so that `Retry-After` does not depend on the speed of the test."""
     now_s = time.monotonic()
-    monkeypatch.setattr("aip.gateway.auth.time", SimpleNamespace(monotonic=lambda: now_s, time=time.time))
+    monkeypatch.setattr(
+        "aip.gateway.access.auth.time", SimpleNamespace(monotonic=lambda: now_s, time=time.time)
+    )
 
 
 @pytest.mark.usefixtures("stopped_clock")
@@ -360,7 +368,7 @@ async def test_a_token_is_not_refused_while_its_issuer_s_keys_cannot_be_read(
         for _ in range(2):
             answer = await http.get("/v1/about", headers={"Authorization": f"Bearer {token()}"})
             assert (answer.status_code, answer.headers["retry-after"]) == (503, "5")
-    monkeypatch.setattr("aip.gateway.auth.RETRY_S", -1.0)
+    monkeypatch.setattr("aip.gateway.access.auth.RETRY_S", -1.0)
     for broken in ("", "[]", '{"keys": []}', '{"keys": [1, {"kty": []}, {"kty": "RSA"}]}'):
         (tmp_path / "jwks.json").write_text(broken)
         with pytest.raises(AIPError, match="cannot be read"):

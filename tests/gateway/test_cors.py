@@ -14,9 +14,9 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from aip.gateway import settings
 from aip.gateway.app import application
-from aip.gateway.http_server import CLIENT_CERTIFICATE
-from aip.gateway.mount import Mount, Mounted
+from aip.gateway.mounts.mount import Mount, Mounted
 from aip.gateway.service import Service
+from aip.gateway.transport.http_server import CLIENT_CERTIFICATE
 from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.governance.projects.project import mint
 from aip.storage.settings import Home

@@ -12,12 +12,12 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from pydantic import ValidationError
 
 from aip.errors import UsageError
-from aip.gateway import credentials
+from aip.gateway.access import credentials
+from aip.gateway.access.credentials import KEY_S, REMEMBERED_S, CredentialExchange
 from aip.gateway.app import application
-from aip.gateway.credentials import KEY_S, REMEMBERED_S, CredentialExchange
-from aip.gateway.listen import Endpoint
-from aip.gateway.rate_limits import TooOften
 from aip.gateway.settings import CredentialIssuer
+from aip.gateway.transport.listen import Endpoint
+from aip.gateway.transport.rate_limits import TooOften
 from aip.governance.projects import ProjectStore
 from aip.governance.projects.project import proven
 from aip.identity.credential import Kind, issue, present

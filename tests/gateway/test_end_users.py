@@ -19,9 +19,9 @@ from fastapi import FastAPI
 from starlette.routing import Mount
 
 from aip.actors.runs.people import roles_of
-from aip.gateway import end_users
+from aip.gateway.access import end_users
+from aip.gateway.access.auth import Caller
 from aip.gateway.app import application
-from aip.gateway.auth import Caller
 from aip.governance.projects import DEFAULT, AccessKey, Project, ProjectStore, Role
 from aip.governance.projects.project import check_use, mint
 from aip.governance.projects.sign_in import OF_END_USER_MAX

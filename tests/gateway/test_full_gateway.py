@@ -14,11 +14,11 @@ from starlette.responses import JSONResponse
 
 from aip.client import Place, RemotePlatform, retrying_http
 from aip.errors import AIPError
-from aip.gateway import http_server, overload
 from aip.gateway.app import application
-from aip.gateway.overload import GatewayFull, OverloadMiddleware, capacity
-from aip.gateway.problem import problem_response, unhandled
 from aip.gateway.settings import Limits
+from aip.gateway.transport import http_server, overload
+from aip.gateway.transport.overload import GatewayFull, OverloadMiddleware, capacity
+from aip.gateway.transport.problem import problem_response, unhandled
 from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.governance.projects.project import mint
 from aip.storage.settings import Home

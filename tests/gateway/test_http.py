@@ -19,12 +19,12 @@ from starlette.routing import Route
 import aip
 from aip.actors.launch.ray_head import free_port
 from aip.gateway.app import application
-from aip.gateway.kill_routes import KILL_ROUTES
-from aip.gateway.listen import Endpoint, listening
-from aip.gateway.problem import status_of
 from aip.gateway.requests import PartStream, event_stream, not_json
-from aip.gateway.routes import ROUTES
+from aip.gateway.rest.kill_routes import KILL_ROUTES
+from aip.gateway.rest.routes import ROUTES
 from aip.gateway.settings import Limits
+from aip.gateway.transport.listen import Endpoint, listening
+from aip.gateway.transport.problem import status_of
 from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.governance.projects.project import mint
 from aip.storage.settings import Home

@@ -14,7 +14,7 @@ import pytest
 from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.client.deployment.build import prepare
 from aip.client.deployment.idempotency import KeyReused, first_run
-from aip.gateway.problem import status_of
+from aip.gateway.transport.problem import status_of
 from aip.storage.settings import Home
 
 PLAN = """

@@ -11,9 +11,9 @@ from starlette.testclient import TestClient
 
 from aip.actors.ipc.platform_keys import identity_key
 from aip.errors import AIPError
+from aip.gateway.access.auth import AuthMiddleware, Refusals, Tokens
 from aip.gateway.app import error_response
-from aip.gateway.auth import AuthMiddleware, Refusals, Tokens
-from aip.gateway.routes import identity_routes
+from aip.gateway.rest.routes import identity_routes
 from aip.gateway.settings import Limits
 from aip.governance.effects.identity import Identities
 from aip.governance.projects import ProjectStore

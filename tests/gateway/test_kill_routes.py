@@ -23,9 +23,9 @@ from aip.client import remote
 from aip.client.interface import Place
 from aip.client.remote import RemotePlatform
 from aip.errors import AIPError
+from aip.gateway.access.auth import AuthMiddleware, NotAllowed, Refusals, Tokens
 from aip.gateway.app import error_response
-from aip.gateway.auth import AuthMiddleware, NotAllowed, Refusals, Tokens
-from aip.gateway.kill_routes import KILL_ROUTES
+from aip.gateway.rest.kill_routes import KILL_ROUTES
 from aip.gateway.settings import Limits
 from aip.governance.kill import Fence, operations
 from aip.governance.projects import DEFAULT, ProjectStore, Role

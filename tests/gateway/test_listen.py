@@ -28,8 +28,8 @@ from aip.actors.records.platform import MARKER, PlatformRecord, write_record
 from aip.actors.serving import shared_port
 from aip.actors.serving.shared_port import PortTaken
 from aip.errors import UsageError
-from aip.gateway.auth import certified_person, name_in
-from aip.gateway.listen import Endpoint, listening
+from aip.gateway.access.auth import certified_person, name_in
+from aip.gateway.transport.listen import Endpoint, listening
 from aip.storage.settings import Home
 
 

@@ -27,10 +27,10 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from aip.errors import NotFound, to_record
 from aip.gateway.app import application
-from aip.gateway.body import check_nesting
-from aip.gateway.mount import Mount
-from aip.gateway.problem import TooDeep, problem_response
+from aip.gateway.mounts.mount import Mount
 from aip.gateway.service import Service
+from aip.gateway.transport.body import check_nesting
+from aip.gateway.transport.problem import TooDeep, problem_response
 from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.governance.projects.project import mint
 from aip.storage.settings import Home
@@ -150,8 +150,8 @@ def test_a_replica_starts_without_the_sdks_of_its_protocols(home: Home) -> None:
     program = """
 import asyncio, sys
 from aip.gateway.app import application
-from aip.gateway.mount import Mounted
-from aip.gateway.protocols import MOUNTS
+from aip.gateway.mounts.mount import Mounted
+from aip.gateway.mounts.protocols import MOUNTS
 from aip.storage.settings import Home
 
 async def open_all():

@@ -10,8 +10,8 @@ import pytest
 from fastapi.openapi.models import OpenAPI
 
 from aip.gateway.app import application
-from aip.gateway.kill_routes import KILL_ROUTES
-from aip.gateway.routes import ROUTES
+from aip.gateway.rest.kill_routes import KILL_ROUTES
+from aip.gateway.rest.routes import ROUTES
 from aip.storage.settings import Home
 
 

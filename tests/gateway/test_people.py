@@ -24,8 +24,8 @@ from aip.agent.context import Principal
 from aip.base.principals import AS_SENT, is_same
 from aip.cli.doctor import doctor
 from aip.errors import Denied, UsageError
+from aip.gateway.access.auth import AuthMiddleware, Refusals
 from aip.gateway.app import application
-from aip.gateway.auth import AuthMiddleware, Refusals
 from aip.gateway.settings import Limits
 from aip.governance.audit import log_path
 from aip.governance.projects import DEFAULT, Project, ProjectStore, Role, names

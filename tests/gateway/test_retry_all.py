@@ -9,7 +9,7 @@ import pytest
 
 from aip.client.interface import Place
 from aip.client.remote import RemotePlatform
-from aip.gateway.run_routes import Retry
+from aip.gateway.rest.run_routes import Retry
 
 
 @pytest.mark.parametrize("each", [False, True])

@@ -14,7 +14,7 @@ from stored_home import ENDED, WAITS, unpack
 
 from aip.client.local import StoredRuns
 from aip.gateway.app import application
-from aip.gateway.run_routes import patched
+from aip.gateway.rest.run_routes import patched
 from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.governance.projects.project import mint
 from aip.storage.settings import Home

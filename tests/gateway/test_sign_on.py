@@ -20,8 +20,8 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 from httpx2 import AsyncClient, Response
 from pydantic import ValidationError
 
+from aip.gateway.access.claims import claim_in
 from aip.gateway.app import application
-from aip.gateway.claims import claim_in
 from aip.gateway.settings import Issuer
 from aip.governance.projects import KeyRefused, Project, ProjectStore, Role
 from aip.governance.projects.project import proven

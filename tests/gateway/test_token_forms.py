@@ -16,7 +16,7 @@ from test_people import SIGNER, Gateway, grant
 from aip.cli.doctor import _issuer_questions
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
-from aip.gateway.claims import attributes_in
+from aip.gateway.access.claims import attributes_in
 from aip.gateway.settings import Issuer
 from aip.governance.audit import log_path
 from aip.governance.projects import Role, bindings

@@ -13,7 +13,7 @@ from aip.client.deployment.build import prepare
 from aip.compute.bundle import packed, unpack
 from aip.compute.sandbox import Demand, probe
 from aip.errors import InvalidPayload, PlanInvalid
-from aip.gateway.untrusted_plan import violations
+from aip.gateway.access.untrusted_plan import violations
 from aip.governance.projects import Project
 from aip.governance.projects.project import check_use
 from aip.orchestration.parse import parse

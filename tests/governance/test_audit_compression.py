@@ -12,7 +12,7 @@ import pytest
 from audit_kit import LOG_KEY, Log
 
 from aip.cli.audit.log import LogReader
-from aip.consensus.replication_rules import Treatment, treatment_of
+from aip.consensus.file_treatment import Treatment, treatment_of
 from aip.errors import Corrupt
 from aip.governance.audit import (
     Batch,

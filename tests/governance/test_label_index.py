@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from aip.consensus.replication_rules import Treatment, treatment_of
+from aip.consensus.file_treatment import Treatment, treatment_of
 from aip.governance import session_labels
 from aip.governance.label_index import LabelIndex
 from aip.governance.session_labels import Fact, SessionLabels

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from model_kit import model
 from scripted_server import Say, scripted
 
-from aip.adapters import chat_completions
+from aip.adapters.vendors import chat_completions
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.models import LLMAgent

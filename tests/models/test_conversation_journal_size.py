@@ -14,8 +14,8 @@ sys.path.append(str(Path(__file__).parents[1] / "orchestration"))
 from run_kit import World, plan, task
 
 from aip.models import LLMAgent
-from aip.orchestration import run_messages as inp
 from aip.orchestration.artifact import ArtifactRef
+from aip.orchestration.machine import run_messages as inp
 from aip.runtime import codec
 from aip.runtime.state.checkpoint import Record, encode_record
 from aip.storage.settings import DEFAULT_LIMITS

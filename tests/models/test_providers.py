@@ -14,7 +14,7 @@ from scripted_server import Say, scripted
 
 from aip.client.deployment.model_settings import incomplete_prices, unused_prefixes, with_prices
 from aip.errors import PlanInvalid
-from aip.gateway.untrusted_plan import violations
+from aip.gateway.access.untrusted_plan import violations
 from aip.governance.projects import Project
 from aip.models import ModelAgent, ModelConfig, Prices
 from aip.models.profiles.names import PROVIDERS

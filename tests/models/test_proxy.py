@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from scripted_server import USAGE, Drop, Half, Raw, Reply, Say, Status, scripted
 
 from aip.errors import BudgetExceeded, InvalidPayload
-from aip.gateway.proxy_http import keyed_app
+from aip.gateway.mounts.proxy_http import keyed_app
 from aip.models.api_key import ApiKey
 from aip.models.config import ModelConfig
 from aip.models.prices import Prices

@@ -8,10 +8,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from aip.errors import ErrorRecord
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as cmd
-from aip.orchestration import run_messages as inp
-from aip.orchestration.expression import Template
+from aip.orchestration.expressions.expression import Template
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as cmd
+from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine.run import IsDurable, RunMachine
 from aip.orchestration.plan import (
     AgentSpec,
     Compensation,
@@ -26,7 +27,6 @@ from aip.orchestration.plan import (
     TaskSpec,
     When,
 )
-from aip.orchestration.run import IsDurable, RunMachine
 from aip.runtime import codec
 from aip.runtime.backoff import Backoff
 

@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from run_kit import task
 
-from aip.orchestration.alarms import NO_UNIT, Alarms
-from aip.orchestration.run_tasks import TaskRun
+from aip.orchestration.machine.alarms import NO_UNIT, Alarms
+from aip.orchestration.machine.run_tasks import TaskRun
 
 TIMES = st.lists(st.tuples(st.integers(0, 20), st.integers(0, 3)), max_size=20)
 

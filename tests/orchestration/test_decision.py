@@ -8,13 +8,13 @@ import pytest
 from run_kit import plan, task
 
 from aip.errors import AIPError, Denied, InvalidPayload, UsageError
-from aip.orchestration.decision import ANSWER_BYTES_MAX, check_decision
-from aip.orchestration.expression import Template
+from aip.orchestration.expressions.expression import Template
+from aip.orchestration.machine.decision import ANSWER_BYTES_MAX, check_decision
+from aip.orchestration.machine.run_lifecycle import TaskState
+from aip.orchestration.machine.run_messages import Decide
+from aip.orchestration.machine.run_state import Run
+from aip.orchestration.machine.run_tasks import GateState, TaskRun
 from aip.orchestration.plan import Gate
-from aip.orchestration.run_lifecycle import TaskState
-from aip.orchestration.run_messages import Decide
-from aip.orchestration.run_state import Run
-from aip.orchestration.run_tasks import GateState, TaskRun
 from aip.runtime import codec
 
 TEXT = {"type": "string"}

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from run_kit import World, plan, task
 
-from aip.orchestration import drawing
-from aip.orchestration.drawing import BOXES_MAX, FOLDED_FROM, apart, fold, label, layout
+from aip.orchestration.views import drawing
+from aip.orchestration.views.drawing import BOXES_MAX, FOLDED_FROM, apart, fold, label, layout
 
 
 @st.composite

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aip.orchestration import expression
-from aip.orchestration.cel import ExpressionFailed, ExpressionInvalid
-from aip.orchestration.expression import Template
+from aip.orchestration.expressions import expression
+from aip.orchestration.expressions.cel import ExpressionFailed, ExpressionInvalid
+from aip.orchestration.expressions.expression import Template
 
 SCOPE: dict[str, Any] = {
     "inputs": {"topic": "bees", "n": 3, "big": 2**70, "list": list(range(1_000_000))},

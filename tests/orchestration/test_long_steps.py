@@ -7,11 +7,11 @@ import random
 
 import pytest
 
-from aip.orchestration import run_messages as msg
-from aip.orchestration.expression import Expression
+from aip.orchestration.expressions.expression import Expression
+from aip.orchestration.machine import run_messages as msg
+from aip.orchestration.machine.replica_loads import ReplicaLoads
+from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import parse
-from aip.orchestration.replica_loads import ReplicaLoads
-from aip.orchestration.run import RunMachine
 from aip.runtime import codec
 
 HEAVY = "${{ size(inputs.ids.filter(one, one != 0)) > 0 }}"

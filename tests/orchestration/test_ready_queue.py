@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from run_kit import plan, task
 
 from aip.orchestration.graph import upward_ranks
+from aip.orchestration.machine.ready_queue import ReadyQueue, Release, release
 from aip.orchestration.plan import When
-from aip.orchestration.ready_queue import ReadyQueue, Release, release
 
 
 @given(st.lists(st.integers(0, 3), max_size=30))

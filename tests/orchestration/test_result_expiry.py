@@ -6,11 +6,11 @@ import pytest
 from run_kit import closing, plan, task
 
 from aip.orchestration.artifact import ArtifactRef
-from aip.orchestration.expression import Template
+from aip.orchestration.expressions.expression import Template
+from aip.orchestration.machine.result_expiry import ResultExpiry
+from aip.orchestration.machine.run_lifecycle import TaskState
+from aip.orchestration.machine.run_state import Run
 from aip.orchestration.plan import OutputRule, Plan, Position
-from aip.orchestration.result_expiry import ResultExpiry
-from aip.orchestration.run_lifecycle import TaskState
-from aip.orchestration.run_state import Run
 
 SHORT = OutputRule(None, 60.0, Position("plan.yaml", 1, 1))
 REPORT = ArtifactRef("a" * 64, 5_000)

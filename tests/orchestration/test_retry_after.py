@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from aip.errors import ErrorRecord
+from aip.orchestration.machine.retry import RETRY_AFTER_S_MAX, again_at_s
 from aip.orchestration.plan import Retry
-from aip.orchestration.retry import RETRY_AFTER_S_MAX, again_at_s
 from aip.runtime.backoff import ASKED_JITTER, Backoff
 
 PLAIN = Retry(attempts=3, backoff=Backoff(initial_s=1.0, factor=2.0, max_s=10.0, jitter=0.0))

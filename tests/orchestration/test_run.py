@@ -9,16 +9,16 @@ import pytest
 from run_kit import ONCE, PERMANENT, TRANSIENT, World, agent, plan, task
 
 from aip.errors import BudgetExceeded, Corrupt, DeadlineExceeded, ErrorRecord, to_record
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as cmd
-from aip.orchestration import run_messages as inp
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.budget import AMOUNT_MAX
-from aip.orchestration.expression import Template
+from aip.orchestration.expressions.expression import Template
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as cmd
+from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine.run import CANCEL_GRACE_S
+from aip.orchestration.machine.run_lifecycle import RUN_TRANSITIONS, RunState
 from aip.orchestration.plan import Gate, OnExceeded, Vote, When
-from aip.orchestration.run import CANCEL_GRACE_S
-from aip.orchestration.run_lifecycle import RUN_TRANSITIONS, RunState
-from aip.orchestration.run_view import view
+from aip.orchestration.views.run_view import view
 from aip.runtime import codec
 
 APPROVAL = Gate(Template("Publish ${{ inputs.what }}?"), (), None, "deny")

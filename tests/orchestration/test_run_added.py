@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from run_kit import ONCE, PERMANENT, TRANSIENT, World, closing, plan, task
 
 from aip.errors import InvalidPayload, UsageError
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as inp
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as inp
 from aip.orchestration.parse.plan_file import ADDED_BYTES_MAX, added_source
 
 

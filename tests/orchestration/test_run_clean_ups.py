@@ -14,10 +14,10 @@ from test_run_random import plans
 from test_run_waits import DAY_S, asleep, decide, refund
 
 from aip.errors import AgentLost, Cancelled, ErrorRecord, Killed
-from aip.orchestration import run_messages as msg
-from aip.orchestration.drawing import drawing
+from aip.orchestration.machine import run_messages as msg
 from aip.orchestration.plan import Plan
-from aip.orchestration.run_view import view
+from aip.orchestration.views.drawing import drawing
+from aip.orchestration.views.run_view import view
 from aip.runtime.guard.approval import label
 
 ENDS = ErrorRecord(Cancelled.code, "cancelled")

@@ -11,12 +11,12 @@ from run_kit import ONCE, TRANSIENT, World, agent, plan, task
 from aip.errors import Corrupt, ErrorRecord, PlanInvalid
 from aip.identity.evidence import is_own_fault, marks_of
 from aip.identity.reputation import Beta, Factor, Marks
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as inp
-from aip.orchestration.expression import Template
+from aip.orchestration.expressions.expression import Template
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Gate, Market, Method, Plan, Vote
-from aip.orchestration.run import RunMachine
 from aip.orchestration.vote import award
 
 GOOD, BAD = Beta(1, 0), Beta(0, 1)

@@ -8,12 +8,12 @@ import pytest
 from run_kit import ONCE, PERMANENT, QUICK, TRANSIENT, World, closing, plan, task, undo
 
 from aip.errors import ErrorRecord
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as cmd
-from aip.orchestration import run_messages as inp
-from aip.orchestration.expression import Template
+from aip.orchestration.expressions.expression import Template
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as cmd
+from aip.orchestration.machine import run_messages as inp
 from aip.orchestration.plan import OnExceeded, Plan
-from aip.orchestration.run_view import view
+from aip.orchestration.views.run_view import view
 
 
 def started(world: World) -> list[str]:

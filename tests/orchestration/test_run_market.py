@@ -8,11 +8,11 @@ import pytest
 from run_kit import ONCE, PERMANENT, World, agent, plan, task
 
 from aip.errors import ErrorRecord, PlanInvalid
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as inp
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as inp
 from aip.orchestration.parse import check, parse
 from aip.orchestration.plan import USD_MICRO, Market, Method, Plan, Vote
-from aip.orchestration.run_view import view
+from aip.orchestration.views.run_view import view
 
 MARKET = Market(("ada", "bob", "cy"), 10, 5.0)
 

@@ -10,10 +10,10 @@ import pytest
 from run_kit import World, closing, plan, task
 
 from aip.errors import ErrorRecord
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as inp
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as inp
 from aip.orchestration.plan import Tolerance
-from aip.orchestration.run_view import view
+from aip.orchestration.views.run_view import view
 from aip.runtime.guard.approval import label
 from aip.runtime.guard.question import Question
 

@@ -12,10 +12,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from run_kit import PERMANENT, QUICK, TRANSIENT, World, closing, plan, task, undo
 
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as cmd
-from aip.orchestration import run_messages as inp
-from aip.orchestration.expression import Template
+from aip.orchestration.expressions.expression import Template
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as cmd
+from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine.run_lifecycle import TaskState
+from aip.orchestration.machine.run_state import Run
+from aip.orchestration.machine.run_tasks import COMPENSATION_SUFFIX, compensation_task, with_bids
 from aip.orchestration.plan import (
     Gate,
     Market,
@@ -29,9 +32,6 @@ from aip.orchestration.plan import (
     Vote,
     When,
 )
-from aip.orchestration.run_lifecycle import TaskState
-from aip.orchestration.run_state import Run
-from aip.orchestration.run_tasks import COMPENSATION_SUFFIX, compensation_task, with_bids
 from aip.runtime import codec
 from aip.runtime.backoff import Backoff
 

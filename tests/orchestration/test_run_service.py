@@ -6,11 +6,11 @@ import pytest
 from run_kit import World
 
 from aip.errors import PlanInvalid, UsageError
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as inp
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as inp
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan
-from aip.orchestration.run_view import view
+from aip.orchestration.views.run_view import view
 from aip.runtime import codec
 
 HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: desk}\n"

@@ -11,14 +11,14 @@ from run_kit import ONCE, World, closing, plan, task
 
 from aip.errors import ApprovalNeeded, ErrorRecord, Sleeping
 from aip.identity.evidence import marks_of
-from aip.orchestration import decision, unit_queue
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as msg
 from aip.orchestration.breaker import BreakerConfig, Judgement
-from aip.orchestration.expression import Template
+from aip.orchestration.expressions.expression import Template
+from aip.orchestration.machine import decision, unit_queue
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as msg
 from aip.orchestration.plan import Gate
-from aip.orchestration.run_view import short_view, view
-from aip.orchestration.task_detail import task_detail
+from aip.orchestration.views.run_view import short_view, view
+from aip.orchestration.views.task_detail import task_detail
 from aip.runtime.guard.approval import DIGEST_CHARS, label
 from aip.runtime.state.canary import Tally
 from aip.runtime.waits import WaitRequest

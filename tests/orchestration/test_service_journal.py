@@ -16,11 +16,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from run_kit import World
 
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as msg
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as msg
+from aip.orchestration.machine.run_driver import SERVICE_RECORDS, RunDriver
 from aip.orchestration.parse import parse
-from aip.orchestration.run_driver import SERVICE_RECORDS, RunDriver
-from aip.orchestration.stored_journal import journaled_view
+from aip.orchestration.views.stored_journal import journaled_view
 from aip.runtime import codec
 from aip.runtime.journal import state_journal
 from aip.runtime.journal.disk import DiskStorage

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from run_kit import World
 
-from aip.orchestration import run_messages as msg
+from aip.orchestration.machine import run_messages as msg
 from aip.orchestration.parse import parse
 
 PLAN = """

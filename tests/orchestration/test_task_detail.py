@@ -8,10 +8,10 @@ import pytest
 from run_kit import ONCE, TRANSIENT, World, plan, task
 
 from aip.errors import ErrorRecord, NotFound
-from aip.orchestration import run_events as ev
-from aip.orchestration.expression import Template
+from aip.orchestration.expressions.expression import Template
+from aip.orchestration.machine import run_events as ev
 from aip.orchestration.plan import Gate
-from aip.orchestration.task_detail import TEXT_CHARS_MAX, shown, task_detail
+from aip.orchestration.views.task_detail import TEXT_CHARS_MAX, shown, task_detail
 
 
 def detail(world: World, name: str, unit: int | None = None) -> dict[str, Any]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from run_kit import plan, task
 
-from aip.orchestration.run_state import Run
-from aip.orchestration.unit_queue import UnitQueue
+from aip.orchestration.machine.run_state import Run
+from aip.orchestration.machine.unit_queue import UnitQueue
 
 
 def queued(run: Run, **units: int) -> UnitQueue:

@@ -15,7 +15,7 @@ from aip.errors import AIPError, ApprovalNeeded, EffectInDoubt, Sleeping, from_r
 from aip.messaging import Message, Messages, State, approvals, timers, views
 from aip.messaging.messages import KEPT_S
 from aip.messaging.wait_index import asks, open_waits
-from aip.orchestration import run_messages as msg
+from aip.orchestration.machine import run_messages as msg
 from aip.runtime.guard.approval import DIGEST_CHARS, Grants
 from aip.runtime.guard.approvers import may_decide
 from aip.runtime.guard.correction import corrections

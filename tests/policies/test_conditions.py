@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import aip
-from aip.orchestration.cel import ExpressionFailed, ExpressionInvalid
-from aip.orchestration.conditions import compiled
-from aip.orchestration.expression import Expression
-from aip.orchestration.strict_conditions import holds_strictly
+from aip.orchestration.expressions.cel import ExpressionFailed, ExpressionInvalid
+from aip.orchestration.expressions.conditions import compiled
+from aip.orchestration.expressions.expression import Expression
+from aip.orchestration.expressions.strict_conditions import holds_strictly
 from aip.runtime.guard.arguments import plain_values, with_defaults
 from aip.testing import platform
 

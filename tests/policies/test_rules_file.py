@@ -21,8 +21,8 @@ from aip.governance.policy.load_gate import pass_gate
 from aip.governance.policy.rule_typos import KnownAgent, typos
 from aip.governance.policy.rules import Rule, RuleBook, UntrustedText, config_of
 from aip.governance.policy.rules_file import KEYS, RulesFile
-from aip.orchestration.cel import ExpressionFailed
-from aip.orchestration.strict_conditions import holds_strictly
+from aip.orchestration.expressions.cel import ExpressionFailed
+from aip.orchestration.expressions.strict_conditions import holds_strictly
 from aip.runtime.guard.arguments import plain_values, with_defaults
 from aip.storage.settings import Home
 

@@ -3,13 +3,13 @@
 import subprocess
 import sys
 
-from aip.gateway.problem import shown_error, status_of
+from aip.gateway.transport.problem import shown_error, status_of
 
 # The program's exit waits for the executor's thread, which meanwhile asks for a second thread.
 EXITING = """
 import time
 from concurrent.futures import ThreadPoolExecutor
-from aip.gateway.problem import shown_error, status_of
+from aip.gateway.transport.problem import shown_error, status_of
 
 def serve():
     try:

@@ -24,7 +24,7 @@ from aip.actors.launch.ray_head import free_port
 from aip.client import Platform
 from aip.client.async_platform import AsyncChat, AsyncUserClient
 from aip.gateway.app import application
-from aip.gateway.listen import Endpoint
+from aip.gateway.transport.listen import Endpoint
 from aip.storage.settings import Home
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

@@ -27,8 +27,8 @@ from aip.actors.launch.ray_head import free_port
 from aip.actors.records.stored_ledger import stored_ledger
 from aip.gateway import settings
 from aip.gateway.app import application
-from aip.gateway.listen import Endpoint
-from aip.gateway.model_proxy import PROXY
+from aip.gateway.mounts.model_proxy import PROXY
+from aip.gateway.transport.listen import Endpoint
 from aip.governance.policy import rollout
 from aip.storage.settings import Home
 

@@ -12,7 +12,7 @@ from test_ray_teams import Say, scripted
 from aip.actors.records.stored_ledger import stored_ledger
 from aip.errors import BudgetExceeded
 from aip.gateway.app import application
-from aip.gateway.front_ends import OPENAI
+from aip.gateway.mounts.front_ends import OPENAI
 from aip.runtime.guard.credential import Claims
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]

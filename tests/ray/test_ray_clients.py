@@ -33,7 +33,7 @@ from aip.client.async_platform import THREADS_MAX
 from aip.client.http_values import MSGPACK
 from aip.errors import AIPError, InvalidPayload, Refused, UsageError
 from aip.gateway.app import application
-from aip.gateway.listen import Endpoint
+from aip.gateway.transport.listen import Endpoint
 from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.governance.projects.project import mint
 from aip.message import Message

@@ -31,10 +31,10 @@ from aip.actors.launch import launcher
 from aip.actors.launch.ray_head import free_port
 from aip.client import Place, RemotePlatform, connect
 from aip.errors import InvalidPayload, NotFound
-from aip.gateway.a2a import A2A
 from aip.gateway.app import application
-from aip.gateway.front_ends import AG_UI, OPENAI
-from aip.gateway.listen import Endpoint
+from aip.gateway.mounts.a2a import A2A
+from aip.gateway.mounts.front_ends import AG_UI, OPENAI
+from aip.gateway.transport.listen import Endpoint
 from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.governance.projects.project import mint
 from aip.storage.settings import Home

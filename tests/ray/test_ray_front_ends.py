@@ -19,8 +19,8 @@ from aip.actors.launch import launcher
 from aip.actors.launch.ray_head import free_port
 from aip.client import connect
 from aip.gateway.app import application
-from aip.gateway.front_ends import AG_UI, OPENAI
-from aip.gateway.listen import Endpoint
+from aip.gateway.mounts.front_ends import AG_UI, OPENAI
+from aip.gateway.transport.listen import Endpoint
 from aip.messaging.chat_context import STANDS
 from aip.protocols.front_ends.completion_turns import REPEATED
 from aip.storage.settings import Home

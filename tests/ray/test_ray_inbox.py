@@ -19,7 +19,7 @@ from test_ray_teams import Say, scripted
 
 import aip
 from aip.client import Platform
-from aip.gateway.decided_requests import in_transcripts
+from aip.gateway.rest.decided_requests import in_transcripts
 from aip.governance.audit.segments import log_path
 from aip.governance.audit.signed_log import verifiers
 from aip.governance.audit_export import receipt

@@ -26,7 +26,7 @@ from aip.actors.records.run_spec import read_spec
 from aip.client import Place, RemotePlatform, connect
 from aip.errors import AIPError, NotFound, PlanInvalid, UsageError
 from aip.gateway.app import application
-from aip.gateway.listen import Endpoint
+from aip.gateway.transport.listen import Endpoint
 from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.governance.projects.project import mint, origin_of
 from aip.storage.settings import Home

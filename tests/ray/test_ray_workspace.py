@@ -26,8 +26,8 @@ from aip.actors.launch.ray_head import LaunchOptions, free_port
 from aip.client import Place, RemotePlatform, connect
 from aip.errors import NotFound, PlanInvalid
 from aip.gateway.app import application
-from aip.gateway.front_ends import OPENAI
-from aip.gateway.listen import Endpoint
+from aip.gateway.mounts.front_ends import OPENAI
+from aip.gateway.transport.listen import Endpoint
 from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.governance.projects.project import mint
 from aip.storage.settings import Home

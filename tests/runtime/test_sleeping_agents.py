@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from aip.consensus.replication_rules import Treatment, treatment_of
+from aip.consensus.file_treatment import Treatment, treatment_of
 from aip.errors import AIPError, Corrupt, Fenced
 from aip.runtime.journal import encryption as sealed_journal
 from aip.runtime.journal import state_journal

@@ -13,7 +13,7 @@ import pytest
 from open_fence import OpenFence
 
 from aip.governance.kill import KillCheck
-from aip.orchestration.run_driver import RunDriver
+from aip.orchestration.machine.run_driver import RunDriver
 from aip.runtime.delivery.calls import OpenCalls
 from aip.runtime.delivery.frames import FrameReceiver
 from aip.runtime.delivery.mailbox import Delivery, Mailbox

@@ -11,7 +11,7 @@ from simulation.lifecycle import USERS
 from simulation.simulate import simulate
 
 from aip.messaging import Delivery, states
-from aip.orchestration.run_driver import RunDriver
+from aip.orchestration.machine.run_driver import RunDriver
 from aip.runtime.delivery.calls import OpenCalls
 from aip.runtime.hosting.drain import CellDrain
 

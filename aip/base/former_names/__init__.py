@@ -100,6 +100,50 @@ _MOVED = {
         "aip.orchestration.stored_runs",
         "aip.orchestration.rehearsals",
     ): "call_arguments recorded_turn turn_changes",
+    (
+        "aip.gateway",
+        "aip.gateway.transport",
+    ): "body disconnect event_stream http_server listen openapi overload problem rate_limits replicas",
+    ("aip.gateway", "aip.gateway.access"): "auth claims credentials end_users people privacy untrusted_plan",
+    (
+        "aip.gateway",
+        "aip.gateway.mounts",
+    ): "a2a acp anp cors front_ends mcp model_proxy mount protocols proxy_http "
+    "proxy_keys resource_metadata signatures",
+    (
+        "aip.gateway",
+        "aip.gateway.rest",
+    ): "approval_context approval_routes chat_routes council_routes decided_requests"
+    " decisions hooks inbox_routes kill_routes login_routes message_routes "
+    "paid_calls routes run_routes secret_routes service_routes spending_routes "
+    "transcript_routes",
+    ("aip.adapters", "aip.adapters.calls"): "application_spans configurable declared_context extra_fields "
+    "open_transactions own_client raised_tools recorded_call request_view "
+    "turn_limits turn_loop ungoverned",
+    (
+        "aip.adapters",
+        "aip.adapters.vendors",
+    ): "chat_completions hosted_search missing_keys model_choice vendor_embeddings "
+    "vendor_formats vendor_sdk_hooks",
+    (
+        "aip.adapters",
+        "aip.adapters.langchain",
+    ): "langchain_functions langchain_hooks langchain_requests langgraph_by_hand "
+    "langgraph_checkpointer langgraph_hooks langgraph_interrupts langgraph_model "
+    "langgraph_nodes langgraph_rewind langgraph_run langgraph_state "
+    "langgraph_stream langgraph_tool_wrappers langgraph_tools",
+    (
+        "aip.orchestration",
+        "aip.orchestration.expressions",
+    ): "cel cel_functions conditions expression strict_conditions",
+    (
+        "aip.orchestration",
+        "aip.orchestration.machine",
+    ): "added_tasks alarms decision ready_queue replica_loads result_expiry retry "
+    "run run_children run_driver run_end run_events run_gates run_lifecycle "
+    "run_messages run_retries run_starts run_state run_step run_tasks run_values "
+    "unit_queue",
+    ("aip.orchestration", "aip.orchestration.views"): "drawing run_view stored_journal task_detail",
 }
 # Maps each former module name to its current name. An entry also covers the module's submodules.
 MODULES = {
@@ -189,6 +233,12 @@ MODULES = {
     "aip.runtime.turns.tries": "aip.runtime.turns.effect_attempts",
     "aip.storage.at_rest.places": "aip.storage.at_rest.encrypted_files",
     "aip.testing.trial": "aip.testing.replay_run",
+    "aip.consensus.replication_rules": "aip.consensus.file_treatment",
+    "aip.operations.cluster.kuberay_rules": "aip.operations.cluster.kuberay_validation",
+    "aip.runtime.durable.rules": "aip.runtime.durable.api_versions",
+    "aip.runtime.inference.context_rules": "aip.runtime.inference.inferred_contexts",
+    "aip.runtime.inference.step_rules": "aip.runtime.inference.inferred_steps",
+    "aip.protocols.opa.rules": "aip.protocols.opa.compiler",
     **{f"{old}.{name}": f"{new}.{name}" for (old, new), names in _MOVED.items() for name in names.split()},
 }
 # Maps each module that was split to the modules that hold its classes and functions. A renamed class or function is written

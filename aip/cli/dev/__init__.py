@@ -208,7 +208,7 @@ class _Addresses:
 
     def show(self, run: str, agents: Sequence[str], chats: Sequence[str]) -> None:
         """Print the agents' addresses, and open the console on the first call. `chats` lists the agents that can chat."""
-        from ...gateway.front_ends import AG_UI_PATH, BASE
+        from ...gateway.mounts.front_ends import AG_UI_PATH, BASE
         from ..console import has_browsed, local_code
 
         session, url = self._session, self._url

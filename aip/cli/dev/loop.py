@@ -17,7 +17,7 @@ from ... import secret
 from ...base.formats.env_file import NAMES, EnvFiles, read_env
 from ...base.ids import project_of_pool
 from ...errors import AIPError, PlatformUnavailable, UsageError
-from ...orchestration.run_lifecycle import ENDED
+from ...orchestration.machine.run_lifecycle import ENDED
 from ...orchestration.stored_runs import LogPlace, log_lines
 from ..framework import text
 from ..framework.output import report_error

@@ -33,7 +33,7 @@ from aip.actors.serving.proxy_transcript import ProxyTranscript
 from ...base.ids import GUARDED
 from ...base.system import raise_open_files
 from ...errors import AIPError, UsageError
-from ...gateway.proxy_http import HttpReply, keyed_app
+from ...gateway.mounts.proxy_http import HttpReply, keyed_app
 from ...models.meter import reasoning_allowance
 from ...models.proxy.request import ProxyRequest
 from ...runtime.transcripts.transcript import Work

@@ -27,7 +27,7 @@ from ..framework.session import Session
 from .check import PLAN, parse_file, read_file
 
 if TYPE_CHECKING:
-    from ...runtime.durable.rules import Guess
+    from ...runtime.durable.api_versions import Guess
     from ...storage.settings import Home
 
 TRANSCRIPTS_MAX = 2_000  # Only this many of the plan's latest transcripts are read.
@@ -128,8 +128,8 @@ def _render(session: Session, result: dict[str, Any], was_explicit: bool) -> Non
 
 
 def _of_tests(session: Session, folder: Path, tests: Path | None) -> tuple[list[Guess], str]:
+    from ...runtime.durable.api_versions import Guess
     from ...runtime.durable.guesses import VARIABLE
-    from ...runtime.durable.rules import Guess
 
     if importlib.util.find_spec("pytest") is None:
         raise UsageError(
@@ -162,7 +162,7 @@ def _recorded(home: Home, plan: str) -> Iterator[list[Guess]]:
 
     from ...orchestration.stored_runs.transcript_reader import LISTED_MAX
     from ...orchestration.stored_runs.transcripts import transcript_reader
-    from ...runtime.durable.rules import inference
+    from ...runtime.durable.api_versions import inference
     from ...runtime.transcripts.transcript import Transcript, decode_entry
 
     @cache

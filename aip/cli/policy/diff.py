@@ -101,7 +101,7 @@ def written_rules(data: Any) -> dict[Any, str]:
     import msgspec
 
     from ...governance.policy.rules import RuleBook
-    from ...orchestration.cel import Node, parse
+    from ...orchestration.expressions.cel import Node, parse
 
     def shape(node: Node) -> tuple[Any, ...]:
         return node.kind, node.name, node.variable, *map(shape, node.children)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from aip.actors.records.run_spec import read_spec
 
 from ...errors import AIPError, NotFound
-from ...orchestration.run_lifecycle import BY_KILL_ORDER
+from ...orchestration.machine.run_lifecycle import BY_KILL_ORDER
 from ..audit.log import LogReader
 from ..framework import text
 from ..framework.exit_code import ExitCode, of_run

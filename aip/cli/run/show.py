@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from ...errors import InvalidPayload, UsageError
-from ...orchestration.run_lifecycle import BY_KILL_ORDER, RunState
+from ...orchestration.machine.run_lifecycle import BY_KILL_ORDER, RunState
 from ..framework import text
 from ..framework.arguments import RUN, RUN_OR_TASK, RunAddress
 from ..framework.command import Command
@@ -223,7 +223,7 @@ def files(session: Session, address: RunAddress, folder: Path | None) -> None:
 
 def save_files(session: Session, found: Mapping[str, str], folder: Path) -> None:
     """Write a run's output files into a folder, overwriting files of the same name."""
-    from ...orchestration.run_values import FILE_NAME
+    from ...orchestration.machine.run_values import FILE_NAME
 
     # A remote platform supplies these file names, so make sure that none can escape `folder`.
     for name in found:

@@ -1,4 +1,4 @@
-"""Parses the JSON view of a run, as produced by `aip.orchestration.run_view`, into typed values.
+"""Parses the JSON view of a run, as produced by `aip.orchestration.views.run_view`, into typed values.
 
 This is the only CLI module that depends on that JSON's field names. The JSON may come from a platform of another version, so
 missing fields default to empty values and unknown fields are ignored.
@@ -14,7 +14,7 @@ from typing import Any
 from ...base.formats.amounts import dollars
 from ...base.ids import council_of
 from ...errors import UsageError
-from ...orchestration.run_lifecycle import ENDED
+from ...orchestration.machine.run_lifecycle import ENDED
 from ..framework import text
 
 Json = Mapping[str, Any]

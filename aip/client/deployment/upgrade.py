@@ -49,10 +49,10 @@ from ...base.ids import base_type, project_of, project_of_pool
 from ...errors import NotFound, PlatformUnavailable, UsageError
 from ...governance.projects import ProjectStore
 from ...orchestration.graph import edges, order
+from ...orchestration.machine.run_lifecycle import ENDED, RunState, TaskState
 from ...orchestration.parse import Problem, parse
 from ...orchestration.parse.document import read
 from ...orchestration.plan import Isolation, Plan
-from ...orchestration.run_lifecycle import ENDED, RunState, TaskState
 from ...results.deployment import UpgradeRow
 from ...results.runs import RunView, TaskView
 from ...runtime.state.version_routing import ALL

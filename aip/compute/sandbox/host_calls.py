@@ -32,7 +32,7 @@ The parent serves each call within the agent's turn, so the guard checks every c
     by_agent                                                     returns whether the turn's caller is an agent
     labels       more                                            ctx.data_labels; only for trusted code in a rehearsal
     find         target, capability                              finds a team member; only for trusted code in a rehearsal
-    models                                                       returns the plan's models (`aip/adapters/model_choice.py`)
+    models                                                       returns the plan's models (`adapters/vendors/model_choice.py`)
     send         target, message, capability, timer              ctx.send, ctx.cancel_timer
     add_tasks    tasks                                           ctx.add_tasks
     note         kind, detail, person, personal                  ctx.note

@@ -167,7 +167,7 @@ class PlatformCall:
 
 
 class _Problem(msgspec.Struct):
-    """The fields that this connector reads from a gateway's error response (`gateway/problem.py`)."""
+    """The fields that this connector reads from a gateway's error response (`gateway/transport/problem.py`)."""
 
     code: str = ""
     detail: str = ""

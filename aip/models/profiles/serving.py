@@ -9,7 +9,7 @@
     3      is named `writer`, or else is the only chat model       the rule does not apply
 
 A request for a model at a custom URL therefore goes elsewhere only if a `serves` pattern redirects it. The calling code decides
-whether to apply rule 3 (`aip/adapters/model_choice.py`).
+whether to apply rule 3 (`aip/adapters/vendors/model_choice.py`).
 
 Patterns support one wildcard, `*`. Names match with or without their prefixes, such as `openai:` or `litellm/anthropic/`. An
 exact pattern wins over one with a wildcard, and a longer one over a shorter one. `clashes` finds ambiguous pairs.

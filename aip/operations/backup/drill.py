@@ -28,7 +28,7 @@ from ...client.restored import FIRING
 from ...governance.kill import Level
 from ...governance.kill.operations import raise_order
 from ...governance.kill.orders import PLATFORM
-from ...orchestration.run_lifecycle import ENDED
+from ...orchestration.machine.run_lifecycle import ENDED
 from ...runtime.waits import RESTORED
 from ...storage import stores
 from ...storage.settings import Home

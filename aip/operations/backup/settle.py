@@ -34,8 +34,8 @@ from ...governance.audit.segments import entries, log_path
 from ...governance.kill import Level
 from ...governance.kill.operations import fence_of, raise_order
 from ...governance.projects import ProjectStore
+from ...orchestration.machine.run_lifecycle import ENDED
 from ...orchestration.platform_ledger import pseudonym
-from ...orchestration.run_lifecycle import ENDED
 from ...runtime.guard.restore_record import ACTIONS, last_restore
 from ...runtime.waits import RESTORED
 from ...storage.settings import Home

@@ -4,7 +4,7 @@
 `ray up`, the schema is `ray-schema.json` of the installed Ray. For KubeRay, it is the target cluster's CustomResourceDefinition
 (`kubectl get crd rayclusters.ray.io -o yaml`). A bundled copy of that definition might not match the installed version.
 
-KubeRay's operator applies further rules, which are in `kuberay_rules.py`. The operator's Deployment shows which feature gates
+KubeRay's operator applies further checks, those of `kuberay_validation.py`. The operator's Deployment shows which feature gates
 are on. `kubernetes.json` has the schemas of the built-in Kubernetes kinds that AIP uses. These schemas change seldom, and only
 by additions. A file with an unknown kind is an error, so that nothing passes unchecked.
 """
@@ -23,7 +23,7 @@ from jsonschema import Draft7Validator
 from jsonschema.exceptions import best_match
 
 from ...errors import NotFound, UsageError
-from . import kuberay, kuberay_rules, ray_up
+from . import kuberay, kuberay_validation, ray_up
 from .spec import ClusterSpec, Provider
 
 Json = Mapping[str, Any]
@@ -97,8 +97,8 @@ def problems_of(text: str, definitions: Iterable[str] = ()) -> list[str]:
         raise UsageError(f"this is not YAML: {error}") from None
     if not documents:
         raise UsageError("the file is empty")
-    operators = [kuberay_rules.gates_of(item) for item in resources if item["kind"] == OPERATOR]
-    gates = operators[-1] if operators else kuberay_rules.GATES
+    operators = [kuberay_validation.gates_of(item) for item in resources if item["kind"] == OPERATOR]
+    gates = operators[-1] if operators else kuberay_validation.GATES
     return [problem for document in documents for problem in _problems(document, schemas, gates)]
 
 
@@ -113,7 +113,7 @@ def _problems(document: Any, known: Mapping[tuple[str, str], Json], gates: Colle
         is_of_ray = kind[0].startswith("ray.io/")
         problems = list(_schema_problems(known[kind], document, f"{kind[1]} ")) if kind in known else []
         if is_of_ray and not problems:
-            problems = [f"{kind[1]} {problem}" for problem in kuberay_rules.problems(document, gates)]
+            problems = [f"{kind[1]} {problem}" for problem in kuberay_validation.problems(document, gates)]
         if kind not in known and not problems:
             of_ray = f"fetch it with kubectl get crd {kind[1].lower()}s.ray.io -o yaml >crd.yaml, then pass --crd crd.yaml"
             raise NotFound(

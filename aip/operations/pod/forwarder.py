@@ -1,7 +1,7 @@
 """Forwards each TCP connection on a pod's port to the head's gateway without parsing it. Answers 503 if there is no gateway.
 
 Above its connection limit it reads the request headers, and forwards only the urgent requests that an overloaded gateway still
-answers (`gateway/overload.py`).
+answers (`gateway/transport/overload.py`).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from contextlib import closing, suppress
 from urllib.parse import unquote
 
 from ...errors import PlatformUnavailable
-from ...gateway.overload import SPARE_CONNECTIONS, GatewayFull, is_urgent
+from ...gateway.transport.overload import SPARE_CONNECTIONS, GatewayFull, is_urgent
 
 CONNECTIONS_MAX = 16_000  # The same limit as that of a gateway replica.
 CONNECT_WITHIN_S = 3.0
@@ -118,7 +118,7 @@ async def _refuse(
     why: str,
     code: str = PlatformUnavailable.code,
 ) -> None:
-    """Answer 503 in the gateway's error format (`aip/gateway/problem.py`). `head` is the part of the request read so far."""
+    """Answer 503 in the gateway's error format, problem+json. `head` is the part of the request read so far."""
     problem = {
         "type": f"urn:aip:error:{code}",
         "title": "Service Unavailable",

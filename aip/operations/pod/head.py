@@ -36,8 +36,8 @@ from ...client import Platform, connect
 from ...consensus.repair import CAUGHT_UP_ENTRIES
 from ...errors import AIPError
 from ...gateway.app import application
-from ...gateway.listen import Endpoint
 from ...gateway.settings import APP, load
+from ...gateway.transport.listen import Endpoint
 from ...governance.audit.entry import batch_by
 from ...governance.kill.settings import mark_as_cluster
 from ...governance.projects.project_store import ProjectChange

@@ -20,7 +20,7 @@ import msgspec
 from aip.actors.launch.volume import private_files
 
 from ...base.system.private_file import shred, write_private
-from ...consensus.replication_rules import Treatment, treatment_of
+from ...consensus.file_treatment import Treatment, treatment_of
 from ...errors import Corrupt, PlatformUnavailable
 from ...storage.settings import Home
 from .api import SECRETS, Api, Json

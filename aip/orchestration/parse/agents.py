@@ -34,8 +34,8 @@ from ...base.formats.amounts import unit_of
 from ...base.formats.spelling import identity, normal_name
 from ...base.formats.text_file import nearest
 from ...base.ids import OWN_CODE
-from ..cel import ExpressionInvalid
-from ..expression import Expression
+from ..expressions.cel import ExpressionInvalid
+from ..expressions.expression import Expression
 from ..plan import AgentSpec, Isolation, Plan, Restart
 from . import vocabulary as v
 from .document import Node

@@ -40,9 +40,9 @@ from typing import Any
 from ...base.formats.json_schema import UNKNOWN, missing_field, resolved, violations, with_definitions
 from ...base.formats.spelling import normal_name
 from ...base.formats.text_file import nearest, quoted_kind
-from ..cel import ExpressionInvalid
-from ..conditions import check_condition
-from ..expression import Expression, Template
+from ..expressions.cel import ExpressionInvalid
+from ..expressions.conditions import check_condition
+from ..expressions.expression import Expression, Template
 from ..plan import (
     BID,
     USD_MICRO,

@@ -29,7 +29,7 @@ from ...base.ids import OWN_CODE, PLAN_SETTING
 from ...base.system.sized_cache import SizedCache
 from ...errors import InvalidPayload, UsageError
 from ...storage.settings import DEFAULT_LIMITS, Limits
-from ..expression import LATE_RUN_FIELDS, Template
+from ..expressions.expression import LATE_RUN_FIELDS, Template
 from ..graph import cycle
 from ..plan import AgentSpec, Defaults, InputSpec, Isolation, OnExceeded, Plan, PlanLimits, Role, TaskSpec
 from . import vocabulary as v

@@ -12,8 +12,8 @@ from ...base.formats.amounts import DURATION_MAX_S, SIZE_BYTES_MAX, duration_s, 
 from ...base.formats.text_file import nearest, quoted_kind
 from ...storage.settings import Limits
 from ..budget import AMOUNT_MAX
-from ..cel import ExpressionInvalid
-from ..expression import Expression, Reference, Template, split
+from ..expressions.cel import ExpressionInvalid
+from ..expressions.expression import Expression, Reference, Template, split
 from ..plan import Position
 from . import vocabulary as v
 from .document import Node

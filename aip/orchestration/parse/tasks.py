@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from ...base.formats.text_file import nearest
 from ...base.ids import COUNCIL
 from ...runtime.backoff import Backoff
-from ..expression import Template
+from ..expressions.expression import Template
 from ..plan import (
     CREDITS,
     USD_MICRO,

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, fields, is_dataclass
 from enum import Enum
 from typing import Any
 
-from ..expression import Template
+from ..expressions.expression import Template
 from ..graph import edges, order
 from ..plan import Plan, RulesSpec, TaskSpec
 

@@ -44,7 +44,7 @@ from ...base.formats.json_schema import Compatibility, compatibility, items_of, 
 from ...base.formats.text_file import nearest
 from ...errors import AIPError, PlanInvalid, UsageError
 from ...storage.settings import DEFAULT_LIMITS, Limits
-from ..expression import Template
+from ..expressions.expression import Template
 from ..parse import check, parse
 from ..parse.check import VOTE_OUTPUT
 from ..parse.problem import Problem

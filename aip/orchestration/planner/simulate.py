@@ -32,12 +32,12 @@ from typing import Any
 
 from ...errors import AIPError, UsageError
 from ...runtime import codec
-from .. import run_messages as cmd
-from .. import run_messages as inp
-from ..expression import Template
+from ..expressions.expression import Template
 from ..graph import Edges, critical_path, order
+from ..machine import run_messages as cmd
+from ..machine import run_messages as inp
+from ..machine.run import RunMachine
 from ..plan import Plan, TaskSpec
-from ..run import RunMachine
 from .history import Estimate, Measured, work_of
 
 DEFAULT_S = 1.0  # The assumed duration of work that has no measurements and no timeout.

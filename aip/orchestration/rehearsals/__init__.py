@@ -2,7 +2,7 @@
 
 docs/guides/rehearsals.md is the guide. This package holds the logic that does no I/O. A rehearsal uses these modules in order:
 
-    aip/cli/rehearse.py             starts a rehearsal, as do `Platform.rehearse` and `aip/gateway/transcript_routes.py`
+    aip/cli/rehearse.py             starts a rehearsal, as do `Platform.rehearse` and `aip/gateway/rest/transcript_routes.py`
     aip/client/deployment           `rehearsal.py` submits a run with one item per transcript, and later reads the results
     actors/cell/rehearsal           replays each turn in a sandbox, without any effects (`aip/compute/sandbox/playback.py`)
     recorded_turn.py                reads a transcript as calls, the guard's verdicts on them, and an outcome

@@ -129,7 +129,7 @@ def unknown_run(run: str) -> NotFound:
 
 def stored_events(home: Home, run: str, after: int = 0) -> Iterator[RunEvent]:
     """Yield a run's events after the index `after` as JSON values, each with its index in the journal."""
-    from ..stored_journal import journaled_events
+    from ..views.stored_journal import journaled_events
 
     yield from journaled_events(_folder(home, run), after)
 
@@ -140,7 +140,7 @@ def stored_run(home: Home, run: str) -> RunView:
         return last
     view = None
     if has_begun(home, run):
-        from ..stored_journal import journaled_view
+        from ..views.stored_journal import journaled_view
 
         view = journaled_view(_folder(home, run), home.artifacts)
     if view is None:
@@ -215,7 +215,7 @@ def has_begun(home: Home, run: str) -> bool:
 
 def stored_files(home: Home, run: str) -> dict[str, str]:
     """Return the files that the run's tasks produced (`output.files`), as text by name."""
-    from ..stored_journal import journaled_files
+    from ..views.stored_journal import journaled_files
 
     files = journaled_files(_folder(home, run), home.artifacts)
     if sum(map(len, files.values())) > FILES_CHARS_MAX:

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Protocol
 
 from ...base.ids import LAST, RUN, run_named
-from ..run_lifecycle import ENDED
+from ..machine.run_lifecycle import ENDED
 
 if TYPE_CHECKING:
     from ...results.runs import RunRow

@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from ...governance.policy.decision import UNDEFINED
+from .compiler import Rules, Syntax, reference, rule_name, statements_of
 from .errors import Problem, Rejected, invalid
-from .rules import Rules, Syntax, reference, rule_name, statements_of
 
 # The maximum number of alternatives in a result, since each may become a database query.
 ALTERNATIVES_MAX = 256

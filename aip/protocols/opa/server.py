@@ -46,10 +46,10 @@ from ...governance.policy.bundle import BUNDLE_BYTES_MAX, MODULE_BYTES_MAX, Bund
 from ...governance.policy.decision import BundleRejected
 from ...governance.policy.engine import RegorusEngine, reference_name
 from ...storage.settings import VERSION, Home
+from .compiler import Compile, Regorus, Rules, Syntax
 from .document import DEPTH_MAX, MISSING, DataPath, get, patch, put, remove, too_deep
 from .errors import INTERNAL, Problem, Rejected, invalid, not_found
 from .partial_evaluation import DEFAULT_UNKNOWNS, partial_result
-from .rules import Compile, Regorus, Rules, Syntax
 
 POLICIES_MAX = 1_000  # The maximum number of policies that clients may add, besides the bundle's.
 QUERY_CHARS_MAX = 2**20  # The limit is high, since a bulk query contains its inputs as text.

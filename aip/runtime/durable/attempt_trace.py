@@ -1,4 +1,4 @@
-"""Lets a tracer distinguish replayed code from code that runs for the first time (`aip/adapters/application_spans.py`)."""
+"""Lets a tracer distinguish replayed code from code that runs for the first time (`aip/adapters/calls/application_spans.py`)."""
 
 from __future__ import annotations
 

@@ -28,9 +28,9 @@ from .. import codec
 from ..transcripts import typed_values
 from ..transcripts.transcript import BRANCH_DEPTH_MAX, Origin, StateRecords, StepsDiverged
 from . import guesses, introspection
+from .api_versions import Action, Line, StateRules, Stop, inference
 from .declarations import checkpoint_refusal, guard_attributes
 from .introspection import frames_of, is_authors, module_of
-from .rules import Action, Line, StateRules, Stop, inference
 from .turn_keys import Progress, Send, TurnKeys
 
 # A parent task sees its child finish after three loop iterations, plus one for each nested `gather`.

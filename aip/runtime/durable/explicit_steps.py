@@ -17,10 +17,10 @@ from .. import codec
 from ..current_turn import current_turn
 from ..transcripts import typed_values
 from ..transcripts.transcript import Origin, StepsDiverged, Values
+from .api_versions import Action, Line, Perform, where
 from .arguments import NO_ARGUMENTS, WithArguments, digest_of, is_of_turn
 from .guesses import GIVE_ARGUMENTS, callers_line
 from .keyless import KEYLESS, KeylessKeys, at_line, equal_effect
-from .rules import Action, Line, Perform, where
 
 
 class Keys(Protocol):

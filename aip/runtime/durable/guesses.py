@@ -9,8 +9,8 @@ import sys
 from types import FrameType
 
 from ..current_turn import current_turn
+from .api_versions import where
 from .introspection import is_authors, module_of, waiting_frames
-from .rules import where
 
 # The environment variable that names the output file: one JSON array per finding.
 VARIABLE = "AIP_GUESSES_FILE"

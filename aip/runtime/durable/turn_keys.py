@@ -17,8 +17,8 @@ from dataclasses import astuple, dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ...errors import AIPError, EventTimeout, UsageError
-from .rules import Action as Action
-from .rules import Line, Perform, StepRules, inference
+from .api_versions import Action as Action
+from .api_versions import Line, Perform, StepRules, inference
 
 if TYPE_CHECKING:
     from ..transcripts.transcript import Origin, StepBegun

@@ -6,7 +6,7 @@ when a person resolves the work, or when the original platform's audit log shows
 
     work                        is held by
     a message, timer or turn    `aip/messaging/restored.py`
-    a run with tasks            `aip/orchestration/run.py`
+    a run with tasks            `aip/orchestration/machine/run.py`
     a missed schedule           `aip/orchestration/schedules.py`
 """
 

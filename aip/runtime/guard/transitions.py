@@ -9,7 +9,7 @@ repeated, late or unauthorised decision changes nothing.
 A *gate* is a task of a plan that waits for a person's decision. It counts as an approval, although it has no call to approve.
 If a gate expires, its `default` decision applies.
 
-A wait is stored with its work: in the journal of its run (`aip/orchestration/decision.py`), or of its message
+A wait is stored with its work: in the journal of its run (`aip/orchestration/machine/decision.py`), or of its message
 (`aip/messaging/approvals.py`). So one write both ends the wait and releases the work, and the journal's order shows whether an
 expiry or a cancellation came first. A separate store for all waits would need a commit across two processes each time.
 

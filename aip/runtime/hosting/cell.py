@@ -93,8 +93,8 @@ from .host import Host
 
 if TYPE_CHECKING:
     from ...agent import Context
+    from ..durable.api_versions import WatchCall
     from ..durable.playback import Player
-    from ..durable.rules import WatchCall
     from ..terms import Approval, Function
     from ..transcripts.transcript import Steps
     from ..turns.agent_type import AgentType

@@ -1,11 +1,11 @@
 """The frozen rules of `aip/v1`, which infer from source code, frames and closures what authors declare under `aip/v2`.
 
 Released programs depend on each of these inferences, so fix only bugs that lose or repeat a side effect, and prefer stopping
-the work. The package is reached through the three interfaces of `durable/rules.py`; no other module imports it.
+the work. The package is reached through the three interfaces of `durable/api_versions.py`; no other module imports it.
 
-    step_rules.py       which step or effect this is: `effects.py`, `repeats.py`, `values.py`, `fingerprints.py`, `source.py`
-    state_view.py       an agent's attributes under replay: the other `state_*.py`
-    context_rules.py    the changes of a framework's calls: `context_*.py`, `shared_values.py`, `global_variables.py`
+    inferred_steps.py     which step or effect this is: `effects.py`, `repeats.py`, `values.py`, `fingerprints.py`, `source.py`
+    state_view.py         an agent's attributes under replay: the other `state_*.py`
+    inferred_contexts.py  the changes of a framework's calls: `context_*.py`, `shared_values.py`, `global_variables.py`
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from ...agent import Context
-    from ..durable.rules import ContextRules, Guess, StateRules, StepRules, Stop
+    from ..durable.api_versions import ContextRules, Guess, StateRules, StepRules, Stop
     from ..durable.turn_keys import TurnKeys
     from ..transcripts.transcript import StateRecords, Transcript
 
 
 def steps(keys: TurnKeys) -> StepRules:
-    from .step_rules import InferredSteps
+    from .inferred_steps import InferredSteps
 
     return InferredSteps(keys)
 
@@ -39,7 +39,7 @@ def state(
 
 
 def contexts(ctx: Context) -> ContextRules:
-    from .context_rules import InferredContexts
+    from .inferred_contexts import InferredContexts
 
     return InferredContexts(ctx)
 

@@ -22,9 +22,9 @@ from types import FrameType
 from typing import Any
 
 from ...errors import AIPError, EffectInDoubt
+from ..durable.api_versions import Action, Perform, where
 from ..durable.guesses import GIVE_A_KEY, equal_effect_text, note_guess
 from ..durable.introspection import frames_of, module_of, waiting_frames
-from ..durable.rules import Action, Perform, where
 from ..durable.turn_keys import History, TurnKeys, Unsettled
 from ..transcripts.transcript import StepsDiverged
 from ..transcripts.typed_values import BY, ITEM, VALUE

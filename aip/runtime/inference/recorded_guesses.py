@@ -7,7 +7,7 @@ from typing import Any
 
 from .. import codec
 from ..durable import guesses
-from ..durable.rules import Guess
+from ..durable.api_versions import Guess
 from ..terms import METHOD_CALL
 from ..transcripts.transcript import Step, Transcript
 from .state_notes import Seen, decode

@@ -35,8 +35,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import CodeType, FrameType
 from typing import Literal, NamedTuple
 
+from ..durable.api_versions import Line
 from ..durable.introspection import CODES_MAX
-from ..durable.rules import Line
 from .fingerprints import numbers_of
 from .source import LOOPS, called, end, in_function, path_to, start, walk
 

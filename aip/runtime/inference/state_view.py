@@ -39,8 +39,8 @@ import msgspec
 from ...errors import AIPError
 from .. import codec
 from ..durable import guesses, state_marks
+from ..durable.api_versions import Line, Stop
 from ..durable.declarations import SERVICE, declared
-from ..durable.rules import Line, Stop
 from ..durable.state_marks import Mark
 from ..transcripts.transcript import StateRecords, StepsDiverged
 from . import source, state_notes

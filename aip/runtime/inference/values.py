@@ -15,9 +15,9 @@ from numbers import Number
 from types import CodeType, FrameType, FunctionType, MethodType
 from typing import Any
 
+from ..durable.api_versions import Line, where
 from ..durable.arguments import WithArguments, digest_of, is_of_turn, is_text
 from ..durable.introspection import CODES_MAX, by_class
-from ..durable.rules import Line, where
 from ..transcripts.transcript import (
     CALLERS_MAX,
     HELD_MAX,

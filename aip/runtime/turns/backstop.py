@@ -44,7 +44,7 @@ IS_CHECKED = ContextVar("aip_request_is_checked", default=False)
 IS_REPORTED = ContextVar("aip_request_is_reported", default=False)
 PLACEHOLDERS: set[str] = (
     set()
-)  # Dummy API keys, which AIP gives to clients that lack a real key (`aip/adapters/missing_keys.py`).
+)  # Dummy API keys, which AIP gives to clients that lack a real key (`aip/adapters/vendors/missing_keys.py`).
 _REQUEST_LINE = re.compile(rb"([A-Z]+) (\S+) HTTP/1\.[01]\r\n")
 _HEADER = re.compile(rb"\r\n(host|user-agent): *([^\r]*)", re.IGNORECASE)
 _GEMINI_MODEL = re.compile(r"/models/([\w.-]+):[a-z]+[A-Z]")  # As in /models/NAME:generateContent.

@@ -269,7 +269,7 @@ class DurableTurn:
             async def run() -> Any:
                 repeat = None if function and function.only_delegates else asked.repeat
                 if repeat and (result := await result_on_record(turn, asked, repeat)) is not None:
-                    return [result]  # The result format of `adapters/recorded_call.py`.
+                    return [result]  # The result format of `adapters/calls/recorded_call.py`.
                 try:
                     return await tool()
                 except Exception as error:

@@ -1,7 +1,7 @@
 """Installs the hooks of `aip.adapters` in agent frameworks and vendors' SDKs, when user code imports those packages.
 
 Hooks are installed only for the modules that a process imports. They act only within a turn, except for those of
-`adapters/missing_keys.py`. If a hook cannot be installed, or the hooked module has moved, the import fails, because the
+`adapters/vendors/missing_keys.py`. If a hook cannot be installed, or the hooked module has moved, the import fails, because the
 framework would bypass the guard. The network checks of `backstop.py` are installed in the same way.
 """
 
@@ -23,26 +23,26 @@ from . import backstop, private_names
 
 # For each module to hook, the installer in `aip.adapters`. The installer's module must not import any framework.
 HOOKS = {
-    "openai": "vendor_sdk_hooks:install_openai",
-    "anthropic": "vendor_sdk_hooks:install_anthropic",
-    "openai.resources.embeddings": "vendor_embeddings:install_openai",
-    "google.genai.models": "vendor_embeddings:install_google",
-    "opentelemetry.sdk.trace": "application_spans:install",
-    "litellm.main": "vendor_sdk_hooks:install_litellm",
-    "pydantic_ai.providers": "missing_keys:install_providers",
-    "pydantic_ai.models": "missing_keys:install_models",
-    "langchain_google_genai": "missing_keys:install_google",
+    "openai": "vendors.vendor_sdk_hooks:install_openai",
+    "anthropic": "vendors.vendor_sdk_hooks:install_anthropic",
+    "openai.resources.embeddings": "vendors.vendor_embeddings:install_openai",
+    "google.genai.models": "vendors.vendor_embeddings:install_google",
+    "opentelemetry.sdk.trace": "calls.application_spans:install",
+    "litellm.main": "vendors.vendor_sdk_hooks:install_litellm",
+    "pydantic_ai.providers": "vendors.missing_keys:install_providers",
+    "pydantic_ai.models": "vendors.missing_keys:install_models",
+    "langchain_google_genai": "vendors.missing_keys:install_google",
     "agents": "openai_agents_hooks:install",
     "pydantic_ai.agent": "pydantic_ai_hooks:install",
     "pydantic_ai._output": "pydantic_ai_hooks:install_validators",
-    "langchain_core.language_models.chat_models": "langchain_hooks:install_models",
-    "langchain_core.tools.base": "langchain_hooks:install_tools",
-    "langchain_core.tools.simple": "langchain_functions:install",
-    "langchain_core.tools.structured": "langchain_functions:install",
-    "langgraph.prebuilt.tool_node": "langgraph_tool_wrappers:install",
-    "langgraph.pregel._loop": "langgraph_hooks:install_loops",
-    "langgraph.pregel._runner": "langgraph_hooks:install_nodes",
-    "langgraph.pregel.main": "langgraph_rewind:install",
+    "langchain_core.language_models.chat_models": "langchain.langchain_hooks:install_models",
+    "langchain_core.tools.base": "langchain.langchain_hooks:install_tools",
+    "langchain_core.tools.simple": "langchain.langchain_functions:install",
+    "langchain_core.tools.structured": "langchain.langchain_functions:install",
+    "langgraph.prebuilt.tool_node": "langchain.langgraph_tool_wrappers:install",
+    "langgraph.pregel._loop": "langchain.langgraph_hooks:install_loops",
+    "langgraph.pregel._runner": "langchain.langgraph_hooks:install_nodes",
+    "langgraph.pregel.main": "langchain.langgraph_rewind:install",
 }
 # An attribute that identifies each library, to tell it from a module of the same name such as a user's `agents.py`.
 SIGNATURES = {
@@ -61,7 +61,7 @@ EARLIER_TOOLS: list[str] = []
 
 def place_in_framework() -> dict[ContextVar[Any], Any]:
     """Return the context variables that tie a new thread's calls to the current framework node or tool."""
-    turn = current_turn() if "aip.adapters.turn_limits" in sys.modules else None
+    turn = current_turn() if "aip.adapters.calls.turn_limits" in sys.modules else None
     if turn is None or turn.keys.adapter is None or turn.keys.adapter.is_older:
         # Pass on only the flag that an HTTP request was already checked, since its DNS lookup may run in the new thread.
         return {backstop.IS_CHECKED: True} if backstop.IS_CHECKED.get() else {}

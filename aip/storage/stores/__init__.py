@@ -6,7 +6,7 @@
     table.py       generates the manual's table (`scripts/commands`)
 
     field            what it controls
-    files            encryption (`at_rest/encrypted_files.py`), replicas (`consensus/replication_rules.py`),
+    files            encryption (`at_rest/encrypted_files.py`), replicas (`consensus/file_treatment.py`),
                      backups (`backup/contents.py`)
     readable         the list of plaintext in `aip doctor`
     version          the refusal of newer data directories, and the sample files that `tests/storage/journals` requires

@@ -11,11 +11,11 @@ from research.report import Report
 from research_kit import EXAMPLE, TORN
 
 from aip.errors import ErrorRecord
-from aip.orchestration import run_messages as cmd
-from aip.orchestration import run_messages as inp
+from aip.orchestration.machine import run_messages as cmd
+from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import resolve_inputs
 from aip.orchestration.parse.plan_file import parse
-from aip.orchestration.run import RunMachine
 from aip.runtime import codec
 
 FOUND = ["a.md", "b.md", "c.md", TORN]

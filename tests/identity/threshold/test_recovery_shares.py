@@ -21,7 +21,7 @@ from aip.actors.keys.recovery import read_share
 from aip.actors.serving.issuer import Issuer
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
-from aip.consensus.replication_rules import Treatment, treatment_of
+from aip.consensus.file_treatment import Treatment, treatment_of
 from aip.errors import Corrupt, PlatformUnavailable
 from aip.identity import credential
 from aip.identity.threshold.groups import ED25519

@@ -9,9 +9,9 @@ from aip.errors import ApprovalNeeded, to_record
 from aip.messaging import Message, Messages, State, approvals, restored, timers
 from aip.operations.backup.newer_log import NewerLog
 from aip.orchestration import platform_ledger, schedules
-from aip.orchestration import run_messages as msg
+from aip.orchestration.machine import run_messages as msg
+from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import parse
-from aip.orchestration.run import RunMachine
 from aip.runtime.guard.restore_record import Restore
 from aip.runtime.journal.records import Record
 from aip.runtime.new_message import Timer

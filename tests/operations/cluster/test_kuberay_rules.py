@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aip.operations.cluster.kuberay_rules import GATES, gates_of, problems
+from aip.operations.cluster.kuberay_validation import GATES, gates_of, problems
 
 POD = {"spec": {"containers": [{"name": "ray", "image": "ray"}]}}
 WORKER = {"groupName": "small", "rayStartParams": {}, "template": POD}

@@ -16,9 +16,9 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from aip.errors import PlatformUnavailable
-from aip.gateway.http_server import serving
-from aip.gateway.overload import GatewayFull
-from aip.gateway.problem import problem_response
+from aip.gateway.transport.http_server import serving
+from aip.gateway.transport.overload import GatewayFull
+from aip.gateway.transport.problem import problem_response
 from aip.operations.pod import forwarder
 from aip.operations.pod.forwarder import Address, Forwarder
 from aip.operations.pod.head import report_of

@@ -11,15 +11,15 @@ from planner_kit import TEXT, TEXTS, VERDICT, capability, newsroom
 
 from aip.base.formats.json_schema import Compatibility, compatibility
 from aip.errors import UsageError
-from aip.orchestration import run_messages as cmd
-from aip.orchestration import run_messages as inp
+from aip.orchestration.machine import run_messages as cmd
+from aip.orchestration.machine import run_messages as inp
+from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import check, parse
 from aip.orchestration.plan import Plan
 from aip.orchestration.planner import Method, MethodsInvalid, NoMethod, capabilities_of, make, parse_methods
 from aip.orchestration.planner.goal_text import WordIndex, stem
 from aip.orchestration.planner.make import manifests_of
 from aip.orchestration.planner.methods import read
-from aip.orchestration.run import RunMachine
 from aip.runtime import codec
 
 HEAD = "apiVersion: aip/v1\nkind: Methods\nmethods:\n"

@@ -37,11 +37,11 @@ from aip.memory import contents
 from aip.memory.contents import Contents
 from aip.messaging import Messages, messages
 from aip.orchestration import platform_ledger
-from aip.orchestration import run_events as ev
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import parse
-from aip.orchestration.run import RunMachine
-from aip.orchestration.run_view import short_view, view
 from aip.orchestration.stored_runs import ShortView
+from aip.orchestration.views.run_view import short_view, view
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal, open_copy
 from aip.runtime.journal.records import Form, Lift

@@ -49,9 +49,9 @@ from aip.messaging.topics import Subscription
 from aip.messaging.turn_log import Event
 from aip.models.input.chat_history import Exchange
 from aip.orchestration import platform_ledger
-from aip.orchestration import run_events as ev
-from aip.orchestration import run_messages as inp
 from aip.orchestration.artifact import ArtifactRef
+from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine import run_messages as inp
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.platform_ledger import Account, Change, Forget, Hold, Refused, Settle, Terms, Used

@@ -14,7 +14,7 @@ from aip.actors.retention import growth
 from aip.actors.retention.sweep import Sweeper
 from aip.client.deployment.project_use import stored_by
 from aip.client.erasure import NOT_REACHED, erase_folders
-from aip.consensus.replication_rules import Treatment, treatment_of
+from aip.consensus.file_treatment import Treatment, treatment_of
 from aip.operations.backup.create import back_up
 from aip.operations.backup.restore import restore
 from aip.runtime.journal.later_versions import record_formats

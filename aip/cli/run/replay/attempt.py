@@ -48,11 +48,11 @@ from ....errors import (
     UsageError,
     to_record,
 )
-from ....orchestration import run_events as ev
-from ....orchestration.decision import answers_for
-from ....orchestration.run import RunMachine
-from ....orchestration.run_tasks import TaskRun
-from ....orchestration.run_values import Scopes
+from ....orchestration.machine import run_events as ev
+from ....orchestration.machine.decision import answers_for
+from ....orchestration.machine.run import RunMachine
+from ....orchestration.machine.run_tasks import TaskRun
+from ....orchestration.machine.run_values import Scopes
 from ....orchestration.stored_runs.transcript_reader import LISTED_MAX
 from ....orchestration.stored_runs.transcripts import transcript_reader
 from ....runtime.durable.blocked_io import ATTEMPTS_MAX, BLOCKED_HINT, Watch, watching

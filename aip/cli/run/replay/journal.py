@@ -22,17 +22,17 @@ import msgspec
 from aip.actors.records.run_spec import RunSpec, folder, read_spec
 
 from ....errors import AIPError, NotFound
-from ....orchestration import run_events as ev
 from ....orchestration.artifact import ArtifactStore
+from ....orchestration.machine import run_events as ev
+from ....orchestration.machine.run import RunMachine
+from ....orchestration.machine.run_events import AnyEvent, AttemptStarted
+from ....orchestration.machine.run_state import Run
+from ....orchestration.machine.run_tasks import TaskRun
+from ....orchestration.machine.run_values import Load, Scopes, encoded_arguments
 from ....orchestration.parse import parse
 from ....orchestration.plan import Plan
-from ....orchestration.run import RunMachine
-from ....orchestration.run_events import AnyEvent, AttemptStarted
-from ....orchestration.run_state import Run
-from ....orchestration.run_tasks import TaskRun
-from ....orchestration.run_values import Load, Scopes, encoded_arguments
-from ....orchestration.run_view import view
 from ....orchestration.stored_runs import VIEW_FILE
+from ....orchestration.views.run_view import view
 from ....runtime import codec
 from ....runtime.journal import state_journal
 from ....runtime.journal.log import open_copy

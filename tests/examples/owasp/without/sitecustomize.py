@@ -91,7 +91,7 @@ WITHOUT: dict[str, list[tuple[str, str, Replacement]]] = {
         ("aip.orchestration.breaker", "BreakerCheck.peek", says(None)),
         ("aip.orchestration.breaker", "BreakerCheck.take", says(None)),
     ],
-    "asi09": [("aip.orchestration.run", "RunMachine.handle_all", anybody_approves)],
+    "asi09": [("aip.orchestration.machine.run", "RunMachine.handle_all", anybody_approves)],
     # The guard, policies, credentials and the node agent all learn of an order here.
     "asi10": [("aip.governance.kill.check", "KillCheck.refresh", says(None))],
 }

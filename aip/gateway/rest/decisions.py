@@ -1,0 +1,252 @@
+"""Past decisions and their receipts, read from the audit log.
+
+A person can read their own decisions. An admin can read all decisions of the project. The audit log holds no arguments,
+questions or answers. `decided_requests.py` reads those details from the task or message, for one decision at a time.
+
+An admin never sees the comment on another person's decision. If that decision belongs to a conversation, the admin also sees
+neither its details nor any corrected arguments.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable
+from functools import cache
+from typing import Any, TypedDict
+
+from aip.actors.records.run_spec import ownership
+
+from ...base.ids import name_in_plan, plain_type
+from ...base.principals import is_same
+from ...client.approvals import is_of_message
+from ...errors import NotFound, UsageError
+from ...governance.audit.content import CONTENT
+from ...governance.audit.entry_fields import detail_of, tenant_of, text_of
+from ...governance.audit.erasure import Disclosure
+from ...governance.audit.index import LIMIT_MAX, AuditIndex, Query
+from ...governance.audit.segments import log_path
+from ...governance.audit.signed_log import SignedLog, verifiers
+from ...governance.audit_export import receipt
+from ...governance.audit_export.receipt import DECIDED, VOID, Entry
+from ...governance.projects import Role
+from ...messaging.states import Decided
+from ...orchestration.machine.run_tasks import QUESTION_SUFFIX
+from ...runtime import codec
+from ...runtime.guard.waiting import row_of, shown
+from ...storage.settings import Home
+from ..access.auth import Caller
+
+LISTED = 50
+LISTED_MAX = 500
+EXAMINED = 1_000  # The number of audit entries fetched per query of the audit index.
+# A page ends after this many audit entries were examined, even if it is not full. The next page continues from there.
+EXAMINED_MAX = 20_000
+# The kind of audit entry for an answer to a run's question. A decision on a run's approval is logged twice: under this kind and
+# under `DECIDED`.
+ANSWERED = "run.decide"
+OF_MESSAGE = "question.answered"
+RESOLVED, RESOLUTION_VOID = "effect.resolved", "effect.resolution_void"
+ASKED = DECIDED, ANSWERED, OF_MESSAGE
+
+_CURSOR = re.compile(r"([0-9]{1,12}\.[0-9]{1,20})-([0-9]{1,18})\Z")
+_WORDS = {"approve": "approved", "deny": "denied"}
+
+
+class DecisionRow(TypedDict):
+    """One past decision.
+
+    `decision` is `approved`, `denied` or `expired` for an approval, `answered` or `declined` for a question, and `happened` or
+    `did not happen` for an effect in doubt.
+    """
+
+    id: str
+    kind: str
+    decision: str
+    at_s: float
+    by: str
+    requested_by: str
+    agent: str
+    capability: str
+    rule: str
+    is_corrected: bool
+    correction: str
+    comment: str
+    has_receipt: bool
+
+
+class DecisionView(DecisionRow):
+    """A past decision with its request. `arguments` are the original ones, before any correction.
+
+    `record` is `kept`, or the reason why the request is missing: `expired`, `erased`, `private`, or `sealed` (the decryption
+    key is unavailable).
+    """
+
+    record: str
+    question: str
+    arguments: Any
+    answer: Any
+
+
+class Decisions:
+    """Reads the past decisions that a caller may see. Create an instance per request. Its methods block."""
+
+    def __init__(self, home: Home, caller: Caller) -> None:
+        self._home = home
+        self._caller = caller
+        self._disclosed = Disclosure.of(home)
+        self._project_of_run = cache(self._project_of)
+
+    def page(self, limit: int, after: str, of_all: bool) -> tuple[list[DecisionRow], str]:
+        """Return a page of decisions, newest first, and the cursor of the next page ("" at the end)."""
+        if not 1 <= limit <= LISTED_MAX:
+            raise UsageError(f"invalid limit {limit}: a page has 1 to {LISTED_MAX} decisions")
+        place, rows = _place(after), dict[str, DecisionRow]()
+        with AuditIndex(self._home.audit) as index:
+            index.catch_up()
+            voids = index.search(Query(kinds=(VOID, RESOLUTION_VOID), limit=LIMIT_MAX)).entries
+            for _ in range(EXAMINED_MAX // EXAMINED):
+                until = math.nextafter(place[0], math.inf) if place[0] < math.inf else None
+                page = index.search(Query(kinds=(*ASKED, RESOLVED), until=until, limit=EXAMINED))
+                for entry in page.entries:
+                    if (entry["at"], entry["index"]) >= place:
+                        continue
+                    if self._reads(entry, of_all) and not _is_void(entry, voids):
+                        if len(rows) == limit:
+                            return [*rows.values()], _cursor(place)
+                        # After a crash an approval may have been decided again, and only the latest decision counts.
+                        rows.setdefault(
+                            str(detail_of(entry).get("approvals", entry["index"])), self._row(entry)
+                        )
+                    place = entry["at"], entry["index"]
+                if page.complete:
+                    return [*rows.values()], ""
+        return [*rows.values()], _cursor(place)
+
+    def receipt(self, id: str) -> tuple[bytes, dict[str, Any]]:
+        """Return the signed receipt of the decision `id` as bytes, and a dict of its verified contents. Raises `NotFound`."""
+        with AuditIndex(self._home.audit) as index:
+            index.catch_up()
+            entries = index.search(Query(subject=id.partition("/")[0], kind=DECIDED, limit=LIMIT_MAX)).entries
+        path = log_path(self._home.audit)
+        log = SignedLog(path)
+        # A retried task can be decided more than once. Take the newest decision, which comes first.
+        last = next((entry for entry in entries if self._row(entry)["id"] == id), None)
+        if last is None or not self._reads(last, of_all=True):
+            raise NotFound(f"you have no receipt for {id[:120]!r}", hint="see GET /v1/inbox/history")
+        if last["index"] >= log.size:
+            raise receipt.not_signed_yet(id)
+        data = receipt.make(log, id, self._disclosed)
+        return data, receipt.verify(data, verifiers(path))
+
+    def entry(self, id: str) -> Entry:
+        """Return the decrypted audit entry of the last decision or answer with this id. Raises `NotFound`."""
+        with AuditIndex(self._home.audit) as index:
+            index.catch_up()
+            kinds = (*ASKED, VOID)
+            entries = index.search(Query(subject=id.partition("/")[0], kinds=kinds, limit=LIMIT_MAX)).entries
+        voids = [entry for entry in entries if entry["kind"] == VOID]
+        for entry in entries:
+            is_read = entry["kind"] != VOID and self._reads(entry, of_all=True) and not _is_void(entry, voids)
+            if is_read and self._row(entry)["id"] == id:
+                return self._disclosed(entry)
+        raise NotFound(f"you have no decision {id[:120]!r}", hint="GET /v1/inbox/history lists yours")
+
+    def view(self, entry: Entry, found: Decided | None, is_private: bool) -> DecisionView:
+        """Combine a decision's audit entry with its request, if that is still stored and the caller may read it."""
+        row, content = self._row(entry), detail_of(entry).get(CONTENT)
+        hidden: DecisionView = {**row, "record": "expired", "question": "", "arguments": None, "answer": None}
+        if content is not None:  # The `CONTENT` field remains only if the entry could not be decrypted.
+            return {**hidden, "record": "erased" if content == "erased" else "sealed"}
+        if found is None:
+            return hidden
+        if is_private and not is_same(row["by"], self._caller.person):
+            return {**hidden, "record": "private"}
+        request = row_of("", "", {**shown(found.asked), "question": found.asked.question})
+        return {
+            **hidden,
+            "record": "kept",
+            "question": request["question"],
+            "arguments": request["arguments"],
+            "answer": codec.as_json(codec.decode(found.answer)) if found.answer else None,
+            "correction": _correction(entry),
+        }
+
+    def _reads(self, entry: Entry, of_all: bool) -> bool:
+        caller, work = self._caller, entry["subject"]
+        if not is_same(text_of(entry, "by"), caller.person) and not (of_all and caller.role is Role.ADMIN):
+            return False
+        if entry["kind"] == ANSWERED and QUESTION_SUFFIX not in text_of(entry, "task"):
+            return False
+        is_of_run = entry["kind"] != RESOLVED and not is_of_message(work)
+        if caller.scopes and ("runs" if is_of_run else "agents") not in caller.scopes:
+            return False
+        return (self._project_of_run(work) if is_of_run else tenant_of(entry)) == caller.project.tenant
+
+    def _project_of(self, run: str) -> str | None:
+        try:
+            return ownership(self._home, run).project
+        except NotFound:  # The run was deleted, and audit entries do not record a run's project.
+            return None
+
+    def _row(self, entry: Entry) -> DecisionRow:
+        entry = self._disclosed(entry)
+        is_own, detail = is_same(text_of(entry, "by"), self._caller.person), detail_of(entry)
+        if entry["kind"] == RESOLVED:
+            id, kind, agent = text_of(entry, "doubt"), "doubt", entry["subject"]
+            decision = "happened" if detail.get("happened") else "did not happen"
+        elif entry["kind"] == ANSWERED:
+            id, kind, agent = f"{entry['subject']}/{text_of(entry, 'task')}", "question", ""
+            decision = "answered" if detail.get("approve") else "declined"
+        else:
+            name = text_of(entry, "task") or text_of(entry, "digest") or entry["index"]
+            id, agent = f"{entry['subject']}/{name}", text_of(entry, "agent")
+            kind = "question" if entry["kind"] == OF_MESSAGE else "approval"
+            decision = _WORDS.get(text_of(entry, "decision"), text_of(entry, "decision"))
+        return {
+            "id": id,
+            "kind": kind,
+            "decision": decision,
+            "at_s": entry["at"],
+            "by": text_of(entry, "by"),
+            "requested_by": text_of(entry, "person"),
+            "agent": (name_in_plan(agent) or plain_type(agent)).partition("/")[0],
+            "capability": text_of(entry, "capability") or text_of(entry, "effect") or text_of(entry, "task"),
+            "rule": text_of(entry, "rule"),
+            "is_corrected": bool(detail.get("is_corrected")),
+            "correction": _correction(entry) if is_own else "",
+            "comment": text_of(entry, "comment") if is_own else "",
+            "has_receipt": entry["kind"] == DECIDED,
+        }
+
+
+def _correction(entry: Entry) -> str:
+    """Return the call's arguments as the approver edited them, without the comment that the audit log appends."""
+    return text_of(entry, "correction").removesuffix(f" ({text_of(entry, 'comment')})")
+
+
+def _is_void(decision: Entry, voids: Iterable[Entry]) -> bool:
+    """Return whether a later audit entry in `voids` cancels `decision`.
+
+    That happens if the task or message ended while the decision was being recorded.
+    """
+
+    def about(entry: Entry) -> tuple[Any, ...]:
+        return entry["subject"], *map(detail_of(entry).get, ("approvals", "doubt", "by"))
+
+    return any(void["index"] > decision["index"] and about(void) == about(decision) for void in voids)
+
+
+def _cursor(place: tuple[float, int]) -> str:
+    return f"{float(place[0])!r}-{place[1]}"
+
+
+def _place(cursor: str) -> tuple[float, int]:
+    if not cursor:
+        return math.inf, 0
+    if not (match := _CURSOR.match(cursor)):
+        raise UsageError(
+            f"invalid cursor for the list of decisions: {cursor[:80]!r}",
+            hint="use the value of the previous response's AIP-Next header",
+        )
+    return float(match[1]), int(match[2])

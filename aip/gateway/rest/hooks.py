@@ -1,0 +1,64 @@
+"""`POST /hooks/[PROJECT/]SERVICE/TRIGGER`: signed webhooks. They need no key, and are acknowledged once they are on disk."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from aip.actors.records.triggers import find
+
+from ... import secret
+from ...errors import AIPError, NotFound, PlatformUnavailable
+from ...governance.projects import DEFAULT
+from ...orchestration.event_filters import why_unwanted
+from ...protocols.signed_webhooks import SignatureRefused, is_news, shows_answer, verified_event
+from ...runtime import codec
+from ..access.auth import Refusal
+from ..requests import json_response, service_of
+from ..transport.body import read_bytes
+from ..transport.rate_limits import client_address
+
+PUBLIC = {"/hooks/": 200.0}  # The maximum number of requests per second from one client address.
+BODY_BYTES_MAX = 4 * 2**20
+
+
+async def receive(request: Request) -> Response:
+    service, path = service_of(request), request.path_params
+    tenant = "" if (project := path.get("project", DEFAULT)) == DEFAULT else project
+    named = tenant, path["service"], path["trigger"]
+    _, trigger = find(await service.records(), *named)
+    if not trigger.webhook:
+        raise NotFound(f"the trigger {trigger.name} is not a webhook")
+    body = await read_bytes(request, BODY_BYTES_MAX)
+    try:
+        key = await asyncio.to_thread(secret.resolve, trigger.secret, service.home)
+    except AIPError:  # Replace the error with a generic one, since the client is not authenticated.
+        raise PlatformUnavailable(
+            "the trigger's secret cannot be read", hint="store the secret with `aip secret set NAME`"
+        ) from None
+    try:
+        event = verified_event(trigger.webhook, key, request.headers, body, time.time())
+    except SignatureRefused as error:
+        service.refusals.add(Refusal(error.code, client_address(request.scope), "", project))
+        raise
+    if (trigger.webhook, event["type"]) == ("slack", "url_verification"):
+        return json_response({"challenge": event["data"].get("challenge")})
+    message = None
+    dropped = why_unwanted(trigger, event) if is_news(trigger.webhook, request.headers, event) else "echo"
+    if not dropped:
+        codec.encode(event)  # This raises if the event is nested too deeply.
+        message = await service.cell.broker.trigger(*named, event)
+    answer = Response() if shows_answer(trigger.webhook, event) else json_response({"message": message})
+    if dropped:
+        answer.headers["AIP-Dropped"] = dropped
+    return answer
+
+
+HOOK_ROUTES = [
+    Route(f"/hooks{project}/{{service}}/{{trigger}}", receive, methods=["POST"])
+    for project in ("", "/{project}")
+]

@@ -1,0 +1,349 @@
+"""Tracks an attempt's waits for people or outside systems, and passes their decisions to the next attempt.
+
+Each wait is a gate: a task that waits for a decision. `aip.runtime.guard.transitions` defines how a wait ends and what follows.
+
+A plan can declare gates. Such a gate either succeeds or fails with `GateDenied`. A run adds further gates while it executes
+(`run_state.Run.approvals`). These wait for an approval, an answer, an effect's unknown outcome, or an outside event.
+
+An added gate blocks one unit of work, such as an item of a `for_each`. The unit fails with `GateDenied` if the decision forbids
+continuing, or if the gate ends undecided. A unit may wait for several gates, and continues once the first is decided. The other
+gates stay open. They are withdrawn if the unit's next attempt no longer needs them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from ...base.formats.json_schema import UntrustedSchema
+from ...errors import AIPError, ErrorRecord, InvalidPayload, Refused, UsageError
+from ...runtime import codec
+from ...runtime.guard import transitions
+from ...runtime.guard.approval import COMMENT_CHARS_MAX, DIGEST_CHARS, Grant, audit_name
+from ...runtime.guard.correction import Correction
+from ...runtime.guard.question import with_defaults
+from ...runtime.guard.transitions import Decision, Ending, Sequel, Verdict
+from ...runtime.guard.waiting import asked_in
+from ...runtime.waits import WaitRequest
+from ..plan import Role
+from . import run_messages as msg
+from .run_lifecycle import TaskState
+from .run_state import RUN_WIDE, Run
+from .run_tasks import (
+    APPROVAL_SUFFIX,
+    CALLS_CHARS_MAX,
+    DONE,
+    DOUBT_SUFFIX,
+    EVENT_SUFFIX,
+    FAILED,
+    QUESTION_SUFFIX,
+    Attempt,
+    GateState,
+    TaskRun,
+)
+
+# The key in `GateDecided.answer` for policy totals shown to the approver, such as daily spending.
+TOTALS = "totals"
+BY_EXPIRY = "aip"  # The name recorded as the decider when a gate expires.
+# The maximum number of approvals for one task or `for_each` item, since each attempt carries all earlier approvals.
+APPROVALS_MAX = 256
+# The maximum size of an answer, since the journal and every message of the attempt carry it.
+ANSWER_BYTES_MAX = 64 * 2**10
+_SUFFIXES = {
+    "approval": APPROVAL_SUFFIX,
+    "question": QUESTION_SUFFIX,
+    "login": QUESTION_SUFFIX,
+    "doubt": DOUBT_SUFFIX,
+    "event": EVENT_SUFFIX,
+}
+
+
+class GateDenied(Refused):
+    """A person denied the gate, or it expired with the default `deny`."""
+
+    code = "gate.denied"
+
+
+class TooManyGates(Refused):
+    """A task, or one item of a task, has reached its limit of 256 approvals and questions."""
+
+    code = "gate.limit"
+    default_hint = "ask less often (`when` of the approval), or divide the work among several items"
+
+
+def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str, WaitRequest]:
+    """Return the approval requests and questions in `error` that block the attempt, keyed by the task name of their gate.
+
+    The result is empty if the attempt has simply failed. Compensation and `finally` tasks never wait for a person, but a task
+    that cleans up cancelled work may. If there are too many requests, or they are too large, some are left for a later attempt.
+    Raises `TooManyGates` if this work has already asked people `APPROVALS_MAX` times.
+    """
+    may_wait = run.phase is Role.WORK or attempt.task.cleans is not None
+    if run.ending is not None or not may_wait or attempt.task.is_lost:
+        return {}
+    needed, limit, before = dict[str, WaitRequest](), "", _gates_of(run, attempt.task, attempt.unit)
+    waiting = [run.approvals[gate.number].asked for gate in before if not gate.state.terminal]
+    count, new = sum(not run.approvals[gate.number].asked.event for gate in before), 0
+    for request in _asked_in(error, run.id):
+        gate = _last_gate(run, before, request)
+        if gate and (not gate.state.terminal or (gate.gate and gate.gate.lease_last >= attempt.lease)):
+            needed[gate.name] = request
+        elif request.is_doubt and (attempt.task.spec.plan or (gate and gate.state is TaskState.SUCCEEDED)):
+            # This request asks for an effect's unknown outcome. Open no gate for it if the task runs a sub-plan, or if the
+            # request was already resolved once. The next attempt would only fail in the same way.
+            continue
+        elif count >= APPROVALS_MAX and not request.event:
+            limit = (
+                f"this work has already asked people {APPROVALS_MAX} times, the limit for one task or item"
+            )
+        elif needed and sum(wait.size_chars for wait in (request, *waiting)) > CALLS_CHARS_MAX:
+            continue
+        else:
+            count, new = count + (not request.event), new + 1
+            needed[f"{attempt.task.name}{_SUFFIXES[request.kind]}-{len(run.approvals) + new}"] = request
+            waiting.append(request)
+    if limit and not needed:
+        raise TooManyGates(f"{error.message}, but {limit}")
+    return needed
+
+
+def _gates_of(run: Run, task: TaskRun, unit: int) -> list[TaskRun]:
+    """Return the approval tasks that item number `unit` of `task` has created since a person last retried `task`."""
+    gates = (run.order[number] for number in run.unit_gates.get((task.number, unit), ()))
+    return [gate for gate in gates if gate.state is not TaskState.SKIPPED]
+
+
+def _asked_in(error: ErrorRecord, run: str) -> Iterator[WaitRequest]:
+    """Yield the approval requests, questions and other waits that `error` carries.
+
+    An MCP server may request a model completion or a list of folders. Runs do not support these requests, so they are skipped.
+    They are recognised by their empty schema.
+    """
+    return (request for request in asked_in(error, run) if request.schema != {} and _can_be_shown(request))
+
+
+def _last_gate(run: Run, gates: list[TaskRun], found: WaitRequest) -> TaskRun | None:
+    """Return the last of `gates` whose request has the same digest and approvers as `found`, or None."""
+    for gate in reversed(gates):
+        request = run.approvals[gate.number].asked
+        if (request.digest, request.approvers) == (found.digest, found.approvers):
+            return gate
+    return None
+
+
+def _can_be_shown(found: WaitRequest) -> bool:
+    """Return whether the arguments of the request `found` can be encoded for display.
+
+    The request was read from an agent's error, so its arguments may contain any value.
+    """
+    try:
+        codec.encode(found.arguments)
+    except (ValueError, RecursionError, AIPError):
+        return False
+    return True
+
+
+def approval_record(run: Run, name: str) -> dict[str, Any]:
+    """Return the audit record of the decision on the gate `name`.
+
+    The record's `digest` is a hash of the arguments of the call that needed approval. If the plan declares the gate, the hash
+    is of the gate's question instead.
+    """
+    gate, request = run.tasks[name].gate, run.asked_by(name)
+    assert gate is not None
+    if request is None:  # The gate is declared in the plan.
+        digest = hashlib.sha256(gate.question.encode()).hexdigest()[:DIGEST_CHARS]
+        request = WaitRequest(
+            run=run.id, digest=digest, question="", approvers=(), agent=run.plan.name, capability=name
+        )
+        work = f"{run.id}/{name}/0/{run.tasks[name].generation}"
+    else:
+        task = run.order[(asking := run.approvals[run.tasks[name].number]).task]
+        cleaned = task.cleans and task.cleans.attempt.rpartition(".")[0]
+        work = cleaned or f"{run.id}/{task.name}/{asking.unit}/{task.generation}"
+    correction = _correction(gate)
+    record = {
+        "run": run.id,
+        "task": name,
+        "digest": request.digest,
+        "decision": "expired" if gate.by == BY_EXPIRY else gate.decision,
+        "by": "" if gate.by == BY_EXPIRY else gate.by,
+        "role": gate.role,
+        "comment": gate.note[:COMMENT_CHARS_MAX],
+        "agent": request.agent,
+        "capability": request.capability,
+        "rule": request.rule,
+        "approvals": [audit_name(work, request.digest)],
+        **(correction.audited() if correction else {}),
+    }
+    return {key: value for key, value in record.items() if value}
+
+
+def decided_units(run: Run, task: TaskRun) -> Iterator[tuple[int, GateDenied | None]]:
+    """Yield (unit number, error) for each of the task's units of work whose wait for a gate is over.
+
+    The error is None if the work may continue.
+    """
+    for (number, unit), repeat in sorted(run.repeats.items()):
+        if number == task.number and (
+            ended := [name for name in repeat.gates if run.tasks[name].state.terminal]
+        ):
+            yield unit, next(filter(None, (_denial(run, task, name) for name in ended)), None)
+
+
+def _denial(run: Run, task: TaskRun, name: str) -> GateDenied | None:
+    asks, gate = run.asked_by(name), run.tasks[name].gate
+    if asks is not None and gate is not None and gate.decision and _sequel(asks, gate).goes_on:
+        return None
+    by, note = ("nobody", "") if gate is None else (gate.by, gate.note)
+    return GateDenied(f"{by} did not approve what {task.name} wanted to do", gate=name, by=by, note=note)
+
+
+def withdrawn_gates(run: Run, task: TaskRun) -> Iterator[TaskRun]:
+    """Yield the task's open gates that are no longer needed.
+
+    Each gate was opened by one of the task's calls. The gate is obsolete once that call has ended, or waits for something else.
+    """
+    for number in list(run.open_gates.get(task.number, ())):
+        gate, approval = run.order[number], run.approvals[number]
+        if task.units is None or gate.state.terminal or (gate.gate and gate.gate.decision):
+            continue
+        repeat = run.repeats.get((task.number, approval.unit))
+        is_left_out = repeat and (repeat.gates or repeat.is_asleep) and gate.name not in repeat.gates
+        if is_left_out or task.units.phases[approval.unit] in (DONE, FAILED):
+            yield gate
+
+
+def awaited(run: Run) -> dict[str, WaitRequest]:
+    """Return, by gate name, the open waits that need no approver: for an effect's unknown outcome, or for an outside event."""
+    gates = (run.order[number] for numbers in run.open_gates.values() for number in numbers)
+    waits = (
+        (gate.name, run.approvals[gate.number].asked) for gate in gates if gate.state is TaskState.WAITING
+    )
+    return {name: asked for name, asked in waits if not transitions.is_decidable(asked.kind)}
+
+
+def wait_of(run: Run, task: TaskRun) -> WaitRequest:
+    """Return the request that the gate `task` waits on. For a gate that the plan declares, build one from its settings."""
+    if (asked := run.asked_by(task.name)) is not None:
+        return asked
+    gate = task.spec.gate
+    assert gate is not None
+    excluded = run.submitted_by if gate.exclude_requester else ""
+    schema = None if gate.schema is None else dict(gate.schema)
+    return WaitRequest(
+        run=run.id, digest="", question="", approvers=gate.approvers, schema=schema, excluded=excluded
+    )
+
+
+# From a decision to the journal, and from there to the next attempt -----------------------------------------------------
+
+
+def check_decision(run: Run, task: TaskRun, act: msg.Decide, now_s: float) -> tuple[str, bytes | None]:
+    """Validate a person's decision `act` on the gate `task`. Return (the role that entitled the person, encoded data or None).
+
+    The data is the answer to a question. For an approval, it is the approver's edits to the call's arguments, and the policy
+    totals (such as daily spending) that the approver was shown. Raises the errors of `transitions.decide`.
+    """
+    if act.decision not in ("approve", "deny"):
+        raise UsageError(f"the decision must be approve or deny, not {act.decision!r}")
+    if task.state is not TaskState.WAITING or task.gate is None or task.gate.decision is not None:
+        raise transitions.not_open(act.task, f"it is {task.state}")
+    asked, approve = wait_of(run, task), act.decision == "approve"
+    decision = Decision(
+        approve, act.by, act.roles, act.note, act.answer, act.arguments, act.council, act.totals
+    )
+    ending = transitions.decide(task.name, asked, decision, task.gate.expires_at_s, now_s, task=task.name)
+    if ending.verdict is Verdict.ANSWER:
+        return ending.role, _encoded_answer(asked.schema or {}, ending.answer)
+    fields = (msgspec.to_builtins(ending.correction) or {}) | (
+        {TOTALS: ending.totals} if ending.totals else {}
+    )
+    return ending.role, msgspec.json.encode(fields) if fields else None
+
+
+def _encoded_answer(schema: dict[str, Any], answer: Any) -> bytes:
+    if problems := UntrustedSchema(schema, patterns=True).problems(with_defaults(schema, answer)):
+        raise InvalidPayload(f"the answer does not fit the schema of the question: {'; '.join(problems)}")
+    data = codec.encode(answer)
+    if len(data) > ANSWER_BYTES_MAX:
+        raise InvalidPayload(
+            f"the answer is too large: the limit is {ANSWER_BYTES_MAX} bytes",
+            hint="answer with a path or URL of the data instead",
+        )
+    return data
+
+
+def _correction(gate: GateState) -> Correction | None:
+    fields = _terms(gate)
+    return msgspec.convert(fields, Correction) if fields.keys() - {TOTALS} else None
+
+
+def _terms(gate: GateState) -> dict[str, Any]:
+    """Decode the data stored with an approval.
+
+    The data holds the approver's edits to the call's arguments. It also holds the totals that the approver saw, such as the
+    day's spending.
+    """
+    return msgspec.json.decode(gate.answer, type=dict) if gate.answer else {}
+
+
+def _ending(asked: WaitRequest, gate: GateState) -> Ending:
+    """Reconstruct how a wait ended from the `approve` or `deny` that the journal stores for its gate."""
+    if not transitions.is_decidable(asked.kind):
+        return Ending(Verdict.DELIVER if asked.event else Verdict.RESOLVE)
+    if asked.schema is not None:
+        if gate.answer is None:
+            return Ending(Verdict.DECLINE, gate.by)
+        return Ending(Verdict.ANSWER, gate.by, answer=codec.decode(gate.answer))
+    if gate.decision == "approve":
+        correction = _correction(gate)
+        return Ending(
+            Verdict.CORRECT if correction else Verdict.APPROVE,
+            gate.by,
+            gate.role,
+            correction=correction,
+            totals=_terms(gate).get(TOTALS, {}),
+        )
+    return (
+        Ending(Verdict.EXPIRE) if gate.by == BY_EXPIRY else Ending(Verdict.DENY, gate.by, comment=gate.note)
+    )
+
+
+def _sequel(asked: WaitRequest, gate: GateState) -> Sequel:
+    return transitions.follows(asked, _ending(asked, gate))
+
+
+def _sequels(run: Run, task: TaskRun, unit: int, *more: tuple[int, int]) -> Iterator[Sequel]:
+    """Yield a `Sequel` for each decided gate of the task's item or voter number `unit`.
+
+    A `Sequel` holds the approvals and answers that result from a decision.
+
+    `more` lists further (task number, unit) pairs whose gates are included. If `task` cleans up after a cancelled call, that
+    call's gates are included too.
+    """
+    cleaned = [] if task.cleans is None else [(run.tasks[task.cleans.task].number, task.cleans.unit)]
+    units = (task.number, unit), *cleaned, *more
+    for number in sorted({number for key in units for number in run.unit_gates.get(key, ())}):
+        if (gate := run.order[number].gate) is not None and gate.decision is not None:
+            yield _sequel(run.approvals[number].asked, gate)
+
+
+def grants_for(run: Run, task: TaskRun, unit: int) -> list[Grant]:
+    """Return the approvals that people have given for the task's item or voter number `unit`, or for the whole run.
+
+    Each approval is listed once for the approver as a person, and once for the approver's role.
+    """
+    return [grant for sequel in _sequels(run, task, unit, RUN_WIDE) for grant in sequel.grants]
+
+
+def answers_for(run: Run, task: TaskRun, unit: int) -> dict[str, Any]:
+    """Return people's answers to the questions of the task's item or voter number `unit`, by request id.
+
+    A denial counts as an answer if the agent may continue despite the denial.
+    """
+    sequels = (sequel for sequel in _sequels(run, task, unit) if sequel.goes_on)
+    return {id: answer for sequel in sequels for id, answer in sequel.answers.items()}

@@ -1,0 +1,122 @@
+"""Lets tasks that have ended run again, for `run.py`: at the request of a person, of the run's parent, or of its child.
+
+    input         sent by                                  the tasks that run again
+    RetryFrom     a person                                 one task
+    ResumeChild   the parent's next attempt                all that have failed or were cancelled
+    FollowChild   a child that a person has retried        the task that has failed for that child
+
+The tasks that depend on these run again too, and so do the tasks that a compensation has undone. After `ResumeChild` and
+`FollowChild`, a task that has not succeeded keeps its idempotency keys, so it repeats no effect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ...errors import UsageError
+from ..plan import Role
+from . import run_events as ev
+from . import run_messages as msg
+from .run_lifecycle import TaskState
+from .run_state import Run
+from .run_step import RunStep
+from .run_tasks import TaskRun, downstream
+
+_UNFINISHED = (TaskState.FAILED, TaskState.CANCELLED)
+
+
+def retry_from(step: RunStep, task: TaskRun, act: msg.RetryFrom) -> None:
+    run = step.run
+    if task.spec.role is not Role.WORK:
+        raise UsageError(
+            f"cannot retry from {act.task}: it is an auxiliary task, such as an approval or a compensation",
+            hint="retry from the task under `tasks:` that it belongs to",
+        )
+    if not task.state.terminal:
+        raise UsageError(
+            f"{act.task} has not ended; it is {task.state}", hint="wait for it, or cancel the run first"
+        )
+    if is_ending(run):
+        raise UsageError(f"run {run.id} is ending", hint="retry when it has ended")
+    only_failed = act.only_failed and run.can_keep_items(act.task)
+    if act.keep and (reason := run.why_not_continued(act.task, only_failed)):
+        raise UsageError(
+            f"the retry cannot keep the records of completed steps and effects, so it would repeat them: {reason}"
+        )
+    continued = () if act.fresh else run.diverged_from(act.task)
+    if act.keep and act.task not in continued:
+        continued = (act.task, *continued)
+    _retry(step, ev.RunRetried(step.now_s, act.task, act.by, only_failed, continued))
+
+
+def is_ending(run: Run) -> bool:
+    return (run.ending is not None or run.phase is not Role.WORK) and not run.has_ended
+
+
+def unfinished_tasks(run: Run) -> list[str]:
+    """Return the tasks from which an ended run resumes: those that failed or were cancelled, and depend on no other such."""
+    tasks = [
+        task for task in run.order if task.state in _UNFINISHED and task.spec.role in (Role.WORK, Role.BIDS)
+    ]
+    behind = {
+        other.number
+        for other in downstream(later for task in tasks for later in (*task.dependants, *task.added))
+    }
+    return [task.name for task in tasks if task.number not in behind]
+
+
+def going_on(
+    run: Run, tasks: Sequence[str], by: str, now_s: float, *, follows: bool = False
+) -> ev.RunRetried:
+    """Return the event with which the run goes on from `tasks`, with the keys of all work that has not succeeded."""
+    again = run.again_from(*tasks)
+    continued = tuple(
+        task.name for task in again if task.state is not TaskState.SUCCEEDED and task.spec.gate is None
+    )
+    behind_undone = {task.name for task in run.again_from()}
+    keeping = {name for name in tasks if name not in behind_undone and run.tasks[name].finished_units()}
+    first, *others = tasks or [""]
+    others_keeping = tuple(name for name in others if name in keeping)
+    return ev.RunRetried(
+        now_s, first, by, first in keeping, continued, tuple(others), others_keeping, follows
+    )
+
+
+def resume_child(step: RunStep, act: msg.ResumeChild) -> None:
+    """Let a run that has failed go on. A run that is still at work sends its attempts again, as after a time-out of each."""
+    run = step.run
+    if run.has_ended:
+        _retry(step, going_on(run, unfinished_tasks(run), act.by, step.now_s))
+    interrupted = [] if run.is_retried_by_hand else list(run.in_flight.values())
+    step.emit(ev.RunResumed(step.now_s, act.by, act.attempt, act.limits))
+    for attempt in interrupted:
+        step.command(msg.CancelAttempt(attempt.id, attempt.lease, "the parent's attempt has ended"))
+        step.emit(ev.AttemptFenced(step.now_s, attempt.lease))
+        step.delay(attempt.task, attempt.unit, step.now_s)
+        step.changed.append(attempt.task)
+    step.queue.budget_returned()
+
+
+def follow_child(step: RunStep, act: msg.FollowChild) -> None:
+    _retry(step, going_on(step.run, [act.task], act.by, step.now_s, follows=True))
+
+
+def _retry(step: RunStep, event: ev.RunRetried) -> None:
+    run = step.run
+    again = run.again_from(*event.tasks)
+    numbers = {other.number for other in again}
+    for attempt in run.in_flight.values():
+        if attempt.task.number in numbers:
+            step.command(msg.CancelAttempt(attempt.id, attempt.lease, "retried by a person"))
+    held = set(run.refs)
+    # The progress reports are keyed by task name, and the event renames tasks that agents have added, so they go first.
+    for other in again:
+        step.progress.pop(other.name, None)
+    step.emit(event)
+    step.queue.remove_gone()
+    step.unneeded.update(held)
+    for other in again:
+        step.scopes.forget(other)
+        step.queue.forget(other)
+    step.changed.extend(again)
+    step.alarms.want(run.deadline_at_s)

@@ -1,0 +1,119 @@
+"""The `ContextRules` of `aip/v1`, which record a call's changes to the context and to all data shared with other code."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from ...agent import Context, turn_of
+from ..durable import guesses
+from ..durable.api_versions import CodeOf
+from ..guard.conversations import conversation_owner
+from ..guard.credential import person_of
+from ..turns.lasting_objects import lasting_ids
+from .context_changes import Call, ContextChanges
+from .context_guesses import note_changes, note_fields
+from .global_variables import WatchedVariables, check_replayed, record_of
+from .kept_context import resume
+from .lasting_data import OutsideChanges
+from .shared_values import GlobalsOf, closure_of
+
+
+class InferredContexts:
+    def __init__(self, ctx: Context) -> None:
+        self.ctx, turn = ctx, turn_of(ctx)
+        self.branches = branches = turn.keys.branches
+        envelope = getattr(turn, "envelope", None)
+        person = person_of(envelope.credential) if envelope else ctx.principal.id
+        self._party = f"{person} {ctx.agent if conversation_owner(ctx.agent) else ''}"
+        self._lasting = lambda: lasting_ids(turn.instance)
+        self.changes = ContextChanges(lambda: branches.behind if branches else 0, self._party, self._lasting)
+        self.started: list[Any] = []
+
+    def start(self, context: Any) -> None:
+        self._note(context)
+        if guesses.is_collecting() and turn_of(self.ctx).is_durable:
+            note_fields(context)
+
+    def _note(self, context: Any) -> None:
+        if not any(context is other for other in self.started):
+            self.started.append(context)
+
+    def of_call(self, name: str, what: str, roots: Sequence[Any], parent: Any) -> WatchedCall:
+        watched = [
+            value for root in roots for value in (closure_of(root.holder) if type(root) is CodeOf else [root])
+        ]
+        return WatchedCall(self, name, what, watched, parent)
+
+    def resume(self, context: Any, state: dict[str, Any], turn: str) -> Callable[[], None]:
+        self._note(context)
+        changes = ContextChanges(party=self._party, lasting=self._lasting)
+        keep = resume(changes, context, state, turn)
+        changes.outside = self.changes.outside = OutsideChanges([context])
+        return keep
+
+
+class WatchedCall:
+    group = 0
+
+    def __init__(
+        self,
+        contexts: InferredContexts,
+        name: str,
+        what: str,
+        roots: Sequence[Any],
+        parent: WatchedCall | None,
+    ) -> None:
+        self._contexts, self._changes, self._name, self._what = contexts, contexts.changes, name, what
+        self._roots = [root for root in roots if type(root) is not GlobalsOf]
+        self._code = [root.code for root in roots if type(root) is GlobalsOf]
+        self._parent = parent
+        self._watched: Call | None = None
+        self._variables: WatchedVariables | None = None
+        self._globals: dict[str, str] = {}  # Maps each changed global to the innermost call that changed it.
+
+    @property
+    def _outer(self) -> Call | None:
+        return self._parent._watched if self._parent else None
+
+    def begin(self) -> None:
+        branches = self._contexts.branches
+        progress = branches.progress() if branches else None
+        self._watched = self._changes.begin(self._name, self._roots, self._outer, progress, self._what)
+        self._variables = WatchedVariables(self._code, self._watched) if self._code else None
+
+    def end(self) -> dict[str, Any]:
+        changed = self._changes.end(self._watched) if self._watched else None
+        names = self._variables.changed() if self._variables else []
+        if guesses.is_collecting():
+            note_changes(self._what, self._code, changed, names, self._roots, self._contexts.started)
+        if changed:  # Objects that several people share are not restored, so report them like globals.
+            names += [change["shown"] for change in changed["changes"] if "is_shared" in change]
+        self._note_globals(dict.fromkeys(names, self._what.rpartition(" ")[2]))
+        return {"context": changed, "globals": record_of(self._globals)}
+
+    def drop(self) -> None:
+        if self._watched is not None:
+            self._changes.drop(self._watched)
+
+    def written(self) -> None:
+        if self._watched is not None:
+            self._changes.written(self._watched)
+
+    def restore(self, record: dict[str, Any]) -> None:
+        if "context" in record:
+            self._changes.restore(record["context"], self._roots, self._what, self._outer)
+        if "globals" in record:
+            check_replayed(self._contexts.ctx, record["globals"])
+            self._note_globals(record["globals"]["changed"])
+
+    def _note_globals(self, changed: dict[str, str]) -> None:
+        # Replaying an enclosing call skips this call, so every enclosing call must record the change too.
+        for call in self._lineage():
+            call._globals = changed | call._globals
+
+    def _lineage(self) -> Iterator[WatchedCall]:
+        call: WatchedCall | None = self
+        while call is not None:
+            yield call
+            call = call._parent
