@@ -27,7 +27,7 @@ from aip.runtime.guard.approvers import PENDING_HINT, approving_role, may_decide
 from aip.runtime.guard.credential import end_after, person_of
 from aip.runtime.guard.question import decode_answers, encode_answers
 from aip.runtime.guard.restore_record import warned
-from aip.runtime.guard.transitions import Decision
+from aip.runtime.guard.transitions import Decider, Decision
 from aip.runtime.guard.waiting import Reader, WaitQuery, cursor, page
 from aip.runtime.waits import WaitRequest
 
@@ -127,45 +127,52 @@ class BrokerApprovals:
         return waits
 
     @handles(BrokerClient.decide)
-    async def decide(
+    async def _decide(
         self,
         id: str,
         approval: str,
         approve: bool,
         by: str,
         role: str = "",
-        comment: str = "",
+        *,
         tenant: str | None = None,
-        arguments: Any = None,
-        totals: dict[str, int] | None = None,
+        **decision: Any,
+    ) -> MessageDecision:
+        return await self.decide(id, approval, Decision(approve, **decision), by, role, tenant)
+
+    async def decide(
+        self, id: str, approval: str, decision: Decision, by: str, role: str, tenant: str | None
     ) -> MessageDecision:
         only_clients("decide an approval")
-        broker, word = self._broker, "approve" if approve else "deny"
+        broker, word = self._broker, "approve" if decision.approve else "deny"
         async with self._deciding:
             project = self._store.find(id, tenant, hint=PENDING_HINT)
             message, progress = project.messages.get(id)
             request = approvals.awaited(message, progress).get(approval)
-            roles = self._roles(message, request, by, role) if request else ()
-            decision = Decision(approve, by, roles, comment, arguments=arguments, totals=totals or {})
-            request, ending = approvals.ending_of(project.messages, id, approval, decision, broker.clock())
+            decider = Decider(by, self._roles(message, request, by, role) if request else ())
+            request, ending = approvals.ending_of(
+                project.messages, id, approval, decision, decider, broker.clock()
+            )
             policy = self._store.guard.policy
             if correction := ending.correction:
                 credential = policy.credentials.renewed(message.credential, end_after(broker.clock()))
                 rules = current_label(broker.site.home, request.run or message.run)
-                policy.rules.check_correction(request, arguments, credential, message.tenant, rules)
+                policy.rules.check_correction(request, decision.arguments, credential, message.tenant, rules)
             detail = {
                 **views.audited(message, request),
                 "decision": word,
                 "by": by,
                 "role": ending.role,
-                "comment": comment[:COMMENT_CHARS_MAX],
+                "comment": decision.comment[:COMMENT_CHARS_MAX],
                 "person": person_of(message.credential) or policy.credentials.owner,
                 **(correction.audited() if correction else {}),
             }
             await broker.feed.record("approval.decided", id, detail)
             try:  # The approval may have expired or been cancelled meanwhile.
                 messages = self._store.find(id, tenant, hint=PENDING_HINT).messages
-                project.delivery.write(approvals.decide(messages, id, approval, decision, broker.clock()))
+                project.delivery.write(
+                    approvals.decide(messages, id, approval, decision, decider, broker.clock())
+                )
             except AIPError as error:
                 broker.feed.note("approval.void", id, {**detail, "error": error.message})
                 raise

@@ -375,10 +375,7 @@ class BrokerChat:
             elif not waiting[answer.id]["mine"]:
                 await self._decide(who, project, turn, answer)
             else:
-                decision = transitions.Decision(
-                    answer.approve, who[1], answer=answer.answer, arguments=answer.arguments
-                )
-                transitions.verdict_of(answer.id, waiting[answer.id]["kind"], decision)
+                transitions.verdict_of(answer.id, waiting[answer.id]["kind"], _decision(answer))
         if answered := {
             _name(answer): answer.answer for answer in new if waiting[answer.id]["kind"] == "question"
         }:
@@ -397,9 +394,7 @@ class BrokerChat:
     async def _decide(self, who: ChatCaller, project: ProjectMessages, turn: Turn, answer: Answer) -> None:
         tenant, by, role = who
         try:
-            await self._approvals.decide(
-                turn.id, _name(answer), answer.approve, by, role, answer.comment, tenant, answer.arguments
-            )
+            await self._approvals.decide(turn.id, _name(answer), _decision(answer), by, role, tenant)
         except UsageError:  # The same request may have arrived twice concurrently.
             if any(interrupt["id"] == answer.id for interrupt in self._interrupts(who, project, turn)):
                 raise
@@ -621,6 +616,10 @@ def _turn_of(chat: Chat, id: str) -> Turn:
     if match is None:
         raise NotFound(f"the conversation {chat.id} has no turn {id[:80]!r}")
     return match
+
+
+def _decision(answer: Answer) -> transitions.Decision:
+    return transitions.Decision(answer.approve, answer.comment, answer.answer, answer.arguments)
 
 
 def _name(answer: Answer) -> str:

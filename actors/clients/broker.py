@@ -447,12 +447,14 @@ class BrokerClient(OnDemandClient):
         approve: bool,
         by: str,
         role: str = ...,
-        comment: str = ...,
+        *,
         tenant: str | None = ...,
-        arguments: Any = ...,
-        totals: dict[str, int] | None = ...,
+        **decision: Any,
     ) -> MessageDecision:
-        """Approve or deny the action for which a message is held. `role` is the role of the person's access key."""
+        """Approve or deny the action for which a message is held, with the `fields` of a `Decision`.
+
+        `role` is the role of the person's access key.
+        """
 
     @idempotent
     async def approved(self, id: str, digest: str) -> list[str]:

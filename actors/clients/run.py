@@ -66,14 +66,13 @@ class RunClient(Client):
         keep: bool = ...,
         approve: bool = ...,
         comment: str = ...,
-        answer: Any = ...,
         role: str = ...,
-        arguments: Any = ...,
-        totals: dict[str, int] | None = ...,
+        **decision: Any,
     ) -> RunView:
         """Perform a person's command durably: cancel, pause, resume, decide or retry. A refusal states its reason.
 
         `role` is the role of the person's access key at a gateway. If it is not given, the person's roles are looked up.
+        The verb `decide` takes the `fields` of a `Decision`.
         """
 
     @idempotent

@@ -24,6 +24,7 @@ from aip.governance.projects import DEFAULT
 from aip.orchestration.machine import run_messages as msg
 from aip.orchestration.machine.run_driver import RunDriver
 from aip.orchestration.machine.run_lifecycle import TaskState
+from aip.runtime.guard import transitions
 
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.run import RunClient
@@ -107,7 +108,11 @@ class CouncilGates:
 
     def _decide(self, council: str, question: Question, decision: str, by: str, note: str) -> None:
         if self._question(council, question.task) == question:
-            act = msg.Decide(question.task, decision, by, note, council=council)
+            act = msg.Decide(
+                question.task,
+                transitions.Decision(decision == "approve", note),
+                transitions.Decider(by, council=council),
+            )
             step = self._driver.machine.handle(act, time.time())
             self._driver.apply(step)
             detail = {"by": by, "task": question.task, "approve": decision == "approve", "comment": note}

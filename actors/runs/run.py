@@ -46,6 +46,7 @@ from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.credential import person_of
 from aip.runtime.guard.restore_record import last_restore
 from aip.runtime.guard.sessions import PLAN_SETTING, served_session
+from aip.runtime.guard.transitions import Decider, Decision
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.hosting.drain import CellDrain, Step, Work
 from aip.runtime.journal.disk import DiskStorage
@@ -772,10 +773,8 @@ class ActiveRun:
         keep: bool = False,
         approve: bool = True,
         comment: str = "",
-        answer: Any = None,
         role: str = "",
-        arguments: Any = None,
-        totals: dict[str, int] | None = None,
+        **decision: Any,
     ) -> RunView:
         # This comes before the resumption, so that no crash leaves a serving run whose twins answer.
         if verb == "resume" and self.spec.serves:
@@ -797,17 +796,8 @@ class ActiveRun:
             roles = self.people.roles_of(
                 by, role, asked.approvers if asked is not None and asked.agent else ()
             )
-            input = msg.Decide(
-                task,
-                "approve" if approve else "deny",
-                by,
-                comment,
-                answer=answer,
-                roles=roles,
-                arguments=arguments,
-                totals=totals or {},
-            )
-            if asked is not None and arguments is not None:
+            input = msg.Decide(task, Decision(approve, comment, **decision), Decider(by, roles))
+            if asked is not None and (arguments := input.decision.arguments) is not None:
                 check_decision(self.machine.run, self.machine.run.tasks[task], input, time.time())
                 credential = self.people.credential(time.time())
                 rules = current_label(self.site.home, self.run)

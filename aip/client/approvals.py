@@ -21,9 +21,8 @@ import msgspec
 from ..errors import AIPError, Denied, NotFound, UsageError
 from ..runtime.failure_selection import Selection
 from ..runtime.guard.approvers import PENDING_HINT, approving_role
-from ..runtime.guard.correction import as_arguments
 from ..runtime.guard.restore_record import last_restore
-from ..runtime.guard.totals import as_of_now, in_millionths, seen_totals
+from ..runtime.guard.totals import as_of_now, in_millionths
 from ..runtime.guard.transitions import Decision, check_decidable, verdict_of
 from ..runtime.guard.waiting import (
     PAGE_MAX,
@@ -270,17 +269,7 @@ def _members(home: Home, version: object) -> Members:
 
 
 def decide(
-    platform: WaitSource,
-    id: str,
-    approve: bool,
-    *,
-    comment: str,
-    answer: Any,
-    by: str,
-    role: str = "",
-    project: str | None = None,
-    arguments: Any = None,
-    totals: Any = None,
+    platform: WaitSource, id: str, decision: Decision, by: str, role: str = "", project: str | None = None
 ) -> Decided:
     """Decide the approval or answer the question with this id. If `project` is set, only that project's messages are found."""
     of, _, name = id.partition("/")
@@ -294,30 +283,25 @@ def decide(
         raise UsageError(
             f"{id[:80]!r} is not the id of an approval", hint="take its whole id from `aip approve`"
         )
-    more: dict[str, Any] = {} if arguments is None else {"arguments": as_arguments(arguments)}
-    if totals is not None and (seen := seen_totals(totals)):
-        more["totals"] = seen
     if not is_of_message(of):
-        platform._act(
-            of, "decide", by, task=name, approve=approve, comment=comment, role=role, answer=answer, **more
-        )
-        return _decided(id, approve, answer)
+        platform._act(of, "decide", by, task=name, role=role, **decision.fields())
+        return _decided(id, decision)
     query = WaitQuery(all=True, kinds=("approval", "question", "login", "event"), id=id)
     row = next(iter(platform._waits(Reader(by, role, project), query)["rows"]), None)
     if row is None:
         raise not_waiting(id)
-    verdict_of(id, row["kind"], Decision(approve, by, answer=answer, arguments=arguments), row["name"])
+    verdict_of(id, row["kind"], decision, row["name"])
     if row["kind"] == "approval":
-        platform.get(platform.broker.decide(of, name, approve, by, role, comment, **more))
+        platform.get(platform.broker.decide(of, name, by=by, role=role, **decision.fields()))
     # `mine` means that the question is for this person. The platform's owner (`project` is None) may answer any question.
     elif row["mine"] or project is None:
-        platform._answer_as(by, of, {name: answer})
+        platform._answer_as(by, of, {name: decision.answer})
     else:
         raise Denied(
             f"{by} may not answer the question of message {of}",
             hint="ask the person who sent the message to answer",
         )
-    return _decided(id, approve, answer)
+    return _decided(id, decision)
 
 
 def resolve(
@@ -371,5 +355,6 @@ def not_waiting(id: str) -> NotFound:
     )
 
 
-def _decided(id: str, approve: bool, answer: Any) -> Decided:
-    return {"id": id, "decision": "denied" if not approve else "approved" if answer is None else "answered"}
+def _decided(id: str, decision: Decision) -> Decided:
+    word = "approved" if decision.answer is None else "answered"
+    return {"id": id, "decision": word if decision.approve else "denied"}

@@ -56,6 +56,7 @@ if TYPE_CHECKING:
     from ..results.status import Status
     from ..results.transcripts import TranscriptPage, TranscriptView
     from ..runtime.guard.question import Question
+    from ..runtime.guard.transitions import Decision
     from .chat import ChatAPI
     from .users import NamedUser, UserClient, UserId, UserRole
 
@@ -453,6 +454,13 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
             Denied: This person is not an approver, or a rule denies the `arguments`.
             UserError: Nothing waits under this id, or `answer` is missing or unwanted.
         """
+        from ..runtime.guard.transitions import Decision
+
+        return self._decide(
+            id, Decision.given(approve, comment=comment, answer=answer, arguments=arguments, totals=totals)
+        )
+
+    def _decide(self, id: str, decision: Decision) -> Decided: ...
 
     def retry_effects(
         self, run_id: str, task: str, *, all: bool = False, fresh: bool = False

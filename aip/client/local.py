@@ -83,6 +83,7 @@ if TYPE_CHECKING:
     from ..results.registry import Announced, FoundAgent, ReputationRow, ReputationView, TrialView, TypeRow
     from ..results.rehearsals import RehearsalCase
     from ..results.runs import RetryEffects, RunRow, RunView
+    from ..runtime.guard.transitions import Decision
     from ..runtime.guard.waiting import Reader, WaitQuery
     from ..runtime.state.doubt import Doubt
     from ..telemetry.metrics import Measure
@@ -503,21 +504,10 @@ class Platform(LocalConnection, PlatformAPI):
 
         return approvals.resolve(self, id, happened, result, comment=comment, by=whoami())
 
-    def decide_approval(
-        self,
-        id: str,
-        approve: bool = True,
-        *,
-        comment: str = "",
-        answer: Any = None,
-        arguments: Json | None = None,
-        totals: Sequence[Mapping[str, Any]] | None = None,
-    ) -> Decided:
+    def _decide(self, id: str, decision: Decision) -> Decided:
         from . import approvals
 
-        return approvals.decide(
-            self, id, approve, comment=comment, answer=answer, by=whoami(), arguments=arguments, totals=totals
-        )
+        return approvals.decide(self, id, decision, whoami())
 
     # Schedules ------------------------------------------------------------------------------------------------------
 
@@ -718,7 +708,9 @@ class Platform(LocalConnection, PlatformAPI):
         Raises `Denied` if the person is not an approver, and `UsageError` if the decision is late or repeated.
         """
         return self.get(
-            self.broker.decide(id, approval, approve, by or whoami(), role, comment, None, arguments)
+            self.broker.decide(
+                id, approval, approve, by or whoami(), role, comment=comment, arguments=arguments
+            )
         )
 
     def take_messages(self, queue: str, count: int = 1, lease_s: float = 60.0) -> list[TakenMessage]:

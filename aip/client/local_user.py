@@ -12,6 +12,7 @@ from ..errors import Denied, NotFound
 from ..file import File, links_in
 from ..governance.projects import DEFAULT, ProjectStore, Role
 from ..runtime.guard.credential import Claims
+from ..runtime.guard.transitions import Decision
 from ..runtime.guard.waiting import Reader, WaitQuery
 from . import approval_files, approvals
 from .chat_client import ChatClient
@@ -60,7 +61,7 @@ class LocalUser:
         self._platform._await_takeover(of_draining=True)
         self._wait(id, all=True)
         return approvals.decide(
-            self._platform, id, approve, by=self._person, role=self._role, project="", **details
+            self._platform, id, Decision.given(approve, **details), self._person, self._role, project=""
         )
 
     def _approval_file(self, id: str, link: str) -> File:

@@ -71,6 +71,7 @@ if TYPE_CHECKING:
     from ..results.runs import LogLine, RetryEffects, RunEvent, RunRow, RunView, TaskDetail
     from ..results.status import About, ProjectStatus
     from ..results.transcripts import TranscriptPage, TranscriptView
+    from ..runtime.guard.transitions import Decision
     from .users import NamedUser
 
 CONNECT_S = 10.0
@@ -587,21 +588,12 @@ class RemotePlatform(PlatformAPI):
             f"/effects/{_part(id)}/resolve", {"happened": happened, "result": result, "comment": comment}
         )
 
-    def decide_approval(
-        self,
-        id: str,
-        approve: bool = True,
-        *,
-        comment: str = "",
-        answer: Any = None,
-        arguments: Json | None = None,
-        totals: Sequence[Mapping[str, Any]] | None = None,
-    ) -> Decided:
+    def _decide(self, id: str, decision: Decision) -> Decided:
+        from ..runtime.guard.totals import MILLIONTHS
+
         work, _, name = id.partition("/")
-        body = {"approve": approve, "comment": comment, "answer": answer}
-        # Send the field only if it is set, because an older gateway refuses it.
-        body |= {} if arguments is None else {"arguments": arguments}
-        body |= {"totals": totals} if totals else {}
+        totals = [{"rule": rule, "total": total / MILLIONTHS} for rule, total in decision.totals.items()]
+        body = decision.fields() | ({"totals": totals} if totals else {})
         return self._post(f"/approvals/{_part(work)}/{_part(name)}", body)
 
     def _act(self, run_id: str, verb: str, by: str, *, current_code: bool = False, **details: Any) -> None:

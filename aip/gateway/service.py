@@ -67,6 +67,7 @@ from ..results.runs import LogLine, RunRow
 from ..runtime.delivery.calls import Listener
 from ..runtime.guard.conversations import conversation_key
 from ..runtime.guard.credential import Claims, Credential, attributes_of
+from ..runtime.guard.transitions import Decision
 from ..runtime.guard.waiting import Reader, WaitQuery
 from ..runtime.turns.caller_log import LogReader
 from ..storage import stores
@@ -486,32 +487,11 @@ class Service:
         """Return the pending approvals and questions, including other people's. `wanted` holds filters for `WaitQuery.of`."""
         return (await self.waits(caller, WaitQuery.of(all=True, **wanted)))["rows"]
 
-    async def decide(
-        self,
-        caller: Caller,
-        id: str,
-        approve: bool,
-        comment: str,
-        answer: Any,
-        arguments: Any = None,
-        totals: Any = None,
-    ) -> Mapping[str, Any]:
+    async def decide(self, caller: Caller, id: str, decision: Decision) -> Mapping[str, Any]:
         if not approvals.is_of_message(id):
             await self.owned(caller, id.partition("/")[0])
-        decider = {"by": caller.person, "role": str(caller.role), "project": caller.project.tenant}
-        return await self._in_thread(
-            partial(
-                approvals.decide,
-                self.platform,
-                id,
-                approve,
-                comment=comment,
-                answer=answer,
-                arguments=arguments,
-                totals=totals,
-                **decider,
-            )
-        )
+        decider = caller.person, str(caller.role), caller.project.tenant
+        return await self._in_thread(partial(approvals.decide, self.platform, id, decision, *decider))
 
     async def prepared(
         self,

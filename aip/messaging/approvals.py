@@ -33,7 +33,7 @@ from ..errors import (
 from ..runtime.guard import approval, transitions
 from ..runtime.guard.approval import COMMENT_CHARS_MAX, CORRECTED, in_durable_work
 from ..runtime.guard.question import decode_answers, encode_answers
-from ..runtime.guard.transitions import TRANSITIONS, Decision, Ending, Next, Verdict
+from ..runtime.guard.transitions import TRANSITIONS, Decider, Decision, Ending, Next, Verdict
 from ..runtime.waits import WaitRequest, approval_in, doubt_in, event_in, records
 from .messages import KEPT_S, RETRY_AFTER_S, Messages, QueueFull, Written
 from .states import Decided, Message, Progress, State, Wait, age_from, unanswered, with_decided
@@ -202,7 +202,7 @@ def _check_decided(wait: Wait, progress: Progress, began: Progress) -> None:
 
 
 def ending_of(
-    messages: Messages, id: str, digest: str, decision: Decision, now: float
+    messages: Messages, id: str, digest: str, decision: Decision, decider: Decider, now: float
 ) -> tuple[WaitRequest, Ending]:
     """Return the approval request that a decision refers to, and its outcome. Raises the errors of `transitions.decide`."""
     message, progress = messages.get(id)
@@ -210,15 +210,17 @@ def ending_of(
     if digest not in waits or (asked := asked_in(waits[digest].error)) is None:
         why = "has no such open approval, but waits for another one" if waits else f"is {progress.state}"
         raise transitions.not_open(f"{id}/{digest}", f"the message {why}")
-    return asked, transitions.decide(f"{id}/{digest}", asked, decision, waits[digest].due_at, now)
+    return asked, transitions.decide(f"{id}/{digest}", asked, decision, decider, waits[digest].due_at, now)
 
 
-def decide(messages: Messages, id: str, digest: str, decision: Decision, now: float) -> Written:
+def decide(
+    messages: Messages, id: str, digest: str, decision: Decision, decider: Decider, now: float
+) -> Written:
     """Return the journal record that applies a person's decision to the approval `digest` of the message `id`.
 
     Raises the errors of `transitions.decide`.
     """
-    return _end_approval(messages, id, *ending_of(messages, id, digest, decision, now), now)
+    return _end_approval(messages, id, *ending_of(messages, id, digest, decision, decider, now), now)
 
 
 def resolved(messages: Messages, id: str, doubt: str, now: float) -> Written:

@@ -25,6 +25,7 @@ from aip.orchestration.machine.run_lifecycle import TaskState
 from aip.runtime import codec
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.envelope import Envelope, Kind
+from aip.runtime.guard.transitions import Decider, Decision
 from aip.runtime.journal.replicated import Replicas, use_replicas
 from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.ports import CellLost, NotSent
@@ -315,7 +316,9 @@ class World:
             if run is not None and not run.over and self.rng.random() < LOOK_EVERY_S / PERSON_EVERY_S:
                 for task in run.machine.run.order:
                     if task.state is TaskState.WAITING:
-                        run.driver.submit(inp.Decide(task.name, self.rng.choice(["approve", "deny"]), "ada"))
+                        run.driver.submit(
+                            inp.Decide(task.name, Decision(self.rng.choice([True, False])), Decider("ada"))
+                        )
                         break
 
     async def rest(self, row: str, text: str, reached: Any) -> None:

@@ -28,6 +28,7 @@ SHARED = {
     "send",
     "send_event",
     "submit",
+    "decide_approval",
     "rehearse",
     "cancel",
     "pause",

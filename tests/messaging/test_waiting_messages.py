@@ -15,7 +15,7 @@ from aip.errors import AgentFailed, AIPError, ApprovalNeeded, EffectInDoubt, Inp
 from aip.messaging import Delivery, Message, Messages, State, approvals, timers, views
 from aip.messaging.messages import KEPT_S
 from aip.runtime.guard.question import decode_answers, encode_answers
-from aip.runtime.guard.transitions import Decision
+from aip.runtime.guard.transitions import Decider, Decision
 from aip.runtime.journal.records import Record
 from aip.runtime.new_message import Timer
 from aip.runtime.waits import WaitRequest, combined
@@ -106,7 +106,9 @@ class World:
         return self.messages.get(id)[1].state
 
     async def approve(self, id: str, digest: str = "d") -> None:
-        self.delivery.write(approvals.decide(self.messages, id, digest, Decision(True, "user:bob"), self.now))
+        self.delivery.write(
+            approvals.decide(self.messages, id, digest, Decision(True), Decider("user:bob"), self.now)
+        )
         self.delivery.serve(*self.messages.lines())
         await self.pass_time()
 
@@ -321,7 +323,9 @@ async def test_a_denial_cuts_off_no_attempt(world: World) -> None:
     id = await world.send("a")
     world.attempt_s = 5.0
     await world.approve(id, "a")
-    world.delivery.write(approvals.decide(world.messages, id, "b", Decision(False, "user:bob"), world.now))
+    world.delivery.write(
+        approvals.decide(world.messages, id, "b", Decision(False), Decider("user:bob"), world.now)
+    )
     assert world.state(id) is State.WORKING
     await world.pass_time(5.0)
     assert world.state(id) is State.REFUSED

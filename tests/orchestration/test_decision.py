@@ -16,6 +16,7 @@ from aip.orchestration.machine.run_state import Run
 from aip.orchestration.machine.run_tasks import GateState, TaskRun
 from aip.orchestration.plan import Gate
 from aip.runtime import codec
+from aip.runtime.guard.transitions import Decider, Decision
 
 TEXT = {"type": "string"}
 
@@ -40,25 +41,24 @@ def checked(gate: TaskRun, act: Decide) -> tuple[str, bytes | None]:
     ],
 )
 def test_named_user_or_role_may_decide_a_gate(approvers: tuple[str, ...], roles: Any, role: str) -> None:
-    act = Decide("ask", "approve", "user:ada", roles=frozenset(roles))
+    act = Decide("ask", Decision(True), Decider("user:ada", frozenset(roles)))
     assert checked(waiting(approvers), act) == (role, None)
 
 
 @pytest.mark.parametrize(
     ("gate", "act", "why"),
     [
-        (waiting(("user:eve",)), Decide("ask", "approve", "user:ada"), Denied),
-        (waiting(), Decide("ask", "perhaps", "user:ada"), UsageError),
-        (waiting(), Decide("ask", "approve", "user:ada", answer="yes"), UsageError),
-        (waiting(schema=TEXT), Decide("ask", "approve", "user:ada"), UsageError),
-        (waiting(schema=TEXT), Decide("ask", "deny", "user:ada", answer="no"), UsageError),
-        (waiting(schema=TEXT), Decide("ask", "approve", "user:ada", answer=1), InvalidPayload),
+        (waiting(("user:eve",)), Decide("ask", Decision(True), Decider("user:ada")), Denied),
+        (waiting(), Decide("ask", Decision(True, answer="yes"), Decider("user:ada")), UsageError),
+        (waiting(schema=TEXT), Decide("ask", Decision(True), Decider("user:ada")), UsageError),
+        (waiting(schema=TEXT), Decide("ask", Decision(False, answer="no"), Decider("user:ada")), UsageError),
+        (waiting(schema=TEXT), Decide("ask", Decision(True, answer=1), Decider("user:ada")), InvalidPayload),
         (
             waiting(schema=TEXT),
-            Decide("ask", "approve", "user:ada", answer="a" * ANSWER_BYTES_MAX),
+            Decide("ask", Decision(True, answer="a" * ANSWER_BYTES_MAX), Decider("user:ada")),
             InvalidPayload,
         ),
-        (TaskRun(task("ask"), 0), Decide("ask", "approve", "user:ada"), UsageError),
+        (TaskRun(task("ask"), 0), Decide("ask", Decision(True), Decider("user:ada")), UsageError),
     ],
 )
 def test_unauthorized_users_and_invalid_answers_are_refused(
@@ -69,5 +69,5 @@ def test_unauthorized_users_and_invalid_answers_are_refused(
 
 
 def test_the_answer_to_an_agent_is_kept_as_it_was_given() -> None:
-    act = Decide("ask", "approve", "user:ada", answer="blue")
+    act = Decide("ask", Decision(True, answer="blue"), Decider("user:ada"))
     assert checked(waiting(schema=TEXT), act) == ("", codec.encode("blue"))

@@ -20,6 +20,7 @@ from aip.orchestration.machine.run_lifecycle import RUN_TRANSITIONS, RunState
 from aip.orchestration.plan import Gate, OnExceeded, Vote, When
 from aip.orchestration.views.run_view import view
 from aip.runtime import codec
+from aip.runtime.guard.transitions import Decider, Decision
 
 APPROVAL = Gate(Template("Publish ${{ inputs.what }}?"), (), None, "deny")
 
@@ -309,7 +310,7 @@ def test_a_gate_holds_the_run_until_a_person_decides(decision: str, state: str, 
     world = World(plan(task("g", agent=None, gate=APPROVAL)), inputs={"what": "the report"})
     assert world.issued(cmd.OpenGate)[0].question == "Publish the report?"
     assert (world.states(), world.state) == ({"g": "waiting"}, "held")
-    world.tell(inp.Decide("g", decision, "ada", "looked at it"))
+    world.tell(inp.Decide("g", Decision(decision == "approve", "looked at it"), Decider("ada")))
     assert (world.states(), world.state) == ({"g": state}, run)
     assert view(world.machine)["tasks"]["g"]["gate"]["by"] == "ada"
 
@@ -327,7 +328,7 @@ def test_only_named_approvers_may_decide_a_gate(by: str, state: str, refusal: st
     world = World(plan(task("g", gate=gate)), inputs={"what": "it"})
     assert view(world.machine)["gates"][0]["approvers"] == ["user:ada", "user:bob"]
     before = len(world.journal)
-    world.tell(inp.Decide("g", "approve", by))
+    world.tell(inp.Decide("g", Decision(True), Decider(by)))
     assert world.states() == {"g": state}
     assert [one.error.code for one in world.refusals] == ([refusal] if refusal else [])
     if refusal:
@@ -340,9 +341,9 @@ def test_only_named_approvers_may_decide_a_gate(by: str, state: str, refusal: st
 def test_a_role_may_decide_a_gate_and_the_journal_says_which() -> None:
     gate = replace(APPROVAL, approvers=("user:ada", "role:editor", "role:owner"))
     world = World(plan(task("g", gate=gate)), inputs={"what": "it"})
-    world.tell(inp.Decide("g", "approve", "user:eve", roles=frozenset({"viewer"})))
+    world.tell(inp.Decide("g", Decision(True), Decider("user:eve", frozenset({"viewer"}))))
     assert world.refusals[0].error.code == "refused.denied"
-    world.tell(inp.Decide("g", "approve", "user:eve", roles=frozenset({"viewer", "editor"})))
+    world.tell(inp.Decide("g", Decision(True), Decider("user:eve", frozenset({"viewer", "editor"}))))
     assert world.states() == {"g": "succeeded"}
     (decided,) = [event for event in map(ev.decode, world.journal) if isinstance(event, ev.GateDecided)]
     assert (decided.by, decided.role) == ("user:eve", "role:editor")
@@ -350,9 +351,11 @@ def test_a_role_may_decide_a_gate_and_the_journal_says_which() -> None:
 
 def test_a_denied_gate_is_named_as_such_and_decided_once() -> None:
     world = World(plan(task("g", gate=APPROVAL), task("other")), inputs={"what": "it"})
-    world.tell(inp.Decide("g", "deny", "ada"))
+    world.tell(inp.Decide("g", Decision(False), Decider("ada")))
     assert world.error("g").code == "gate.denied"
-    world.tell(inp.Decide("g", "approve", "bob"), inp.Decide("nothing", "approve", "bob"))
+    world.tell(
+        inp.Decide("g", Decision(True), Decider("bob")), inp.Decide("nothing", Decision(True), Decider("bob"))
+    )
     assert [one.error.code for one in world.refusals] == ["user.usage", "user.not_found"]
 
 
@@ -371,7 +374,7 @@ def test_a_run_is_not_held_while_other_work_goes_on() -> None:
     assert world.state == "running"
     world.succeed("a")
     assert world.state == "held"
-    world.tell(inp.Decide("g", "approve", "ada"))
+    world.tell(inp.Decide("g", Decision(True), Decider("ada")))
     assert world.state == "running"
     assert names(list(world.open.values())) == ["b"]
 

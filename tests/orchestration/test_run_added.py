@@ -13,6 +13,7 @@ from aip.errors import InvalidPayload, UsageError
 from aip.orchestration.machine import run_events as ev
 from aip.orchestration.machine import run_messages as inp
 from aip.orchestration.parse.plan_file import ADDED_BYTES_MAX, added_source
+from aip.runtime.guard.transitions import Decider, Decision
 
 
 def entry(*needs: str, **fields: Any) -> dict[str, Any]:
@@ -100,7 +101,7 @@ def test_features_of_a_plans_tasks_hold_for_added_ones():
         one.succeed("votes", {"vote": "yes"}, unit)
     ends = {"p": "succeeded", "each": "succeeded", "ask": "waiting", "never": "skipped", "votes": "succeeded"}
     assert one.states() == ends
-    one.tell(inp.Decide("ask", "approve", "ada"))
+    one.tell(inp.Decide("ask", Decision(True), Decider("ada")))
     assert one.state == "succeeded"
 
 

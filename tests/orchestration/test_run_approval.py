@@ -17,6 +17,7 @@ from aip.orchestration.machine import run_messages as inp
 from aip.orchestration.plan import Tolerance
 from aip.orchestration.views.run_view import view
 from aip.runtime.guard.approval import DIGEST_CHARS, label
+from aip.runtime.guard.transitions import Decider, Decision
 from aip.runtime.waits import WaitRequest, combined
 from aip.telemetry.trace import trace_of
 
@@ -33,7 +34,7 @@ def wanted(digest: str = DIGEST, **fields: Any) -> ErrorRecord:
 
 
 def decide(world: World, gate: str, decision: str = "approve", by: str = "user:ada") -> None:
-    world.tell(inp.Decide(gate, decision, by))
+    world.tell(inp.Decide(gate, Decision(decision == "approve"), Decider(by)))
 
 
 def test_the_run_asks_and_the_attempt_goes_on_under_its_own_key() -> None:
@@ -58,7 +59,7 @@ def test_the_run_asks_and_the_attempt_goes_on_under_its_own_key() -> None:
 def test_approved_attempt_carries_the_approvers_role() -> None:
     world = World(plan(task("send")))
     world.fail("send", wanted(approvers=("role:editor",)))
-    world.tell(inp.Decide("send.approval-1", "approve", "user:eve", roles=frozenset({"editor"})))
+    world.tell(inp.Decide("send.approval-1", Decision(True), Decider("user:eve", frozenset({"editor"}))))
     assert label(world.asked("send").approved) == f"{DIGEST}=user:eve {DIGEST}=role:editor"
 
 
@@ -257,7 +258,7 @@ def test_gates_of_one_attempt_open_together_and_are_decided_in_any_order(seed: i
             is_resolved = True
             world.tell(inp.Resolved("e-1"))
         elif "question" in gate:
-            world.tell(inp.Decide(gate, "approve", "user:ada", answer="yes"))
+            world.tell(inp.Decide(gate, Decision(True, answer="yes"), Decider("user:ada")))
         else:
             decide(world, gate, rng.choice(["approve", "deny"]))
     assert (world.state, world.refusals) == ("succeeded", [])
@@ -302,7 +303,9 @@ def test_a_retry_that_keeps_the_records_asks_again_for_an_approval_that_was_not_
     first = world.asked("send")
     world.fail("send", wanted())
     world.tell(
-        inp.Decide("send.approval-1", "deny", "user:ada") if ending == "deny" else inp.Cancel("user:ada")
+        inp.Decide("send.approval-1", Decision(False), Decider("user:ada"))
+        if ending == "deny"
+        else inp.Cancel("user:ada")
     )
     world.run_through()
     world.tell(inp.RetryFrom("send", "user:ada", keep=True))

@@ -18,6 +18,7 @@ from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Gate, Market, Method, Plan, Vote
 from aip.orchestration.vote import award
+from aip.runtime.guard.transitions import Decider, Decision
 
 GOOD, BAD = Beta(1, 0), Beta(0, 1)
 DID_IT = {Factor.RESPONSIVENESS: GOOD, Factor.RELIABILITY: GOOD}
@@ -149,7 +150,7 @@ def test_a_person_grades_at_a_gate(decision: str, mark: Beta) -> None:
     )
     world = World(plan(task("draft"), gate))
     world.succeed("draft")
-    world.tell(inp.Decide("ok", decision, "user:ada"))
+    world.tell(inp.Decide("ok", Decision(decision == "approve"), Decider("user:ada")))
     assert said(world) == {"worker": {**DID_IT, Factor.QUALITY: mark}}
 
 

@@ -16,6 +16,7 @@ from aip.orchestration.plan import Tolerance
 from aip.orchestration.views.run_view import view
 from aip.runtime.guard.approval import label
 from aip.runtime.guard.question import Question
+from aip.runtime.guard.transitions import Decider, Decision
 
 TABLE = {"type": "integer"}
 
@@ -28,7 +29,7 @@ def asking(id: str = "q-1", **fields: Any) -> ErrorRecord:
 
 
 def say(world: World, gate: str, answer: Any = None, decision: str = "approve") -> None:
-    world.tell(inp.Decide(gate, decision, "user:ada", answer=answer))
+    world.tell(inp.Decide(gate, Decision(decision == "approve", answer=answer), Decider("user:ada")))
 
 
 def test_the_run_asks_and_the_attempt_goes_on_with_the_answer() -> None:

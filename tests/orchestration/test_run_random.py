@@ -34,6 +34,7 @@ from aip.orchestration.plan import (
 )
 from aip.runtime import codec
 from aip.runtime.backoff import Backoff
+from aip.runtime.guard.transitions import Decider, Decision
 
 STEPS_MAX = 2_000
 LIMIT = 200
@@ -301,7 +302,7 @@ def _act(world: World, rng: random.Random) -> None:
     acts: list[inp.Input] = [
         inp.Pause("ada"),
         inp.Resume("ada"),
-        inp.Decide(rng.choice(names), rng.choice(["approve", "deny"]), "ada"),
+        inp.Decide(rng.choice(names), Decision(rng.choice([True, False])), Decider("ada")),
     ]
     if rng.random() < 0.1:
         acts += [
@@ -319,7 +320,7 @@ def _push_on(world: World, rng: random.Random) -> None:
         reason = world.machine.run.reason
         world.tell(inp.Cancel("ada") if "not enough" in reason else inp.Resume("ada"))
     elif waiting and rng.random() < 0.5:
-        world.tell(inp.Decide(rng.choice(waiting), rng.choice(["approve", "deny"]), "ada"))
+        world.tell(inp.Decide(rng.choice(waiting), Decision(rng.choice([True, False])), Decider("ada")))
     else:
         world.wait(rng.choice([0.5, 2.0, 11.0]))
 

@@ -20,6 +20,7 @@ from aip.orchestration.plan import Gate
 from aip.orchestration.views.run_view import short_view, view
 from aip.orchestration.views.task_detail import task_detail
 from aip.runtime.guard.approval import DIGEST_CHARS, label
+from aip.runtime.guard.transitions import Decider, Decision
 from aip.runtime.state.canary import Tally
 from aip.runtime.waits import WaitRequest
 
@@ -47,7 +48,9 @@ def asleep(until_s: Any) -> ErrorRecord:
 
 
 def decide(world: World, gate: str, decision: str = "approve", note: str = "") -> None:
-    world.tell(msg.Decide(gate, decision, "user:eve", note, frozenset({"editor"})))
+    world.tell(
+        msg.Decide(gate, Decision(decision == "approve", note), Decider("user:eve", frozenset({"editor"})))
+    )
 
 
 def same(one: msg.Dispatch) -> tuple[Any, ...]:
@@ -120,7 +123,7 @@ def test_a_decision_that_is_late_repeated_or_by_the_wrong_person_changes_nothing
     world = World(plan(task("ask")))
     world.fail("ask", refund(expires_s=60.0))
     written = len(world.journal)
-    world.tell(msg.Decide("ask.approval-1", "approve", "user:bob", roles=frozenset({"admin"})))
+    world.tell(msg.Decide("ask.approval-1", Decision(True), Decider("user:bob", frozenset({"admin"}))))
     assert len(world.journal) == written
     world.wait(61.0)
     written = len(world.journal)
@@ -314,7 +317,7 @@ def test_a_gate_of_the_plan_excludes_its_requester_and_is_on_record() -> None:
     gate = Gate(Template("Publish?"), (), None, "deny", exclude_requester=True)
     world = World(plan(task("publish", agent=None, capability=None, gate=gate)))
     assert short_view(world.machine.run)["gates"][0]["excluded"] == "ada"
-    world.tell(msg.Decide("publish", "approve", "ada"))
+    world.tell(msg.Decide("publish", Decision(True), Decider("ada")))
     assert (world.state, "requested this" in world.refusals[0].error.message) == ("held", True)
     decide(world, "publish")
     (record,) = audited(world)

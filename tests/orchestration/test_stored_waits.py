@@ -15,7 +15,7 @@ from test_wait_transitions import EXPIRES_S, WAITS, InMessage, InTask, no, resul
 
 from aip.errors import AIPError, to_record
 from aip.messaging import restored, views
-from aip.orchestration.run_view import view
+from aip.orchestration.views.run_view import view
 from aip.runtime.guard.restore_record import Restore
 from aip.runtime.guard.waiting import of_gate
 from aip.runtime.waits import RuleTotal, WaitRequest, approval_needed, combined

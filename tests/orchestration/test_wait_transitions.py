@@ -20,7 +20,7 @@ from aip.runtime.guard.approval import DIGEST_CHARS, Grants
 from aip.runtime.guard.approvers import may_decide
 from aip.runtime.guard.correction import corrections
 from aip.runtime.guard.question import Question, decode_answers, encode_answers, input_needed
-from aip.runtime.guard.transitions import TRANSITIONS, Decision
+from aip.runtime.guard.transitions import TRANSITIONS, Decider, Decision
 from aip.runtime.journal.records import Record
 from aip.runtime.waits import LOGIN_FIELD, WaitRequest
 
@@ -83,11 +83,9 @@ class InTask:
         self.world.fail("work", to_record(error))
         self.id = f"r-1/{self.world.machine.run.order[-1].name}"
 
-    def _act(
-        self, run: str, verb: str, by: str, *, task: str, approve: bool, comment: str, role: str, **more: Any
-    ) -> None:
-        word, roles = "approve" if approve else "deny", frozenset(ROLES.get(by, ()))
-        for refusal in self.world.tell(msg.Decide(task, word, by, comment, roles, **more)).refusals:
+    def _act(self, run: str, verb: str, by: str, *, task: str, role: str, **decision: Any) -> None:
+        act = msg.Decide(task, Decision(**decision), Decider(by, ROLES.get(by, ())))
+        for refusal in self.world.tell(act).refusals:
             raise from_record(refusal.error)
 
     def pass_time(self, duration_s: float) -> None:
@@ -148,11 +146,9 @@ class InMessage:
     def get(self, answer: None) -> None:
         """The broker's `decide` has run already."""
 
-    def decide(
-        self, id: str, digest: str, approve: bool, by: str, role: str, comment: str, **more: Any
-    ) -> None:
-        decision = Decision(approve, by, ROLES.get(by, ()), comment=comment, **more)
-        self.write(approvals.decide(self.messages, id, digest, decision, self.now))
+    def decide(self, id: str, digest: str, by: str, role: str, **decision: Any) -> None:
+        decider = Decider(by, ROLES.get(by, ()))
+        self.write(approvals.decide(self.messages, id, digest, Decision(**decision), decider, self.now))
 
     def _answer_as(self, by: str, id: str, answers: Mapping[str, Any]) -> None:
         self.write(self.messages.answer(id, encode_answers(answers), self.now))
@@ -200,7 +196,8 @@ def result(place: InTask | InMessage, acts: list[Any]) -> tuple[str, Any]:
     for act in acts:
         try:
             if isinstance(act, dict):
-                client.decide(place, place.id, **act)
+                given = {name: value for name, value in act.items() if name != "by"}
+                client.decide(place, place.id, Decision.given(**given), act["by"])
             elif isinstance(act, str):
                 getattr(place, act)()
             else:

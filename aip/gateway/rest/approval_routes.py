@@ -13,6 +13,7 @@ from ...client import restored
 from ...client.approvals import is_of_message, not_waiting, resolve
 from ...governance.projects import Role
 from ...results.approvals import ApprovalRow
+from ...runtime.guard import transitions
 from ...runtime.guard.waiting import WaitQuery
 from ...runtime.waits import RESTORED
 from ..access.auth import Caller
@@ -88,9 +89,7 @@ async def decide(request: Request) -> Response:
     elif not await service.approvals(_reader(request), id=id):
         raise not_waiting(id)
     body = await read_body(request, Decision)
-    return json_response(
-        await service.decide(caller, id, body.approve, body.comment, body.answer, body.arguments, body.totals)
-    )
+    return json_response(await service.decide(caller, id, transitions.Decision.given(**dict(body))))
 
 
 async def resolve_effect(request: Request) -> Response:

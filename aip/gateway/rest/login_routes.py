@@ -11,6 +11,7 @@ from starlette.responses import Response
 
 from ...errors import NotFound, UsageError
 from ...runtime.guard.question import LOGIN_FIELD
+from ...runtime.guard.transitions import Decision
 from ..console import CALLBACK_BYTES_MAX, Callback, callback_url, guarded
 from ..requests import caller_of, json_response, read_body, service_of
 from ..transport.openapi import Operation
@@ -65,7 +66,7 @@ async def _resume(request: Request, storage: PersonalStorage) -> bool:
     ]
     for id in pending:
         with suppress(NotFound, UsageError):  # The question was answered or cancelled meanwhile.
-            await service.decide(caller, id, True, "", DONE)
+            await service.decide(caller, id, Decision(True, answer=DONE))
     return bool(pending)
 
 

@@ -19,13 +19,13 @@ from typing import Any
 import msgspec
 
 from ...base.formats.json_schema import UntrustedSchema
-from ...errors import AIPError, ErrorRecord, InvalidPayload, Refused, UsageError
+from ...errors import AIPError, ErrorRecord, InvalidPayload, Refused
 from ...runtime import codec
 from ...runtime.guard import transitions
 from ...runtime.guard.approval import COMMENT_CHARS_MAX, DIGEST_CHARS, Grant, audit_name
 from ...runtime.guard.correction import Correction
 from ...runtime.guard.question import with_defaults
-from ...runtime.guard.transitions import Decision, Ending, Sequel, Verdict
+from ...runtime.guard.transitions import Ending, Sequel, Verdict
 from ...runtime.guard.waiting import asked_in
 from ...runtime.waits import WaitRequest
 from ..plan import Role
@@ -248,15 +248,10 @@ def check_decision(run: Run, task: TaskRun, act: msg.Decide, now_s: float) -> tu
     The data is the answer to a question. For an approval, it is the approver's edits to the call's arguments, and the policy
     totals (such as daily spending) that the approver was shown. Raises the errors of `transitions.decide`.
     """
-    if act.decision not in ("approve", "deny"):
-        raise UsageError(f"the decision must be approve or deny, not {act.decision!r}")
     if task.state is not TaskState.WAITING or task.gate is None or task.gate.decision is not None:
         raise transitions.not_open(act.task, f"it is {task.state}")
-    asked, approve = wait_of(run, task), act.decision == "approve"
-    decision = Decision(
-        approve, act.by, act.roles, act.note, act.answer, act.arguments, act.council, act.totals
-    )
-    ending = transitions.decide(task.name, asked, decision, task.gate.expires_at_s, now_s, task=task.name)
+    asked, due_at_s = wait_of(run, task), task.gate.expires_at_s
+    ending = transitions.decide(task.name, asked, act.decision, act.decider, due_at_s, now_s, task=task.name)
     if ending.verdict is Verdict.ANSWER:
         return ending.role, _encoded_answer(asked.schema or {}, ending.answer)
     fields = (msgspec.to_builtins(ending.correction) or {}) | (

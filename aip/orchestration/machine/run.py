@@ -534,7 +534,8 @@ class RunMachine:
     def _on_decide(self, act: msg.Decide) -> None:
         task = self._task(act.task)
         role, answer = check_decision(self.run, task, act, self._step.now_s)
-        run_gates.decide(self._step, task, act.decision, act.by, act.note, role, answer)
+        word = "approve" if act.decision.approve else "deny"
+        run_gates.decide(self._step, task, word, act.decider.by, act.decision.comment, role, answer)
 
     def _on_pause(self, act: msg.Pause) -> None:
         self._refuse_if_over("paused")

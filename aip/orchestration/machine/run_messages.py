@@ -18,6 +18,7 @@ import msgspec
 
 from ...errors import ErrorRecord
 from ...runtime.guard.approval import NO_GRANTS, Grants
+from ...runtime.guard.transitions import Decider, Decision
 from ..artifact import ArtifactRef
 from .run_events import AnyEvent, Value
 from .run_lifecycle import RunState
@@ -78,23 +79,11 @@ class Resolved(msgspec.Struct, frozen=True):
 
 
 class Decide(msgspec.Struct, frozen=True):
-    """A person's decision on the gate `task`: "approve" or "deny".
-
-    If the gate lists approvers, the list must include the person `by` or one of their `roles`.
-
-    To answer an agent's question, use "approve" and set `answer`.
-    """
+    """A decision on the gate `task`. If the gate lists approvers, the list must include the decider or one of their roles."""
 
     task: str
-    decision: str
-    by: str
-    note: str = ""
-    roles: frozenset[str] = frozenset()
-    answer: Any = None
-    # The council (a group of voters) that decided, if any. Only the run's own process sets it.
-    council: str = ""
-    arguments: Any = None  # The call's arguments, as corrected by the approver.
-    totals: dict[str, int] = {}  # The policy totals, such as daily spending, that the approver saw, by rule.
+    decision: Decision
+    decider: Decider
 
 
 class Cancel(msgspec.Struct, frozen=True):

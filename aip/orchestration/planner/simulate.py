@@ -32,6 +32,7 @@ from typing import Any
 
 from ...errors import AIPError, UsageError
 from ...runtime import codec
+from ...runtime.guard.transitions import Decider, Decision
 from ..expressions.expression import Template
 from ..graph import Edges, critical_path, order
 from ..machine import run_messages as cmd
@@ -318,7 +319,7 @@ class _Simulation:
                     self._note(command.at_s, inp.Tick())
                 case cmd.OpenGate():
                     waited_s = self._model.decision_s(self._tasks[command.task], self._rng)
-                    decision = inp.Decide(command.task, "approve", "simulation")
+                    decision = inp.Decide(command.task, Decision(True), Decider("simulation"))
                     self._note(self._now_s + waited_s, decision)
                 case _:
                     pass

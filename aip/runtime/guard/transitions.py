@@ -1,6 +1,6 @@
 """The state machine that ends a wait for a person or an event, for both tasks and messages.
 
-    ending = decide(id, asked, Decision(approve=True, by="user:ada"), due_at_s, now_s)    # Raises if the decision is refused.
+    ending = decide(id, asked, Decision(approve=True), Decider("user:ada"), due_at_s, now_s)    # Raises if it is refused.
     sequel = follows(asked, ending)    # Whether the work goes on, and with which permissions and answers.
 
 `TRANSITIONS` lists the verdicts that each kind of wait accepts, and what then happens to the work. A wait ends only once. A
@@ -28,15 +28,17 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any
+from typing import Any, NamedTuple
+
+import msgspec
 
 from ...base.ids import council_of
 from ...errors import Denied, UsageError
 from ..waits import WaitRequest, not_a_decision
 from .approval import Grant, denial
 from .approvers import PENDING_HINT, approving_role, check_not_excluded
-from .correction import Correction, correct, not_correctable
-from .totals import grown, total_grants
+from .correction import Correction, as_arguments, correct, not_correctable
+from .totals import grown, seen_totals, total_grants
 
 
 class Verdict(Enum):
@@ -89,20 +91,37 @@ _OTHER_ENDS = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Decision:
-    """A person's yes or no, with the `answer` to a question or the corrected `arguments` of a call."""
+class Decision(msgspec.Struct, frozen=True):
+    """A person's yes or no, with every value that goes with it. The layers between the person and `decide` pass it on whole."""
 
     approve: bool
+    comment: str = ""
+    answer: Any = None  # The answer to a question.
+    arguments: Any = None  # The call's arguments, as corrected by the approver.
+    totals: dict[str, int] = {}  # Each rule's running total in millionths, as the person saw it.
+
+    @classmethod
+    def given(cls, approve: bool, *, arguments: Any = None, totals: Any = None, **others: Any) -> Decision:
+        """Build a decision from the values that the SDK and the REST API take. Raises `InvalidPayload` or `UsageError`."""
+        corrected = None if arguments is None else as_arguments(arguments)
+        return cls(
+            approve, arguments=corrected, totals={} if totals is None else seen_totals(totals), **others
+        )
+
+    def fields(self) -> dict[str, Any]:
+        """Return the fields for a request. Those with their default are left out, since an older receiver may refuse them."""
+        bare, fields = Decision(self.approve), msgspec.structs.asdict(self)
+        return {
+            name: value for name, value in fields.items() if name == "approve" or value != getattr(bare, name)
+        }
+
+
+class Decider(NamedTuple):
+    """The person who decides, and their roles. The platform looks these up, so they are no part of a `Decision`."""
+
     by: str
     roles: Collection[str] = ()
-    comment: str = ""
-    answer: Any = None
-    arguments: Any = None
-    # The council (a group of voting projects) whose signed decision this is. Only the platform sets this.
-    council: str = ""
-    # Each rule's running total, as the person saw it.
-    totals: Mapping[str, int] = field(default_factory=dict)
+    council: str = ""  # The council (a group of voting projects) whose signed decision this is.
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +148,13 @@ class Sequel:
 
 
 def decide(
-    id: str, asked: WaitRequest, decision: Decision, due_at_s: float | None, now_s: float, **details: str
+    id: str,
+    asked: WaitRequest,
+    decision: Decision,
+    decider: Decider,
+    due_at_s: float | None,
+    now_s: float,
+    **details: str,
 ) -> Ending:
     """Validate a decision on an open wait, and return its `Ending`. `details` are added to the error for a non-approver.
 
@@ -137,7 +162,7 @@ def decide(
     """
     check_decidable(asked.digest if asked.is_doubt else id, asked.kind, asked.event)
     check_in_time(id, due_at_s, now_s)
-    role, by, comment = _role(id, asked, decision, details), decision.by, decision.comment
+    role, by, comment = _role(id, asked, decider, details), decider.by, decision.comment
     verdict = verdict_of(id, asked.kind, decision)
     correction = correct(asked, decision.arguments, decision.approve, by, comment)
     totals = grown(asked, decision.totals) if decision.approve else {}
@@ -216,18 +241,18 @@ def not_open(id: str, why: str) -> UsageError:
     return UsageError(f"{id[:120]} is not waiting for a decision; {why}", hint=PENDING_HINT)
 
 
-def _role(id: str, asked: WaitRequest, decision: Decision, details: Mapping[str, str]) -> str:
-    check_not_excluded(asked.excluded, decision.by)
+def _role(id: str, asked: WaitRequest, decider: Decider, details: Mapping[str, str]) -> str:
+    check_not_excluded(asked.excluded, decider.by)
     if council := council_of(asked.approvers):
-        if decision.council == council:
+        if decider.council == council:
             return ""
         fault = f"only the council {council} decides {id}"
         hint = (
             f"find the question with `aip council show {council}`, then `aip council vote {council} NUMBER`"
         )
-    elif (role := approving_role(asked.approvers, decision.by, decision.roles)) is not None:
+    elif (role := approving_role(asked.approvers, decider.by, decider.roles)) is not None:
         return role
     else:
-        fault = f"{decision.by} may not decide {id}"
+        fault = f"{decider.by} may not decide {id}"
         hint = f"ask one of its approvers: {', '.join(asked.approvers)}"
     raise Denied(fault, hint=hint, **details, approvers=list(asked.approvers))

@@ -17,6 +17,7 @@ from aip.orchestration.machine.run import RunMachine
 from aip.orchestration.parse import resolve_inputs
 from aip.orchestration.parse.plan_file import parse
 from aip.runtime import codec
+from aip.runtime.guard.transitions import Decider, Decision
 
 FOUND = ["a.md", "b.md", "c.md", TORN]
 DRAFT = {"title": "t", "sections": [{"heading": "h", "statements": []}]}
@@ -127,7 +128,7 @@ def test_nothing_is_published_after_an_earlier_task_fails(broken: str) -> None:
 def test_denial_undoes_the_draft_and_publishes_nothing() -> None:
     run = Rehearsal(answers, gate="always")
     assert run.end is None
-    run.tell(inp.Decide("approve", "deny", "ada"))
+    run.tell(inp.Decide("approve", Decision(False), Decider("ada")))
     assert run.end is not None
     assert str(run.end.state) == "failed"
     assert "report.publish" not in run.capabilities()
@@ -150,7 +151,7 @@ def test_one_reviewer_who_objects_brings_a_person_in() -> None:
 
     run = Rehearsal(objects)
     assert run.end is None
-    run.tell(inp.Decide("approve", "approve", "ada"))
+    run.tell(inp.Decide("approve", Decision(True), Decider("ada")))
     assert run.capabilities().count("report.publish") == 1
 
 

@@ -58,7 +58,7 @@ from aip.orchestration.platform_ledger import Account, Change, Forget, Hold, Ref
 from aip.orchestration.schedules import Progress, Schedule
 from aip.runtime.guard.approval import DIGEST_CHARS
 from aip.runtime.guard.restore_record import Restore
-from aip.runtime.guard.transitions import Decision
+from aip.runtime.guard.transitions import Decider, Decision
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
 from aip.runtime.journal.records import Form, Record
@@ -125,7 +125,7 @@ def run(journal: Journal) -> None:
         )
     )
     world.fail("read", unit=1, tokens=3)
-    world.tell(inp.Decide("read.approval-1", "approve", "user:ada"))
+    world.tell(inp.Decide("read.approval-1", Decision(True), Decider("user:ada")))
     world.crash()
     world.wait(5.0)
     for unit in (0, 1):
@@ -138,7 +138,7 @@ def run(journal: Journal) -> None:
     world.tell(inp.Release("user:ada"))
     world.tell(inp.Pause("user:ada", "lunch"))
     world.tell(inp.Resume("user:ada", {"tokens": 200}))
-    world.tell(inp.Decide("ask", "approve", "user:ada", "fine"))
+    world.tell(inp.Decide("ask", Decision(True, "fine"), Decider("user:ada")))
     world.succeed("send", "sent")
     world.run_through()
     world.tell(inp.RetryFrom("send", "user:ada"))
@@ -362,7 +362,9 @@ def letters(journal: Journal) -> None:
         asked = WaitRequest(run="", digest="d" * 40, question="May it?", approvers=("role:editor",))
         error = to_record(ApprovalNeeded("ask", approval=msgspec.to_builtins(asked)))
         keep(approvals.hold(held, f"m-{number}", error, held.get(f"m-{number}")[1], 1_020.0))
-    keep(approvals.decide(held, "m-7", asked.digest, Decision(True, "user:ada", ["editor"]), 1_021.0))
+    keep(
+        approvals.decide(held, "m-7", asked.digest, Decision(True), Decider("user:ada", ["editor"]), 1_021.0)
+    )
     keep(
         *held.accept(Message("m-8", to, to, "read", b"\x80", 1_022.0, timer=Timer("daily", every_s=86_400.0)))
     )
