@@ -1,4 +1,4 @@
-"""`scripts/environment.sh` in a checkout whose lock has one small wheel from a folder."""
+"""`scripts/src/environment.sh` in a checkout whose lock has one small wheel from a folder."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ FILES = {
 
 
 def make(place: Path, digest: str = "", has_uv: bool = True) -> subprocess.CompletedProcess[str]:
-    for folder in ("scripts", "configs/locks", "wheels", "bin"):
+    for folder in ("scripts/src", "configs/locks", "wheels", "bin"):
         (place / folder).mkdir(parents=True)
-    shutil.copy(ROOT / "scripts" / "environment.sh", place / "scripts")
+    shutil.copy(ROOT / "scripts" / "src" / "environment.sh", place / "scripts" / "src")
     if has_uv:
         (place / "bin" / "uv").symlink_to(UV)
     wheel = place / "wheels" / "tiny-1-py3-none-any.whl"
@@ -44,7 +44,7 @@ def make(place: Path, digest: str = "", has_uv: bool = True) -> subprocess.Compl
         "PIP_FIND_LINKS": str(wheel.parent),
     }
     script = (
-        'set -euo pipefail; . scripts/environment.sh; use_environment runtime; "$PYTHON" -c "import tiny"'
+        'set -euo pipefail; . scripts/src/environment.sh; use_environment runtime; "$PYTHON" -c "import tiny"'
     )
     return subprocess.run(
         ["bash", "-c", script], cwd=place, env=environment, capture_output=True, text=True, check=False

@@ -14,11 +14,11 @@ from pathlib import Path
 import midnight
 import pytest
 import quiet_machine
-import test_main as runner
-import test_parts as parts
 import yaml
 from hypothesis import given
 from hypothesis import strategies as st
+from runner import main as runner
+from runner import parts
 
 HERE = Path(__file__).parent
 TESTS = """
@@ -170,7 +170,7 @@ def test_an_option_takes_a_file(option: str, outcome: str, tmp_path: Path) -> No
         shutil.copy(HERE / name, tmp_path)
     (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = nightly\n  sampled\n")
     done = subprocess.run(
-        [sys.executable, runner.__file__, option, file],
+        [sys.executable, HERE.parent / "scripts" / "src", "runner.main", option, file],
         env={
             **os.environ,
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",

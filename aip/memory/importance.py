@@ -7,8 +7,8 @@ Length, question marks and digits are detected in any script. Names are detected
 lists of cue words cover English, German, French, Spanish, Portuguese, Italian, Russian, Arabic, Hindi, Korean, Chinese,
 Japanese and Thai. They omit foreign words that mean something else in English.
 
-The weights were fitted to English chats and rounded (`scripts/bench_rows/importance.py`). The weight of length was then raised,
-because length is the main cue in other languages and in facts about third persons.
+The weights were fitted to English chats and rounded (`scripts/src/bench_rows/importance.py`). The weight of length was then
+raised, because length is the main cue in other languages and in facts about third persons.
 """
 
 from __future__ import annotations

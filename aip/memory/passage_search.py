@@ -13,7 +13,7 @@ documents. A passage's score is the sum of these components:
     reranker    the score from a cross-encoder model, if one is configured
 
 The first three components select the candidates. The others need a passage's text, and are computed only for those candidates.
-The weights were chosen with the development split of TAT-QA (`scripts/bench_rows/knowledge.py`).
+The weights were chosen with the development split of TAT-QA (`scripts/src/bench_rows/knowledge.py`).
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@
 An item without a session has no surrounding turns, so its own scores are scaled up instead. This lets standalone facts compete
 with chat messages.
 
-The weights were chosen with the tuning splits of REALTALK and FriendsQA (`scripts/bench_rows/memory_questions.py`), and with
+The weights were chosen with the tuning splits of REALTALK and FriendsQA (`scripts/src/bench_rows/memory_questions.py`), and with
 HotpotQA for standalone facts.
 """
 

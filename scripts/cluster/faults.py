@@ -438,7 +438,7 @@ def fleet(lab: Lab, report: FaultReport) -> None:
         "both workers have joined",
     )
     report.note("both workers have joined")
-    script = str(ROOT / "scripts" / "bench_peers" / "fleet_endpoint.py")
+    script = str(ROOT / "scripts" / "src" / "bench_peers" / "fleet_endpoint.py")
     load, command = runpy.run_path(script), vendor.command([sys.executable, script, vendor.address])
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as model:
         assert model.stdout is not None

@@ -10,25 +10,21 @@ import asyncio
 import itertools
 import json
 import random
-import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import pytest
 import test_chat
 from processes_kit import POOL
+from simulation.programs.world import Declined, World
 from test_chat import USAGE, Scene, scene  # noqa: F401
 
 import aip
 from aip.errors import AIPError
 from aip.messaging.chat_context import WITHDRAWN
 from aip.protocols.front_ends import ag_ui, completion_turns, completions
-
-sys.path.insert(0, str(Path(__file__).parents[2] / "scripts"))
-from simulate_programs.world import Declined, World
 
 # ruff: noqa: F811
 

@@ -11,10 +11,10 @@ from typing import Any
 
 import psutil
 import pytest
-from soak_parts.faults import Fault, Outage, freeze
-from soak_parts.load import ledger_faults
-from soak_parts.payables import DENIED_EVERY, LARGE_EVERY, Invoice, lost_work, wrong_payments
-from soak_parts.verdict import MIB, ProcessUse, Quarters, Sample
+from soak.faults import Fault, Outage, freeze
+from soak.load import ledger_faults
+from soak.payables import DENIED_EVERY, LARGE_EVERY, Invoice, lost_work, wrong_payments
+from soak.verdict import MIB, ProcessUse, Quarters, Sample
 
 HOUR_S = 3_600
 ROOT = ProcessUse("orchestrator", 50 * MIB, 50 * MIB, 30, 0.0)

@@ -127,7 +127,7 @@ async def test_embedding_keeps_process_settings_and_shares_the_applications_obje
 @pytest.fixture
 def plan_with_endpoint():
     """Yield the plan with a model that keeps its connections open."""
-    script = Path(__file__).parents[2] / "scripts" / "bench_peers" / "loop_endpoint.py"
+    script = Path(__file__).parents[2] / "scripts" / "src" / "bench_peers" / "loop_endpoint.py"
     with subprocess.Popen(
         [sys.executable, script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as endpoint:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from address_kit import write_bank
-from simulate_programs.releases import ROOT, has_commit
+from simulation.programs.releases import ROOT, has_commit
 
 RELEASE = "4a47d73b"
 pytestmark = pytest.mark.skipif(not has_commit(RELEASE), reason="needs git's history")

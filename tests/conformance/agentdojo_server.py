@@ -1,4 +1,4 @@
-"""The tools of one AgentDojo suite as an MCP server on stdio, for scripts/conformance_suites/agentdojo.py.
+"""The tools of one AgentDojo suite as an MCP server on stdio, for scripts/src/conformance/agentdojo.py.
 
 It runs in a Python that has agentdojo and not AIP. The tools `dojo_…` set a case up and judge it.
 """

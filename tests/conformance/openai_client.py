@@ -2,7 +2,7 @@
 
     python openai_client.py '{"gateway": URL, "shop": URL, "ada": KEY, "bob": KEY, "admin": KEY}'
 
-scripts/conformance_suites/desk.py says what the agents answer.
+scripts/src/conformance/desk.py says what the agents answer.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 //
 //     node CLIENT.mjs FOLDER_WITH_NODE_MODULES '{"gateway": URL, "shop": URL, "ada": KEY, "bob": KEY, "admin": KEY}'
 //
-// scripts/conformance_suites/desk.py says what the agents answer.
+// scripts/src/conformance/desk.py says what the agents answer.
 
 import assert from "node:assert/strict";
 import { createRequire } from "node:module";

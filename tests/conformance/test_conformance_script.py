@@ -10,12 +10,11 @@ from pathlib import Path
 
 import pytest
 
-SCRIPTS = Path(__file__).parents[2] / "scripts"
-sys.path.insert(0, str(SCRIPTS))
+SCRIPTS = Path(__file__).parents[2] / "scripts" / "src"
 
-from conformance_suites import mcp  # noqa: E402  # `scripts` is no package
-from conformance_suites.forwarder import forwarding, with_key  # noqa: E402
-from conformance_suites.outcome import counted  # noqa: E402
+from conformance import mcp  # noqa: E402  # `scripts` is no package
+from conformance.forwarder import forwarding, with_key  # noqa: E402
+from conformance.outcome import counted  # noqa: E402
 
 
 def test_a_forwarded_request_has_the_key_and_keeps_the_rest() -> None:
@@ -81,7 +80,8 @@ def test_a_recommendation_that_an_a2a_agent_does_not_meet_has_failed(tmp_path: P
 def test_a_missing_a2a_suite_is_not_run() -> None:
     command = [
         sys.executable,
-        str(SCRIPTS / "conformance_main.py"),
+        str(SCRIPTS),
+        "conformance.main",
         "a2a",
         "--json",
         "--suite",
@@ -96,7 +96,7 @@ def test_a_missing_a2a_suite_is_not_run() -> None:
     "suite", ["anp", *(pytest.param(one, marks=pytest.mark.nightly) for one in ("tuf", "x402", "ag-ui"))]
 )
 def test_a_suite_that_is_not_installed_is_not_run(suite: str) -> None:
-    command = [sys.executable, str(SCRIPTS / "conformance_main.py"), suite, "--json", "--suite", "missing"]
+    command = [sys.executable, str(SCRIPTS), "conformance.main", suite, "--json", "--suite", "missing"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, json.loads(done.stdout)["not_run"]) == (1, 1)
 
@@ -105,7 +105,8 @@ def test_a_suite_that_is_not_installed_is_not_run(suite: str) -> None:
 def test_what_is_not_installed_is_not_run(option: str) -> None:
     command = [
         sys.executable,
-        str(SCRIPTS / "conformance_main.py"),
+        str(SCRIPTS),
+        "conformance.main",
         "mcp",
         "--json",
         option,

@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import re
-import sys
-from pathlib import Path
 
 import click
 import pytest
-
-sys.path.append(str(Path(__file__).parents[2] / "scripts"))
-from bench_page_main import HEAD, MEASURED, PAGE, TABLE, TEMPLATE, page
+from generators.bench_page import HEAD, MEASURED, PAGE, TABLE, TEMPLATE, page
 
 
 def row(name, value, reference=None, reference_value=None):
@@ -56,4 +52,4 @@ def test_a_section_that_was_not_measured_again_keeps_its_table_and_date():
 def test_the_page_has_the_text_of_its_template():
     pattern = re.escape(HEAD + TABLE.sub("TABLE", TEMPLATE.read_text(encoding="utf-8")))
     pattern = pattern.replace("TABLE", MEASURED)
-    assert re.fullmatch(pattern, PAGE.read_text(encoding="utf-8")), "run scripts/bench-page"
+    assert re.fullmatch(pattern, PAGE.read_text(encoding="utf-8")), "run scripts/generate/bench-page"

@@ -209,7 +209,7 @@ def test_each_locked_package_has_a_wheel(system: str, machine: str, python: str)
         for pin in [*pins("runtime"), *pins("dev")]
         if pin.marker is None or any(map(pin.marker.evaluate, environments))
     }
-    assert needed <= set(wheels()), "run scripts/lock"
+    assert needed <= set(wheels()), "run scripts/generate/locks"
     assert sorted(pin for pin in needed if not wheels()[pin] & accepted) == []
 
 
@@ -225,8 +225,8 @@ def test_the_lock_satisfies_pyproject(kind: str, with_extras: tuple[str, ...]) -
         locked[pin.name].append(version_of(pin))
     for extra in ("", *with_extras):
         for name, wanted in declared(extra).items():
-            assert locked[name], f"{name}: run scripts/lock"
-            assert all(one in wanted.specifier for one in locked[name]), f"{name}: run scripts/lock"
+            assert locked[name], f"{name}: run scripts/generate/locks"
+            assert all(one in wanted.specifier for one in locked[name]), f"{name}: run scripts/generate/locks"
 
 
 @pytest.mark.parametrize("name", ["runtime.txt", "dev.txt", "wheels.txt"])

@@ -306,12 +306,12 @@ def test_no_word_that_works_is_listed_as_reserved(section: str) -> None:
 @pytest.mark.parametrize(
     "name",
     [
-        "certify",
         "check",
         "check-console",
-        "commands",
-        "dashboards",
-        "lock",
+        "generate/certificate",
+        "generate/dashboards",
+        "generate/locks",
+        "generate/reference",
         "models/install",
         "python_image",
         "test",

@@ -1,4 +1,4 @@
-"""The pages that `scripts/commands` writes are current and complete."""
+"""The pages that `scripts/generate/reference` writes are current and complete."""
 
 from __future__ import annotations
 
@@ -20,16 +20,17 @@ REFERENCE = ROOT / "docs" / "reference"
 
 
 @pytest.fixture
-def pages(monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.syspath_prepend(ROOT / "scripts")
-    return importlib.import_module("reference_pages")
+def pages() -> Any:
+    return importlib.import_module("generators.reference_pages")
 
 
 @pytest.mark.parametrize(
     "name", ["api.md", "commands.md", "errors.md", "metrics.md", "settings.md", "stores.md"]
 )
 def test_a_generated_page_is_current(pages: Any, name: str) -> None:
-    assert pages.page(name) == (REFERENCE / name).read_text(encoding="utf-8"), "run scripts/commands"
+    assert pages.page(name) == (REFERENCE / name).read_text(encoding="utf-8"), (
+        "run scripts/generate/reference"
+    )
 
 
 def test_every_error_code_is_on_the_page_of_errors() -> None:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import importlib.util
 import json
 import re
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
+from generators.dashboards import write as write_dashboards
 
 from aip.storage.settings import DEFAULT_LIMITS
 from aip.telemetry.metrics import metric_of
@@ -40,15 +39,10 @@ def test_every_queried_metric_and_label_exists(where: str, expression: str) -> N
 
 
 def test_the_dashboards_are_as_their_script_writes_them(tmp_path: Path) -> None:
-    spec = importlib.util.spec_from_file_location("dashboards_main", ROOT / "scripts/dashboards_main.py")
-    assert spec is not None
-    assert spec.loader is not None
-    script: Any = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(script)
-    script.write(tmp_path)
+    write_dashboards(tmp_path)
     assert {path.name for path in DASHBOARDS} == {path.name for path in tmp_path.iterdir()}
     for path in DASHBOARDS:
-        assert path.read_text() == (tmp_path / path.name).read_text(), "run scripts/dashboards"
+        assert path.read_text() == (tmp_path / path.name).read_text(), "run scripts/generate/dashboards"
 
 
 def test_every_alert_says_what_to_do() -> None:

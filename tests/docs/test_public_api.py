@@ -32,9 +32,8 @@ MOST_USED = """
 
 
 @pytest.fixture
-def api_page(monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.syspath_prepend(ROOT / "scripts")
-    return importlib.import_module("api_page")
+def api_page() -> Any:
+    return importlib.import_module("generators.api_page")
 
 
 def test_documents_and_examples_import_only_public_names() -> None:
@@ -96,7 +95,9 @@ def test_every_public_parameter_is_described(api_page: Any) -> None:
                 *re.findall(r"(?m)^    (\w+):.*  # ", source),
             }
         missing += [f"{path}({name})" for name in api_page.parameters(value) if name not in known]
-    assert missing == [], "describe them in the docstring's Args, or in scripts/api_parameters.md"
+    assert missing == [], (
+        "describe them in the docstring's Args, or in scripts/src/generators/api_parameters.md"
+    )
 
 
 def test_every_shared_description_has_a_parameter(api_page: Any) -> None:

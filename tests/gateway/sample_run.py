@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from console_scene import Outcome
+from generators.console_scene import Outcome
 
 from aip.errors import ErrorRecord
 from aip.orchestration.machine import run_messages as msg

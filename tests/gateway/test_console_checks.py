@@ -22,9 +22,9 @@ def test_a_new_module_is_linted_and_its_types_are_checked(tmp_path: Path, source
     subprocess.run([ROOT / "scripts/check-console", "--install"], check=True)
     shutil.copytree(ROOT / TOOLS, tmp_path / TOOLS, ignore=shutil.ignore_patterns("node_modules"))
     (tmp_path / TOOLS / "node_modules").symlink_to(ROOT / TOOLS / "node_modules")
-    for folder in ("scripts", "aip/gateway/static"):
+    for folder in ("scripts/src", "aip/gateway/static"):
         (tmp_path / folder).mkdir(parents=True)
-    for name in ("scripts/check-console", "scripts/environment.sh", "aip/gateway/static/style.css"):
+    for name in ("scripts/check-console", "scripts/src/environment.sh", "aip/gateway/static/style.css"):
         shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / "aip/gateway/static/new.js").write_text(f"export const one = {source}\n")
     done = subprocess.run([tmp_path / "scripts/check-console"], capture_output=True, text=True, check=False)

@@ -10,7 +10,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -28,9 +27,8 @@ from aip.orchestration.stored_runs import VIEW_FILE
 from aip.storage.settings import Home
 
 sync_api = pytest.importorskip("playwright.sync_api")
-sys.path.append(str(Path(__file__).parents[2] / "scripts"))
 import sample_run as gate  # noqa: E402
-from console_scene import Scene  # noqa: E402
+from generators.console_scene import Scene  # noqa: E402
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 ROOT = Path(__file__).parents[2]

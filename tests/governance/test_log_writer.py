@@ -280,11 +280,11 @@ def test_the_signing_key_is_made_once_and_for_its_owner_only(tmp_path):
         signer_of(path, "aip/audit", os.urandom)
 
 
-WRITER = Path(__file__).parents[2] / "scripts" / "bench_rows" / "audit_crash.py"
+WRITER = Path(__file__).parents[2] / "scripts" / "src" / "bench_rows" / "audit_crash.py"
 
 
 def test_no_acknowledged_entry_is_lost_when_the_writer_is_killed(tmp_path):
-    """`scripts/bench_rows/audit_crash.py DIR RUNS` does it a thousand times."""
+    """`scripts/src/bench_rows/audit_crash.py DIR RUNS` does it a thousand times."""
     done = subprocess.run(
         [sys.executable, str(WRITER), str(tmp_path), "3"],
         capture_output=True,

@@ -80,7 +80,7 @@ def test_shipped_policy_is_this_bundle() -> None:
 @pytest.mark.parametrize(("mode", "place"), [("laptop", ROOT), ("strict", ROOT / "strict")])
 def test_shipped_policy_activates_without_comparing_engines(mode: str, place: Path) -> None:
     def compared(*_: object) -> Trial:
-        raise AssertionError("run scripts/certify")
+        raise AssertionError("run scripts/generate/certificate")
 
     assert not prepare(BUNDLES[mode], certificate_of(place), try_out=compared).why
 

@@ -101,7 +101,7 @@ def test_an_untrusted_agent_in_an_image_works_in_a_plan_and_its_container_ends_w
 ):
     if not host_features().podman:
         pytest.skip("podman is not on this machine (scripts/python_image --install)")
-    script = Path(__file__).parents[2] / "scripts" / "python_image_main.py"
+    script = Path(__file__).parents[2] / "scripts" / "src" / "python_image.py"
     made = subprocess.run([sys.executable, str(script)], check=True, capture_output=True, text=True)
     inside = STRANGER | {"image": made.stdout.strip()}
     tasks = {

@@ -26,9 +26,9 @@ from aip.protocols.front_ends.completion_turns import REPEATED
 from aip.storage.settings import Home
 
 ROOT = Path(__file__).parents[2]
-sys.path += [str(ROOT / "scripts"), str(ROOT / "tests" / "conformance")]
+sys.path.append(str(ROOT / "tests" / "conformance"))
 
-from conformance_suites import desk  # noqa: E402  # `scripts` is no package
+from conformance import desk  # noqa: E402  # `scripts` is no package
 from openai_client import NAMES, Scenarios, raised, read_in  # noqa: E402
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.asyncio(loop_scope="module")]

@@ -1,4 +1,4 @@
-"""A model's loop pays its refund once, whatever crashes at whichever step (`scripts/simulation/durable.py`)."""
+"""A model's loop pays its refund once, whatever crashes at whichever step (`scripts/src/simulation/durable.py`)."""
 
 from __future__ import annotations
 

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import inspect
-import sys
-from pathlib import Path
 
 import pytest
+from simulation.programs import FAMILIES, simulate
+from simulation.programs.loading import loaded
 
 from aip.agent import state
 from aip.runtime.durable import explicit_steps, introspection, keyless
 from aip.runtime.turns import own_effect
-
-sys.path.insert(0, str(Path(__file__).parents[2] / "scripts"))
-from simulate_programs import FAMILIES, simulate
-from simulate_programs.loading import loaded
 
 
 def run(seed, family="", **options):

@@ -1,4 +1,4 @@
-"""Stops, upgrades, questions and cells that leave, in any combination, lose nothing (`scripts/simulation/lifecycle.py`)."""
+"""Stops, upgrades, questions and cells that leave, in any combination, lose nothing (`scripts/src/simulation/lifecycle.py`)."""
 
 from __future__ import annotations
 

@@ -1,12 +1,7 @@
 """E2′, E10, G6: generated programs whose effects act and then raise, and loops that charge, against their ledger."""
 
-import sys
-from pathlib import Path
-
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parents[2] / "scripts"))
-from simulate_programs import releases, simulate
+from simulation.programs import releases, simulate
 
 
 def test_no_approval_or_sum_is_bypassed_and_no_loop_charges_wrongly():

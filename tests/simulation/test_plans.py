@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from simulate_plans import hosts
-from simulate_plans.generate import JOB_KINDS, Account, Job, Operation, Routine, generate
-from simulate_plans.verdict import disagreement, faults_of, observed
-from simulate_plans.writer import files_of
-from simulate_programs import releases
+from simulation.plans import hosts
+from simulation.plans.generate import JOB_KINDS, Account, Job, Operation, Routine, generate
+from simulation.plans.verdict import disagreement, faults_of, observed
+from simulation.plans.writer import files_of
+from simulation.programs import releases
 
 ADA = Account("account", "ada")
 PAYMENT = Job(

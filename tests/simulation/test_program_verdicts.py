@@ -5,26 +5,22 @@ from __future__ import annotations
 import asyncio
 import inspect
 import random
-import sys
 import uuid
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
 import pytest
 from simulation.clock import VirtualLoop
+from simulation.programs import outside
+from simulation.programs.broker import Ending
+from simulation.programs.families import FAMILIES
+from simulation.programs.loading import loaded
+from simulation.programs.verdict import fault_of
+from simulation.programs.world import World
+from simulation.programs.writer import Program, Writer
 from simulation.simulate import end_tasks
 
 from aip.errors import Cancelled
-
-sys.path.insert(0, str(Path(__file__).parents[2] / "scripts"))
-from simulate_programs import outside
-from simulate_programs.broker import Ending
-from simulate_programs.families import FAMILIES
-from simulate_programs.loading import loaded
-from simulate_programs.verdict import fault_of
-from simulate_programs.world import World
-from simulate_programs.writer import Program, Writer
 
 
 class PlainContext:

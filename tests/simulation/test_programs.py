@@ -5,17 +5,13 @@ The programs here run under aip/v1, and those of `test_explicit_programs.py` und
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
-from pathlib import Path
 
 import pytest
+from simulation.programs import FAMILIES, simulate, tools
 
 from aip.runtime.durable import replay
 from aip.runtime.transcripts import typed_values
-
-sys.path.insert(0, str(Path(__file__).parents[2] / "scripts"))
-from simulate_programs import FAMILIES, simulate, tools
 
 
 @pytest.mark.parametrize("seeds", [15, pytest.param(200, marks=pytest.mark.nightly)])

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
-from pathlib import Path
 
 import pytest
 from simulation.invariants import Violation
+from simulation.programs import releases
 from simulation.simulate import Result
-
-sys.path.insert(0, str(Path(__file__).parents[2] / "scripts"))
-from simulate_programs import releases
 
 
 def needs(commit: str) -> None:

@@ -96,7 +96,7 @@ def test_a_seed_does_not_depend_on_the_order_of_sets() -> None:
     program = "from simulation.simulate import simulate; print([simulate(s).digest for s in range(6)])"
 
     def digests(hash_seed: str) -> str:
-        environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": f"{ROOT}:{ROOT}/scripts"}
+        environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": f"{ROOT}:{ROOT}/scripts/src"}
         command = [sys.executable, "-c", program]
         return subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stdout
 
@@ -104,8 +104,8 @@ def test_a_seed_does_not_depend_on_the_order_of_sets() -> None:
 
 
 def test_script_prints_its_json_summary() -> None:
-    script = str(ROOT / "scripts" / "simulate_main.py")
-    command = [sys.executable, script, "platform", "--seeds", "2", "--first", "7", "--json"]
+    script = [sys.executable, str(ROOT / "scripts" / "src"), "simulation.main"]
+    command = [*script, "platform", "--seeds", "2", "--first", "7", "--json"]
     row = json.loads(subprocess.run(command, capture_output=True, text=True, check=True).stdout)
     assert list(row) == ["seeds", "events", "violations", "first_seed"]
     assert (row["seeds"], row["violations"], row["first_seed"]) == (2, 0, None)

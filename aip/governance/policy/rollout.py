@@ -6,7 +6,7 @@
     AIP_HOME/policy/<digest>.json     the result of comparing the engines on it, if any (`load_gate.py`)
     AIP_HOME/policy/trust/*.pem       public keys; if this folder exists, one of them must have signed the policy
     AIP_HOME/policy/.lock             the lock that serialises changes of the versions
-    FOLDER/.certificate.json          the result of an earlier engine comparison for that folder (`scripts/certify`)
+    FOLDER/.certificate.json          the result of an earlier engine comparison for that folder (`scripts/generate/certificate`)
 
 `Versions` is immutable: each operation returns a new value.
 

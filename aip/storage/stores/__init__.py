@@ -3,7 +3,7 @@
     store.py       the fields of a declaration
     lookup.py      finds the declaration of a file
     formats.py     records the format versions, and refuses a data directory of a later AIP
-    table.py       generates the manual's table (`scripts/commands`)
+    table.py       generates the manual's table (`scripts/generate/reference`)
 
     field            what it controls
     files            encryption (`at_rest/encrypted_files.py`), replicas (`consensus/file_treatment.py`),

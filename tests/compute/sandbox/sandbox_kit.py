@@ -64,7 +64,7 @@ def image() -> str:
     """An image of this machine's Python, by digest."""
     if not here().podman:
         pytest.skip("podman is not on this machine (scripts/python_image --install)")
-    script = Path(__file__).parents[3] / "scripts" / "python_image_main.py"
+    script = Path(__file__).parents[3] / "scripts" / "src" / "python_image.py"
     made = subprocess.run([sys.executable, str(script)], check=True, capture_output=True, text=True)
     return made.stdout.strip()
 

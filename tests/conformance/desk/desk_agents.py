@@ -1,4 +1,4 @@
-"""The agent with which the clients of chat front ends talk. Its tools report to the shop (`conformance_suites/desk.py`)."""
+"""The agent with which the clients of chat front ends talk. Its tools report to the shop (`conformance/desk.py`)."""
 
 from __future__ import annotations
 

@@ -1,0 +1,210 @@
+"""`scripts/simulate NAME --seeds N [--first S] [--json] [--verbose SEED]`: exit 1 where a promise was broken.
+
+`programs` also takes `--family NAME`, `--api-version VERSION`, and `--against COMMIT` for a comparison with a release.
+`plans` takes `--host NAME`, `--keep FOLDER`, `--parallel N`, and `--against COMMIT` to run on that release instead.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any, NoReturn
+
+import click
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
+
+from simulation import consensus, council, replication, simulate
+from simulation.plans import generate, hosts
+from simulation.programs import FAMILIES, releases, spelling, tools
+from simulation.programs import simulate as simulate_program
+
+
+def raft(seed: int, *, verbose: bool = False) -> simulate.Result:
+    """The core of Raft alone, then a home on a running group."""
+    core = consensus.simulate(seed, verbose=verbose)
+    if core.violations:
+        return core
+    result = replication.simulate(seed, verbose=verbose)
+    result.events += core.events
+    return result
+
+
+def programs(seed: int, *, api_version: str = "", **options: Any) -> simulate.Result:
+    """Run a generated program under the version that is named, or else under the one of its seed."""
+    version = api_version or spelling.version_of(seed, len(FAMILIES))
+    return simulate_program(seed, api_version=version, **options)
+
+
+SIMULATIONS: dict[str, Callable[..., simulate.Result]] = {
+    "platform": partial(simulate.simulate, both_versions=True),
+    "road": partial(simulate.simulate, both_versions=True),
+    "lifecycle": partial(simulate.simulate, lifecycle=True, both_versions=True),
+    "durable": partial(simulate.simulate, durable=True),
+    "programs": programs,
+    "tools": tools.simulate,
+    "consensus": raft,
+    "council": council.simulate,
+}
+"""`road` is the former name of `platform`."""
+
+LISTINGS_MAX = 3  # The files of so many failed jobs are printed. The others get only their differences.
+
+
+@click.command(
+    help="The runtime under faults or under acts of users, a model's loop under crashes, "
+    "generated programs, plans or tool calls against an outside ledger, "
+    "a group that agrees by Raft, or a council with liars: "
+    "on a virtual clock, with events drawn from seeds."
+)
+@click.argument("name", type=click.Choice([*SIMULATIONS, "plans"]))
+@click.option("--seeds", default=300, show_default=True, type=click.IntRange(1), help="How many seeds.")
+@click.option("--first", default=0, show_default=True, type=click.IntRange(0), help="The first seed.")
+@click.option("--json", "as_json", is_flag=True, help="One JSON object on stdout, nothing else.")
+@click.option(
+    "--verbose", "verbose_seed", type=click.IntRange(0), help="Run this seed alone and show all its events."
+)
+@click.option(
+    "--replicas",
+    type=click.Choice(["1", "3", "5"]),
+    default="1",
+    help="platform: with more, the control node loses its disk.",
+)
+@click.option(
+    "--family",
+    type=click.Choice(FAMILIES),
+    help="programs: only this kind, not each in turn.",
+)
+@click.option(
+    "--against",
+    metavar="COMMIT",
+    help="programs: run them on this release too. What it has finished rightly must finish here. "
+    "plans: run them on this release instead.",
+)
+@click.option(
+    "--api-version",
+    type=click.Choice([spelling.V1, spelling.V2]),
+    help="programs, tools: write them for these rules. By default the seeds take turns between both.",
+)
+@click.option(
+    "--host",
+    type=click.Choice(hosts.CHOICES),
+    help="plans: where they run. The default, bulk, runs their calls on aip.testing, "
+    "and the rest of each tenth on the embedded host.",
+)
+@click.option(
+    "--keep",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="plans: leave their files, ledgers and data directories in this new folder.",
+)
+@click.option(
+    "--parallel",
+    default=1,
+    show_default=True,
+    type=click.IntRange(1),
+    help="plans: batches of seeds that run at a time.",
+)
+def main(
+    name: str,
+    seeds: int,
+    first: int,
+    as_json: bool,
+    verbose_seed: int | None,
+    replicas: str,
+    family: str | None,
+    against: str | None,
+    api_version: str | None,
+    host: str | None,
+    keep: Path | None,
+    parallel: int,
+) -> None:
+    if name == "plans":
+        if family or api_version or replicas != "1":
+            raise click.UsageError(
+                "--family, --api-version and --replicas are not for the simulation `plans`"
+            )
+        chosen = range(first, first + seeds) if verbose_seed is None else [verbose_seed]
+        row = plans(hosts.shares_of(host or "bulk", chosen), against, keep, verbose_seed, parallel)
+        report(name, row, as_json)
+    if host or keep or parallel > 1:
+        raise click.UsageError("--host, --keep and --parallel are for the simulation `plans`")
+    run: Callable[..., simulate.Result] = SIMULATIONS[name]
+    if family or against:
+        if name != "programs":
+            raise click.UsageError("--family and --against are for the simulation `programs`")
+        run = partial(run, family=family or "")
+    if api_version and (name not in ("programs", "tools") or (against and api_version != spelling.V1)):
+        raise click.UsageError("--api-version is for `programs` and `tools`, and --against runs only aip/v1")
+    if api_version or against:
+        run = partial(run, api_version=api_version or spelling.V1)
+    if replicas != "1":
+        if name not in ("platform", "road"):
+            raise click.UsageError("--replicas is for the simulation `platform`")
+        run = partial(run, replicas=int(replicas))
+    try:
+        if verbose_seed is not None:
+            if against:
+                click.echo(f"On {against}:", err=True)
+                show(releases.run_on(against, [verbose_seed], family or "", shrinks=True)[0])
+                click.echo("Here:", err=True)
+                run = partial(run, closures_only=True)
+            result = run(verbose_seed, verbose=True)
+            show(result)
+            sys.exit(bool(result.violations))
+        if against:
+            row, failed = releases.compare(against, range(first, first + seeds), family or "")
+        else:
+            row, failed = simulate.simulate_many(range(first, first + seeds), run)
+    except releases.Unavailable as error:
+        raise click.ClickException(str(error)) from None
+    for result in failed:
+        show(result)
+    report(name, row, as_json)
+
+
+def plans(
+    shares: list[hosts.Share], against: str | None, keep: Path | None, verbose_seed: int | None, parallel: int
+) -> dict[str, Any]:
+    """Run generated plans, show their faults on stderr, and return their row."""
+    if keep and keep.exists():
+        raise click.UsageError(f"{keep} exists already: give --keep a new folder")
+    if verbose_seed is not None:
+        shown = hosts.listing(generate.generate(verbose_seed), generate.service_of(verbose_seed))
+        click.echo("\n".join(shown), err=True)
+    try:
+        with releases.checkout_of(against) if against else nullcontext(hosts.ROOT) as checkout:
+            row, wrong = hosts.simulate(shares, checkout, keep, parallel)
+    except (releases.Unavailable, hosts.WorkerFailed) as error:
+        raise click.ClickException(str(error)) from None
+    for number, job in enumerate(wrong):
+        click.echo("\n".join([*(job.listing() if number < LISTINGS_MAX else ()), *job.summary()]), err=True)
+    return row
+
+
+def report(name: str, row: dict[str, Any], as_json: bool) -> NoReturn:
+    click.echo(
+        json.dumps(row)
+        if as_json
+        else f"{name}: " + ", ".join(f"{key} {value}" for key, value in row.items())
+    )
+    sys.exit(bool(row["violations"]))
+
+
+def show(result: simulate.Result) -> None:
+    """A seed on stderr: its last events, then what was broken."""
+    for at_s, text in result.tail:
+        click.echo(f"{at_s:10.4f}  {text}", err=True)
+    for violation in result.violations:
+        click.echo(
+            f"seed {result.seed} ({result.profile}): {violation.row} broken at {violation.at_s:.4f} s: {violation.text}",
+            err=True,
+        )
+    click.echo(f"seed {result.seed}: {result.events} events, digest {result.digest}", err=True)
+
+
+if __name__ == "__main__":
+    main(prog_name="scripts/simulate")
