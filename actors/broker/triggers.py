@@ -11,7 +11,6 @@ from aip.base.ids import event_queue
 from aip.base.principals import trigger_id
 from aip.errors import AIPError, NotFound
 from aip.governance.projects import Role
-from aip.orchestration.event_filters import occurrence_of
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.guard.credential import Claims
 
@@ -19,7 +18,7 @@ from ..base.process import only_clients
 from ..clients.broker import BrokerClient
 from ..clients.orchestrator import OrchestratorClient
 from ..ipc.request import handles
-from ..records.triggers import find
+from ..records.triggers import call_of, find
 from .failed_work import FailedWork
 from .store import MessageStore
 
@@ -40,9 +39,9 @@ class BrokerTriggers:
             record, trigger = find(await store.types.records(), tenant, service, name)
         except NotFound:
             record, trigger = find(await store.types.records(is_fresh=True), tenant, service, name)
-        person = trigger_id("webhook" if trigger.webhook else "cron", service, name)
-        causes = occurrence_of(trigger.webhook, event), event["id"]
-        # Both ids detect duplicate events. `id` also recognises a Stripe event that is resent under a new event id. `former_id`
+        person = trigger_id(trigger.kind, service, name)
+        causes = trigger.occurrence_of(event), event["id"]
+        # Both ids detect duplicate events. `id` also recognises an event that is resent under a new event id. `former_id`
         # is derived from the event id alone, and occurs in older journals.
         id, former_id = (hashlib.sha256(f"{name} {cause}".encode()).hexdigest()[:24] for cause in causes)
         if trigger.delivers:
@@ -52,7 +51,7 @@ class BrokerTriggers:
             to, capability, arguments = event_queue(name_of(trigger.delivers, event)), "", {"data": event}
         else:
             to = f"{record.name}/{trigger.key or f'event-{id}'}"
-            capability, arguments = trigger.call(record.manifest, event)
+            capability, arguments = call_of(trigger, record.manifest, event)
         async with store.joined() as cell:
             claims = Claims(person, Role.named(trigger.role).included, (), tenant)
             new = cell.new_message(to, arguments, capability, by=person, person=claims, tenant=tenant, key=id)

@@ -21,7 +21,8 @@ from typing import Literal
 
 Kind = Literal["person", "trigger", "agent", ""]
 
-TRIGGERS = ("webhook", "cron")
+TRIGGERS = ("webhook", "cron")  # The kinds of triggers (`aip/orchestration/triggers.py`).
+UNTRUSTED_TRIGGERS = ("webhook",)  # The events of these kinds carry text from outside.
 APP = "app"
 RESERVED = (*TRIGGERS, APP)  # These names cannot be used for an issuer.
 # The name of a principal attribute. It holds the person's id exactly as the caller's credential spells it. The attribute is set

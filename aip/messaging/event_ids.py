@@ -10,11 +10,12 @@ import struct
 from collections.abc import Mapping
 
 from ..base.ids import key_of
+from ..base.principals import TRIGGERS
 
 _DIGEST_BYTES = 12
 _ENTRY = struct.Struct(f"!{_DIGEST_BYTES}s20sI")  # The key's digest, the message id, and the expiry time.
 _BUCKETS = 4_096
-_SENDERS = tuple(f"client/{key_of(f'user:{kind}/')}" for kind in ("webhook", "cron"))
+_SENDERS = tuple(f"client/{key_of(f'user:{kind}/')}" for kind in TRIGGERS)
 
 
 def is_trigger(sender: str) -> bool:

@@ -18,6 +18,7 @@ from .expressions.expression import Template
 
 if TYPE_CHECKING:
     from .schedules import Schedule
+    from .triggers import Trigger
 
 BID = "bid"  # The capability that an agent needs to take part in auctions.
 CREDITS = "credits"  # The unit in which the winner of an auction is paid, unless the plan names dollars.
@@ -334,7 +335,7 @@ class Plan:
     description: str = ""
     # (schedule, inputs for its runs) pairs. In these, `Schedule.plan` is the name of the plan file to run.
     schedules: tuple[tuple[Schedule, Mapping[str, Any]], ...] = ()
-    triggers: tuple[dict[str, Any], ...] = ()
+    triggers: tuple[Trigger, ...] = ()
     trigger_positions: Mapping[str, Position] = field(default_factory=dict)
     is_explicit: bool = False  # True if the plan has `apiVersion: aip/v2`, whose defaults are stricter.
     refuses_ungoverned: bool = False

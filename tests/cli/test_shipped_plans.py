@@ -39,8 +39,8 @@ def test_a_shipped_plan_limits_what_strangers_can_cause(path: Path) -> None:
             "its callers can spend without end"
         )
     for trigger in plan.triggers:
-        assert any(name.startswith(f"triggers.{trigger['name']}.") for name in plan.limits.budget)
-        assert "cron" in trigger or trigger["role"] == "user"
+        assert any(name.startswith(f"triggers.{trigger.name}.") for name in plan.limits.budget)
+        assert trigger.kind == "cron" or trigger.role == "user"
 
 
 @pytest.mark.parametrize(

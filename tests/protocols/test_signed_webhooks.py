@@ -10,7 +10,8 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from aip.errors import InvalidPayload
-from aip.protocols.signed_webhooks import SignatureRefused, is_news, verified_event
+from aip.orchestration.webhook_senders import SENDERS
+from aip.protocols.signed_webhooks import SignatureRefused, verified_event
 
 SIGNED = json.loads((Path(__file__).parents[1] / "vectors/webhooks/signed.json").read_bytes())
 REQUESTS = SIGNED["requests"]
@@ -20,7 +21,7 @@ def event(name, secret=SIGNED["secret"], more="", later_s=0, headers=None):
     sent = REQUESTS[name]
     body = (sent["body"] + more).encode()
     return verified_event(
-        name.split()[0], secret, sent["headers"] | (headers or {}), body, SIGNED["at"] + later_s
+        SENDERS[name.split()[0]], secret, sent["headers"] | (headers or {}), body, SIGNED["at"] + later_s
     )
 
 
@@ -62,7 +63,7 @@ def test_any_other_value_of_a_signed_header_is_refused(place, value):
 def test_any_signed_body_is_an_event_or_invalid(beginning, rest):
     headers = {"x-hub-signature-256": "sha256=" + hmac.digest(b"s", beginning + rest, "sha256").hex()}
     with suppress(InvalidPayload):
-        assert verified_event("github", "s", headers, beginning + rest, 0)["id"]
+        assert verified_event(SENDERS["github"], "s", headers, beginning + rest, 0)["id"]
 
 
 PERSON, OWN = {"user": "UADA", "text": "Hi"}, {"user": "UBOT", "bot_id": "B1", "text": "Hello"}
@@ -97,7 +98,7 @@ def changed(before, **changes):
 def test_slack_app_ignores_its_own_messages(inner, starts_work):
     installed = [{"user_id": "UBOT", "is_bot": True}, {"user_id": "UADA", "is_bot": False}]
     data = {"api_app_id": "A1", "authorizations": installed, "event": {"type": "message", **inner}}
-    assert is_news("slack", {}, {"type": "message", "data": data}) == starts_work
+    assert SENDERS["slack"].is_news({}, {"type": "message", "data": data}) == starts_work
 
 
 @pytest.mark.parametrize(
@@ -113,4 +114,4 @@ def test_github_app_ignores_its_own_comments(target, sender, starts_work):
     names = "x-github-hook-installation-target-type", "x-github-hook-installation-target-id"
     data = {"comment": {"performed_via_github_app": {"id": 7, "slug": "desk"}}, "sender": {"login": sender}}
     headers = dict(zip(names, target.split(), strict=True))
-    assert is_news("github", headers, {"type": "issue_comment", "data": data}) == starts_work
+    assert SENDERS["github"].is_news(headers, {"type": "issue_comment", "data": data}) == starts_work

@@ -4,19 +4,17 @@ import hmac
 import json
 from urllib.parse import urlencode
 
-import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from aip.actors.records.triggers import Trigger
 from aip.errors import PlanInvalid
-from aip.orchestration.event_filters import fault_of, occurrence_of, why_unwanted
-from aip.orchestration.event_types import names_of
 from aip.orchestration.parse import check, parse
 from aip.orchestration.parse.plan_upgrade import upgraded
 from aip.orchestration.parse.triggers import trigger_warnings
-from aip.protocols.signed_webhooks import is_news, verified_event
+from aip.orchestration.triggers import WebhookTrigger
+from aip.orchestration.webhook_senders import SENDERS
+from aip.protocols.signed_webhooks import verified_event
 
 NOW, TS = 1_800_000_000, "1799999000.000100"
 POST = {"type": "message", "user": "UADA", "text": "pleas refund A17", "ts": TS}
@@ -35,7 +33,7 @@ triggers:
 
 
 def trigger_of(text):
-    return msgspec.convert(parse(text, "plan.yaml").triggers[0], Trigger)
+    return parse(text, "plan.yaml").triggers[0]
 
 
 def signed(body, type=""):
@@ -164,9 +162,9 @@ def started(trigger, requests):
     """Return the indexes of the requests that the gateway passes on, and that are new to the broker."""
     first = {}
     for index, (headers, body) in enumerate(requests):
-        event = verified_event(trigger.webhook, "secret", headers, body, NOW)
-        if is_news(trigger.webhook, headers, event) and not why_unwanted(trigger, event):
-            first.setdefault(occurrence_of(trigger.webhook, event), index)
+        event = verified_event(trigger.sender, "secret", headers, body, NOW)
+        if trigger.sender.is_news(headers, event) and not trigger.why_unwanted(event):
+            first.setdefault(trigger.occurrence_of(event), index)
     return [*first.values()]
 
 
@@ -249,12 +247,12 @@ BODIES = st.recursive(
 @settings(derandomize=True, max_examples=150)
 @given(st.sampled_from(["slack", "github", "stripe"]), st.dictionaries(KEYS, BODIES))
 def test_any_signed_body_starts_work_at_most_once(sender, body):
-    assert started(Trigger("hook", "clerk", webhook=sender), [signed(body, "issues")] * 2) in ([], [0])
+    assert started(WebhookTrigger("hook", {}, webhook=sender), [signed(body, "issues")] * 2) in ([], [0])
 
 
 @settings(derandomize=True, max_examples=60)
 @given(st.sampled_from(["slack", "github", "stripe"]), st.data())
 def test_listed_event_name_is_valid_and_an_extended_name_is_not(sender, data):
-    name = data.draw(st.sampled_from(sorted(names_of(sender))))
-    assert fault_of(sender, name) is None
-    assert fault_of(sender, name + data.draw(st.text("qz[!", min_size=1)))
+    name = data.draw(st.sampled_from(sorted(SENDERS[sender].event_names)))
+    assert SENDERS[sender].fault_of(name) is None
+    assert SENDERS[sender].fault_of(name + data.draw(st.text("qz[!", min_size=1)))

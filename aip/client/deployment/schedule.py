@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from aip.actors.records.run_spec import RunSpec
-from aip.actors.records.triggers import Trigger
+from aip.actors.records.triggers import call_of
 
 from ...errors import AIPError, UsageError
 from ...orchestration.parse import parse
@@ -54,32 +54,30 @@ def check_schedule(
 
 
 def of_triggers(plan: Plan, spec: RunSpec, project: str, by: str, now: float) -> Iterator[Schedule]:
-    """Yield a schedule for each of the plan's triggers that has `cron`.
+    """Yield a schedule for each of the plan's triggers that fires at set times.
 
     Raises `UsageError` if a trigger's call does not match its agent's capabilities. It is also an error if a trigger has the
     same name as one of the plan's schedules.
     """
-    for trigger in msgspec.convert(plan.triggers, list[Trigger]):
+    for trigger in plan.triggers:
         try:
             if not trigger.delivers:
-                trigger.call(spec.manifests()[trigger.agent], {})
+                call_of(trigger, spec.manifests()[trigger.agent], {})
             if any(trigger.name == other.name for other, _ in plan.schedules):
                 raise UsageError(
                     "this trigger's name is already used by a schedule", hint="rename one of the two"
                 )
         except AIPError as error:
             raise UsageError(f"triggers.{trigger.name}: {error.message}", hint=error.hint) from None
-        if trigger.cron:
+        if times := trigger.schedule():
             name = f"{project}.{plan.name}.{trigger.name}".lstrip(".")
             yield checked(
-                Schedule(
-                    name,
-                    trigger.cron,
-                    now,
-                    "",
-                    plan.name,
-                    by,
-                    trigger.timezone,
+                msgspec.structs.replace(
+                    times,
+                    name=name,
+                    created_at=now,
+                    plan=plan.name,
+                    by=by,
                     project=project,
                     trigger=trigger.name,
                 )

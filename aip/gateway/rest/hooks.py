@@ -14,8 +14,8 @@ from aip.actors.records.triggers import find
 from ... import secret
 from ...errors import AIPError, NotFound, PlatformUnavailable
 from ...governance.projects import DEFAULT
-from ...orchestration.event_filters import why_unwanted
-from ...protocols.signed_webhooks import SignatureRefused, is_news, shows_answer, verified_event
+from ...orchestration.triggers import WebhookTrigger
+from ...protocols.signed_webhooks import SignatureRefused, verified_event
 from ...runtime import codec
 from ..access.auth import Refusal
 from ..requests import json_response, service_of
@@ -31,7 +31,7 @@ async def receive(request: Request) -> Response:
     tenant = "" if (project := path.get("project", DEFAULT)) == DEFAULT else project
     named = tenant, path["service"], path["trigger"]
     _, trigger = find(await service.records(), *named)
-    if not trigger.webhook:
+    if not isinstance(trigger, WebhookTrigger):
         raise NotFound(f"the trigger {trigger.name} is not a webhook")
     body = await read_bytes(request, BODY_BYTES_MAX)
     try:
@@ -41,18 +41,18 @@ async def receive(request: Request) -> Response:
             "the trigger's secret cannot be read", hint="store the secret with `aip secret set NAME`"
         ) from None
     try:
-        event = verified_event(trigger.webhook, key, request.headers, body, time.time())
+        event = verified_event(trigger.sender, key, request.headers, body, time.time())
     except SignatureRefused as error:
         service.refusals.add(Refusal(error.code, client_address(request.scope), "", project))
         raise
-    if (trigger.webhook, event["type"]) == ("slack", "url_verification"):
-        return json_response({"challenge": event["data"].get("challenge")})
+    if handshake := trigger.sender.handshake(event):
+        return json_response(handshake)
     message = None
-    dropped = why_unwanted(trigger, event) if is_news(trigger.webhook, request.headers, event) else "echo"
+    dropped = trigger.why_unwanted(event) if trigger.sender.is_news(request.headers, event) else "echo"
     if not dropped:
         codec.encode(event)  # This raises if the event is nested too deeply.
         message = await service.cell.broker.trigger(*named, event)
-    answer = Response() if shows_answer(trigger.webhook, event) else json_response({"message": message})
+    answer = Response() if trigger.sender.shows_answer(event) else json_response({"message": message})
     if dropped:
         answer.headers["AIP-Dropped"] = dropped
     return answer

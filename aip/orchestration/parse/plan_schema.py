@@ -14,6 +14,7 @@ from ...runtime.guard.credential import CAPABILITIES_FORM, PATTERNS_MAX
 from ...storage.settings import DEFAULT_LIMITS
 from ..budget import AMOUNT_MAX
 from ..plan import OnExceeded, When
+from ..webhook_senders import SENDERS
 from . import vocabulary as v
 from .agents import ANY_TOOL
 from .tasks import CALL_FIELDS, GATE_FIELDS
@@ -65,12 +66,12 @@ def _plan() -> Schema:
     trigger: Schema = dict.fromkeys(
         ("agent", "capability", "prompt", "cron", "timezone", "secret", "delivers"), text
     )
-    trigger |= {"with": {"type": "object"}, "key": _text(v.PART_FORM), "webhook": {"enum": list(v.WEBHOOKS)}}
+    trigger |= {"with": {"type": "object"}, "key": _text(v.PART_FORM), "webhook": {"enum": list(SENDERS)}}
     periods = {key: {"$ref": "#/$defs/budget"} for key in v.KNOWN["per_person"]}
     trigger |= {"role": {"enum": list(v.TRIGGER_ROLES)}, "budget": _section("per_person", periods)}
     approvers = {"type": "array", "minItems": 1, "items": _text(v.PERSON_OR_ROLE_FORM)}
     trigger["events"] = {"type": "array", "items": text}
-    trigger |= {"follow_ups": {"enum": list(v.FOLLOW_UPS)}, "mode": {"enum": list(v.STRIPE_MODES)}}
+    trigger |= {"follow_ups": {"enum": list(v.FOLLOW_UPS)}, "mode": {"enum": list(v.EVENT_MODES)}}
     trigger |= {"attempts": _integer(1, v.ATTEMPTS_MAX), "deadline": _text(DURATION_FORM)}
     return {
         "apiVersion": {"enum": list(v.API_VERSIONS)},

@@ -45,8 +45,8 @@ def upgraded(data: bytes, file: str, rules: str | list[Any] | None = None) -> Up
     editor.add(root, settings, max(("apiVersion", "kind"), key=root.keys.__getitem__))
     for trigger in plan.triggers:
         if former := unwritten_defaults(trigger, is_explicit=False):
-            editor.add(root.value["triggers"].value[trigger["name"]], former)
-            settings |= {f"triggers.{trigger['name']}.{key}": value for key, value in former.items()}
+            editor.add(root.value["triggers"].value[trigger.name], former)
+            settings |= {f"triggers.{trigger.name}.{key}": value for key, value in former.items()}
     for server in servers_without_owner(plan):
         path, node = server.name if server.name.startswith("tools.") else f"agents.{server.name}.config", root
         for key in path.split("."):

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import Any
 
 from ...base.formats.amounts import OF_TRIGGER
-from ...base.ids import event_queue
+from ...base.ids import PLAN_SETTING, event_queue
+from ...base.principals import UNTRUSTED_TRIGGERS
 from ...errors import AIPError, UsageError
-from ...runtime.guard.sessions import PLAN_SETTING
-from ..event_filters import GITHUB_POSTS, fault_of
 from ..event_names import parts_of
 from ..plan import Plan, Retry
-from ..schedules import Schedule, checked
+from ..schedules import checked
+from ..triggers import KINDS, Trigger, WebhookTrigger, kind_of
+from ..webhook_senders import SENDERS
 from . import vocabulary as v
 from .agents import refuse_unpriced
 from .problem import Problem, quoted
@@ -21,7 +22,9 @@ from .reader import Section
 
 _OF_WORK = ("agent", "capability", "prompt", "with", "key", "attempts", "deadline", "budget")
 # Maps each sender-specific key to the senders that support it.
-_SENDERS = {"follow_ups": ("github", "slack"), "mode": ("stripe",)}
+_SENDERS = {
+    key: [name for name, sender in SENDERS.items() if sender.setting == key] for key in ("follow_ups", "mode")
+}
 # Maps each trigger setting to (its default in `aip/v1` plans, its default in `aip/v2` plans).
 _DEFAULTS = {"role": ("operator", "user"), "follow_ups": ("take", "drop"), "mode": ("both", "live")}
 
@@ -32,13 +35,12 @@ def with_triggers(plan: Plan, written: Section) -> Plan:
     Each trigger's budget is added to the plan's budget limits, under keys that include the trigger's name.
     """
     reader, triggers, positions, limits = written.reader, [], {}, dict(plan.limits.budget)
-    for fields, section in _triggers(written, plan.serves, plan.defaults.retry):
-        triggers.append(fields)
-        positions[fields["name"]] = reader.position(written["triggers"].keys[fields["name"]])
-        if plan.is_explicit:
-            fields |= unwritten_defaults(fields, is_explicit=True)
+    for trigger, section in _triggers(written, plan.serves, plan.defaults.retry):
+        implied = unwritten_defaults(trigger, is_explicit=True) if plan.is_explicit else {}
+        triggers.append(trigger.of(trigger.stored | implied))
+        positions[trigger.name] = reader.position(written["triggers"].keys[trigger.name])
         if "budget" in section:
-            limits |= (budget := _budget(section, fields["name"]))
+            limits |= (budget := _budget(section, trigger.name))
             refuse_unpriced(reader, plan.agents.values(), {section.path("budget"): budget})
             if len(limits) > v.LIMITS_MAX:
                 message = f"the plan's budget and those of its triggers have {len(limits)} limits, at most {v.LIMITS_MAX}"
@@ -51,14 +53,16 @@ def with_triggers(plan: Plan, written: Section) -> Plan:
     )
 
 
-def unwritten_defaults(trigger: Mapping[str, Any], *, is_explicit: bool) -> dict[str, str]:
+def unwritten_defaults(trigger: Trigger, *, is_explicit: bool) -> dict[str, str]:
     """Return {setting: default} for the settings that `trigger` omits.
 
     This covers only the settings whose defaults differ between `aip/v1` and `aip/v2`. `is_explicit` selects those of `aip/v2`.
     """
-    keys = [] if "delivers" in trigger else ["role"]
-    keys += [key for key, senders in _SENDERS.items() if trigger.get("webhook") in senders]
-    return {key: _DEFAULTS[key][is_explicit] for key in keys if key not in trigger}
+    keys = (
+        "" if trigger.delivers else "role",
+        trigger.sender.setting if isinstance(trigger, WebhookTrigger) else "",
+    )
+    return {key: _DEFAULTS[key][is_explicit] for key in keys if key and key not in trigger.stored}
 
 
 def dead_filters(plan: Plan, *, refused: bool) -> Iterator[Problem]:
@@ -68,37 +72,38 @@ def dead_filters(plan: Plan, *, refused: bool) -> Iterator[Problem]:
     AIP's lists. Such a name is a warning in `aip/v1`, and an error in `aip/v2`. This check is separate from parsing, because
     the plans of running services must still parse.
     """
-    for trigger in plan.triggers:
-        at = plan.trigger_positions[trigger["name"]]
-        for pattern in trigger.get("events", ()):
-            fault = fault_of(trigger["webhook"], pattern)
+    for trigger in (trigger for trigger in plan.triggers if isinstance(trigger, WebhookTrigger)):
+        for pattern in trigger.events:
+            fault = trigger.sender.fault_of(pattern)
             if fault and (fault.is_mistake or plan.is_explicit) is refused:
-                message = f"triggers.{trigger['name']}.events: {quoted(pattern)} {fault.message}"
-                yield Problem("check.trigger", at.file, at.line, at.column, message, fault.hint)
+                message = f"triggers.{trigger.name}.events: {quoted(pattern)} {fault.message}"
+                yield _problem(plan, trigger, message, fault.hint)
 
 
 def trigger_warnings(plan: Plan, *, policy_tracks: bool) -> Iterator[Problem]:
     """Yield warnings about triggers with risky defaults. `policy_tracks` is true if the policy always labels untrusted text."""
     yield from dead_filters(plan, refused=False)
     for trigger in plan.triggers:
-        name, at = trigger["name"], plan.trigger_positions[trigger["name"]]
-        if "role" not in trigger and "delivers" not in trigger:
-            message = f"triggers.{name} has no role, so its work passes the rules as an operator's"
-            hint = "write `role: user`, or `role: operator` if you mean that"
-            yield Problem("check.trigger", at.file, at.line, at.column, message, hint)
-        if "webhook" in trigger and not (policy_tracks or plan.is_explicit or PLAN_SETTING in plan.labels):
-            message = f"the events of triggers.{name} are not tracked as untrusted: their text can cause writes without a person"
-            hint = "write `untrusted: approval` in the plan"
-            yield Problem("check.trigger", at.file, at.line, at.column, message, hint)
-        unwritten = unwritten_defaults(trigger, is_explicit=False)
-        if "mode" in unwritten:
-            message = f"triggers.{name} has no mode, so an event of Stripe's test mode starts real work"
-            hint = "write `mode: live`, or `mode: both` if you mean that"
-            yield Problem("check.trigger", at.file, at.line, at.column, message, hint)
-        if "follow_ups" in unwritten and (posts := sorted(GITHUB_POSTS.keys() & trigger.get("events", ()))):
-            message = f"triggers.{name} takes further actions of {posts[0]}, so one post can start work several times"
-            hint = f"write {posts[0]}.{GITHUB_POSTS[posts[0]]}, or `follow_ups: take` if you mean that"
-            yield Problem("check.trigger", at.file, at.line, at.column, message, hint)
+        what, unwritten = f"triggers.{trigger.name}", unwritten_defaults(trigger, is_explicit=False)
+        if "role" in unwritten:
+            message = f"{what} has no role, so its work passes the rules as an operator's"
+            yield _problem(plan, trigger, message, "write `role: user`, or `role: operator` if you mean that")
+        if trigger.kind in UNTRUSTED_TRIGGERS and not (
+            policy_tracks or plan.is_explicit or PLAN_SETTING in plan.labels
+        ):
+            message = f"the events of {what} are not tracked as untrusted: their text can cause writes without a person"
+            yield _problem(plan, trigger, message, "write `untrusted: approval` in the plan")
+        if (
+            isinstance(trigger, WebhookTrigger)
+            and trigger.sender.setting in unwritten
+            and (risk := trigger.sender.risk_without_setting(trigger.events))
+        ):
+            yield _problem(plan, trigger, f"{what} {risk.message}", risk.hint)
+
+
+def _problem(plan: Plan, trigger: Trigger, message: str, hint: str) -> Problem:
+    at = plan.trigger_positions[trigger.name]
+    return Problem("check.trigger", at.file, at.line, at.column, message, hint)
 
 
 def _budget(trigger: Section, name: str) -> dict[str, int]:
@@ -113,10 +118,8 @@ def _budget(trigger: Section, name: str) -> dict[str, int]:
     return limits
 
 
-def _triggers(
-    plan: Section, agents: Collection[str], base: Retry
-) -> Iterator[tuple[dict[str, Any], Section]]:
-    """Yield (its settings as a dict, its section of the file) for each trigger. `base` is the plan's default `retry`."""
+def _triggers(plan: Section, agents: Collection[str], base: Retry) -> Iterator[tuple[Trigger, Section]]:
+    """Yield each trigger with its section of the file. `base` is the plan's default `retry`."""
     reader = plan.reader
     if "tasks" in plan:
         plan.problem("triggers", "plan.value", "only a service has triggers", "use `aip schedule create`")
@@ -128,15 +131,11 @@ def _triggers(
             _check_delivers(section)
         else:
             section.require("agent", f"name one of: {', '.join(agents)}")
-        kind, others = (
-            ("cron", ("webhook", "secret", "events", "delivers"))
-            if "cron" in section
-            else ("webhook", ("timezone",))
-        )
-        section.require(kind, f"one of {', '.join(v.WEBHOOKS)}; or write `cron`")
-        for key in filter(section.__contains__, others):
+        kind = kind_of(section.entries)
+        section.require(kind.kind, f"one of {', '.join(SENDERS)}; or write `cron`")
+        for key in (key for other in KINDS for key in other.keys if key in section and key not in kind.keys):
             section.problem(
-                key, "plan.value", f"{section.path(key)} does not go with `{kind}`", "leave it out"
+                key, "plan.value", f"{section.path(key)} does not go with `{kind.kind}`", "leave it out"
             )
         for key, senders in _SENDERS.items():
             if key in section and ("webhook" not in section or section["webhook"].value not in senders):
@@ -151,11 +150,11 @@ def _triggers(
             # The stored form of a trigger requires an agent. A trigger with `delivers` calls no agent, so store the plan's
             # first agent as a placeholder.
             "agent": next(iter(agents), "") if "delivers" in section else section.choice("agent", agents),
-            "webhook": section.choice("webhook", v.WEBHOOKS),
+            "webhook": section.choice("webhook", SENDERS),
             "secret": "secret" in section and reader.secret(section["secret"], section.path("secret")),
             "events": [text for text, _ in section.texts("events")],
             "follow_ups": section.choice("follow_ups", v.FOLLOW_UPS),
-            "mode": section.choice("mode", v.STRIPE_MODES),
+            "mode": section.choice("mode", v.EVENT_MODES),
             "arguments": has_arguments and reader.constant(section["with"], section.path("with")),
             "key": section.text("key", v.PART_FORM, "use a-z, digits, - and _"),
             "attempts": section.integer("attempts", 1, v.ATTEMPTS_MAX)
@@ -164,12 +163,13 @@ def _triggers(
             "within_s": section.duration_s("deadline"),
             **{key: section.text(key) for key in ("capability", "prompt", "cron", "timezone", "delivers")},
         }
+        trigger = kind.of({"name": name, **{key: value for key, value in fields.items() if value}})
         try:
-            if kind == "cron":
-                checked(Schedule(name, fields["cron"] or "", 0.0, timezone=fields["timezone"] or "UTC"))
+            if times := trigger.schedule():
+                checked(times)
         except UsageError as error:
             reader.problem("plan.value", node, f"triggers.{name}.{error.message}", error.hint)
-        yield {"name": name, **{key: value for key, value in fields.items() if value}}, section
+        yield trigger, section
 
 
 def _check_delivers(trigger: Section) -> None:

@@ -315,7 +315,6 @@ NOT_YET_VALUES: dict[str, frozenset[str]] = {
 }
 NOT_YET_USES = ("acp://", "anp://", "builtin:")
 
-WEBHOOKS = ("standard", "github", "stripe", "slack")
 PRIORITIES = ("low", "normal", "high")
 ISOLATIONS = ("cell", "process", "container")
 ASSIGN_FIELDS: dict[str, frozenset[str]] = {
@@ -359,7 +358,7 @@ LIMITS_MAX = 10
 UNTRUSTED_CHARS_MAX = 180
 TRIGGER_ROLES = ("user", "viewer", "operator")
 FOLLOW_UPS = ("drop", "take")
-STRIPE_MODES = ("live", "test", "both")
+EVENT_MODES = ("live", "test", "both")
 UNIT_FORM = r"^[a-z][a-z0-9_]{0,62}$"
 BESIDE_FORM = r"^\w[\w.-]{0,100}\.ya?ml$"
 # The form of model and tool server names. Dots are excluded, so `tools.git.log` can only mean the tool `log` of `git`.

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...base.ids import PLAN_RULES, plain_type
+from ...base.ids import PLAN_RULES, key_of, plain_type
+from ...base.principals import UNTRUSTED_TRIGGERS
 from ...errors import AIPError, ApprovalNeeded, Denied, Refused
 from .. import codec
 from ..envelope import Envelope
@@ -20,6 +21,9 @@ from ..terms import PLAIN, Approval, Function, Terms
 if TYPE_CHECKING:
     from ...agent import Capability
     from .turn import CellTurn
+
+# The `sender` labels of messages from untrusted triggers begin like this (`actors/broker/triggers.py`).
+_UNTRUSTED_SENDERS = tuple(f"client/{key_of(f'user:{kind}/')}" for kind in UNTRUSTED_TRIGGERS)
 
 
 def under_own_rules(turn: CellTurn) -> Envelope:
@@ -53,8 +57,7 @@ def judge_call(
     recall: Recall | None = None,
 ) -> None:
     """Raise an error if a rule refuses the message that this turn handles."""
-    # A webhook sent this (`actors/broker/triggers.py`).
-    if turn.labels.get("sender", "").startswith("client/user:webhook=2F"):
+    if turn.labels.get("sender", "").startswith(_UNTRUSTED_SENDERS):
         label_untrusted(turn)
     callee = _callee(turn, spec, terms, function)._replace(demand=demand, recall=recall)
     if _judged(turn, turn.envelope, callee):
