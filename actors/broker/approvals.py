@@ -29,7 +29,7 @@ from aip.runtime.guard.question import decode_answers, encode_answers
 from aip.runtime.guard.restore_record import warned
 from aip.runtime.guard.transitions import Decider, Decision
 from aip.runtime.guard.waiting import Reader, WaitQuery, cursor, page
-from aip.runtime.waits import WaitRequest
+from aip.runtime.waits import ApprovalWait, approval_in
 
 from ..base.process import Process, only_clients
 from ..clients.broker import BrokerClient
@@ -58,7 +58,7 @@ class BrokerApprovals:
         project = self._store.project(message.tenant)
         messages, delivery, now = project.messages, project.delivery, self._broker.clock()
         if not (id := messages.known(message)):
-            if approvals.asked_in(error):
+            if approval_in(error):
                 approvals.check_room(messages)
             id = message.id
             delivery.write(*messages.accept(message))
@@ -129,6 +129,7 @@ class BrokerApprovals:
     @handles(BrokerClient.decide)
     async def _decide(
         self,
+        /,
         id: str,
         approval: str,
         approve: bool,
@@ -188,7 +189,7 @@ class BrokerApprovals:
         at_work = (entry[1] for entry in entries if entry and entry[1].state is State.WORKING)
         return [grant.by for progress in at_work for grant in progress.approved if grant.digest == digest]
 
-    def _roles(self, message: Message, asked: WaitRequest, by: str, role: str) -> frozenset[str]:
+    def _roles(self, message: Message, asked: ApprovalWait, by: str, role: str) -> frozenset[str]:
         return self._roles_in(message.tenant, by, role, asked.approvers if asked.agent else ())
 
     def _roles_in(self, tenant: str, by: str, role: str, of_call: Sequence[str]) -> frozenset[str]:

@@ -33,6 +33,7 @@ from aip.results.chat import ConversationRow, ConversationView, Interrupt, TurnE
 from aip.runtime import codec
 from aip.runtime.envelope import Envelope
 from aip.runtime.guard import transitions
+from aip.runtime.guard.approval import denial_in
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.guard.correction import corrections
 from aip.runtime.guard.question import decode_answers, encode_answers
@@ -636,8 +637,11 @@ def _check_repeated(project: ProjectMessages, turn: Turn, answer: Answer) -> Non
         correction = next((given for given in corrections(progress.approved) if given.digest == name), None)
         is_same = approves and answer.arguments == (correction and correction.applied(answer.arguments or {}))
     elif name in answers:
-        is_denial = isinstance(answers[name], dict) and "denied_by" in answers[name]
-        is_same = not approves if is_denial or answers[name] is None else answer.answer == answers[name]
+        is_same = (
+            not approves
+            if denial_in(answers, name) or answers[name] is None
+            else answer.answer == answers[name]
+        )
     elif turn.error is not None and turn.error.code == ApprovalDenied.code:
         is_same = not approves
     else:

@@ -442,6 +442,7 @@ class BrokerClient(OnDemandClient):
     @idempotent
     async def decide(
         self,
+        /,
         id: str,
         approval: str,
         approve: bool,

@@ -55,6 +55,7 @@ class RunClient(Client):
     @idempotent
     async def act(
         self,
+        /,
         verb: str,
         by: str,
         *,

@@ -30,7 +30,7 @@ from aip.errors import (
 )
 from aip.runtime.envelope import Envelope
 from aip.runtime.new_message import NewMessage
-from aip.runtime.waits import approval_in, doubt_in
+from aip.runtime.waits import DoubtWait, wait_in
 
 from .broker import BrokerClient
 
@@ -52,10 +52,8 @@ async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPE
     """
     work = call.idempotency_key or call.id
     waits.details["idempotency_key"] = work
-    if isinstance(waits, ApprovalNeeded) and approval_in(waits) is None:
-        raise waits  # The error names no approval to wait for: the agent's own code raised it.
-    if isinstance(waits, EffectInDoubt) and not doubt_in(waits):
-        raise waits
+    if isinstance(waits, ApprovalNeeded | EffectInDoubt) and wait_in(waits) is None:
+        raise waits  # The error names nothing to wait for: the agent's own code raised it.
     # The message's key includes the call's content, since several calls may share an idempotency key. It omits the recipient's
     # version, so that it still matches after an upgrade.
     to = base_type(call.recipient), call.recipient.partition("/")[2]
@@ -100,7 +98,7 @@ def _error_of(message: MessageView) -> AIPError:
     if state == "cancelled" or message["error"] is None:
         return Cancelled(f"the message {id} of this call is {state}", hint="call with a new idempotency key")
     error = from_record(ErrorRecord(**message["error"]))
-    if state == "held" and doubt_in(error):
+    if state == "held" and isinstance(wait_in(error), DoubtWait):
         error.hint += f"; {AGAIN.format(id=id)}"
     elif state in HINTS and not isinstance(error, WorkRestored):
         error.hint = HINTS[state].format(

@@ -61,7 +61,7 @@ from aip.runtime.guard.correction import STAYS_OPEN
 from aip.runtime.guard.credential import Credentials
 from aip.runtime.guard.sessions import UNTRUSTED, plan_rules, plan_setting, sessions_of
 from aip.runtime.terms import Approval
-from aip.runtime.waits import WaitRequest
+from aip.runtime.waits import ApprovalWait
 
 from .plan_rules import PlanBooks
 from .seen_labels import SeenLabels
@@ -487,7 +487,7 @@ class CallRules:
         return self._policy.credentials.of(envelope).claims.person if excludes else ""
 
     def check_correction(
-        self, asked: WaitRequest, arguments: Any, credential: str, tenant: str, label: str
+        self, asked: ApprovalWait, arguments: Any, credential: str, tenant: str, label: str
     ) -> None:
         """Check the `arguments` that an approver has edited. Raise `Denied` if a rule is certain to deny the edited call.
 

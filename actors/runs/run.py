@@ -53,6 +53,7 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.journal.log import DiskFull
 from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.waits import ApprovalWait, DoubtWait, ExternalEventWait
 from aip.storage.at_rest import remove_file, write_file
 
 from ..base.run_log import begin_new_log, log_path
@@ -402,11 +403,12 @@ class ActiveRun:
     async def _take_resolved(self) -> None:
         """Resume the work whose effects are no longer in doubt, or whose awaited events have arrived."""
         waits, ended = awaited(self.machine.run).values(), list[str]()
-        if doubts := [wait.digest for wait in waits if wait.is_doubt]:
+        if doubts := [wait.digest for wait in waits if isinstance(wait, DoubtWait)]:
             ended += await ShardClient(self.peers).resolved.once(doubts)
-        if names := sorted({wait.event for wait in waits if wait.event}):
+        events = [wait for wait in waits if isinstance(wait, ExternalEventWait)]
+        if names := sorted({wait.event for wait in events}):
             ready = set(await BrokerClient(self.peers).ready_events(self.spec.project, names))
-            ended += (wait.digest for wait in waits if wait.event in ready)
+            ended += (wait.digest for wait in events if wait.event in ready)
         for id in () if self.driver.over else ended:
             self.driver.submit(msg.Resolved(id))
 
@@ -762,6 +764,7 @@ class ActiveRun:
     @handles(RunClient.act)
     async def _act(
         self,
+        /,
         verb: str,
         by: str,
         *,
@@ -794,10 +797,10 @@ class ActiveRun:
         if verb == "decide":
             asked = self.machine.run.asked_by(task)
             roles = self.people.roles_of(
-                by, role, asked.approvers if asked is not None and asked.agent else ()
+                by, role, asked.approvers if isinstance(asked, ApprovalWait) and asked.agent else ()
             )
             input = msg.Decide(task, Decision(approve, comment, **decision), Decider(by, roles))
-            if asked is not None and (arguments := input.decision.arguments) is not None:
+            if isinstance(asked, ApprovalWait) and (arguments := input.decision.arguments) is not None:
                 check_decision(self.machine.run, self.machine.run.tasks[task], input, time.time())
                 credential = self.people.credential(time.time())
                 rules = current_label(self.site.home, self.run)
@@ -805,7 +808,7 @@ class ActiveRun:
         # The claim that an effect is resolved is not verified: if its outcome is still unknown, the resumed task waits again.
         elif verb == "resolved":
             asked = awaited(self.machine.run).get(task)
-            input = msg.Resolved(asked.digest if asked and asked.is_doubt else "")
+            input = msg.Resolved(asked.digest if isinstance(asked, DoubtWait) else "")
         elif verb == "retry":
             input = msg.RetryFrom(task, by, only_failed=not all, fresh=fresh, keep=keep)
         elif verb == "resume":

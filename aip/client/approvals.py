@@ -356,5 +356,7 @@ def not_waiting(id: str) -> NotFound:
 
 
 def _decided(id: str, decision: Decision) -> Decided:
-    word = "approved" if decision.answer is None else "answered"
-    return {"id": id, "decision": word if decision.approve else "denied"}
+    return {
+        "id": id,
+        "decision": ("approved" if decision.answer is None else "answered") if decision.approve else "denied",
+    }

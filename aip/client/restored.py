@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from ..errors import AIPError, Denied, NotFound, UsageError
 from ..runtime import codec
 from ..runtime.guard.restore_record import ACTIONS, Action, Restore, last_restore
-from ..runtime.guard.waiting import OPERATORS, IsApprover, row_of
-from ..runtime.waits import RESTORED
+from ..runtime.guard.waiting import IsApprover, row_of
+from ..runtime.waits import OPERATORS, RESTORED
 from ..storage.settings import Home
 
 if TYPE_CHECKING:

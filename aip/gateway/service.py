@@ -490,8 +490,17 @@ class Service:
     async def decide(self, caller: Caller, id: str, decision: Decision) -> Mapping[str, Any]:
         if not approvals.is_of_message(id):
             await self.owned(caller, id.partition("/")[0])
-        decider = caller.person, str(caller.role), caller.project.tenant
-        return await self._in_thread(partial(approvals.decide, self.platform, id, decision, *decider))
+        return await self._in_thread(
+            partial(
+                approvals.decide,
+                self.platform,
+                id,
+                decision,
+                caller.person,
+                str(caller.role),
+                caller.project.tenant,
+            )
+        )
 
     async def prepared(
         self,

@@ -22,8 +22,6 @@ import msgspec
 
 from ..errors import (
     AIPError,
-    ApprovalDenied,
-    ApprovalNeeded,
     Denied,
     ErrorRecord,
     InputNeeded,
@@ -31,10 +29,10 @@ from ..errors import (
     to_record,
 )
 from ..runtime.guard import approval, transitions
-from ..runtime.guard.approval import COMMENT_CHARS_MAX, CORRECTED, in_durable_work
+from ..runtime.guard.approval import COMMENT_CHARS_MAX, CORRECTED, denial_in
 from ..runtime.guard.question import decode_answers, encode_answers
 from ..runtime.guard.transitions import TRANSITIONS, Decider, Decision, Ending, Next, Verdict
-from ..runtime.waits import WaitRequest, approval_in, doubt_in, event_in, records
+from ..runtime.waits import ApprovalWait, DoubtWait, records, wait_in
 from .messages import KEPT_S, RETRY_AFTER_S, Messages, QueueFull, Written
 from .states import Decided, Message, Progress, State, Wait, age_from, unanswered, with_decided
 from .timers import AHEAD_S_MAX, wakes_at
@@ -56,12 +54,6 @@ class TooManyApprovals(QueueFull):
     default_hint = "decide some of those that wait: `aip approve` lists them"
 
 
-def asked_in(error: ErrorRecord | None) -> WaitRequest | None:
-    """Return the approval request that an error carries, or None for any other error."""
-    asked = approval_in(error)
-    return asked if asked and asked.approvers else None
-
-
 def waits_of(message: Message, progress: Progress) -> tuple[Wait, ...]:
     """Return the open waits of a message. Up to journal version 4, a message has a single wait, stored as its error."""
     if progress.waits or progress.error is None or progress.state not in (State.HELD, State.ASKING):
@@ -77,19 +69,19 @@ def _waits_in(error: ErrorRecord, now: float, since: float) -> Iterator[Wait]:
     The work may also be waiting for budget. No `Wait` is yielded for that, since the next attempt reports it again.
     """
     for record in records(error):
-        if asked := asked_in(record):
+        if isinstance(asked := wait_in(record), ApprovalWait) and asked.approvers:
             yield Wait("approval", asked.digest, record, now, now + (asked.expires_s or KEPT_S))
+        elif isinstance(asked, DoubtWait):
+            yield Wait("doubt", asked.digest, record, now, now + AHEAD_S_MAX)
         elif record.code == InputNeeded.code:
             yield Wait("question", "", record, now, since + KEPT_S)
-        elif doubt := doubt_in(record):
-            yield Wait("doubt", doubt, record, now, now + AHEAD_S_MAX)
         elif (due_at := wakes_at(record, now)) is not None:
             yield Wait("sleep", "", record, now, due_at)
 
 
-def awaited(message: Message, progress: Progress) -> dict[str, WaitRequest]:
+def awaited(message: Message, progress: Progress) -> dict[str, ApprovalWait]:
     """Return the open approval requests of a message, by digest."""
-    return {wait.name: asked for wait in waits_of(message, progress) if (asked := asked_in(wait.error))}
+    return {wait.name: asked for wait in waits_of(message, progress) if (asked := wait.approval)}
 
 
 def check_room(messages: Messages) -> None:
@@ -144,13 +136,14 @@ def hold(messages: Messages, id: str, error: ErrorRecord, began: Progress, now: 
             if room <= 0 or size_bytes > WAITS_BYTES_MAX:
                 continue
             room, size_bytes = room - 1, size_bytes + len(msgspec.msgpack.encode(wait))
-        waits.setdefault((wait.kind, event_in(wait.error) or wait.name), before.get(wait.name, wait))
+        # Questions and sleeps have no name, and count as one wait each. A wait for an event is told apart by its value.
+        waits.setdefault((wait.kind, wait.name or wait_in(wait.error)), before.get(wait.name, wait))
     open_waits = tuple(waits.values())
     if has_news:
         return messages.move(id, State.ACCEPTED, now, error=None, due_at=0.0, waits=open_waits)
     is_held = any(wait.name for wait in open_waits)
     if is_held and not before and _is_full(messages):
-        if doubt_in(error):
+        if isinstance(wait_in(error), DoubtWait):
             return None  # Too many messages already wait for people, so this one fails without a retry.
         check_room(messages)
     state, due_at = State.HELD if is_held else State.ASKING, min(wait.due_at for wait in open_waits)
@@ -168,10 +161,9 @@ def hold(messages: Messages, id: str, error: ErrorRecord, began: Progress, now: 
 
 
 def _is_decided(wait: Wait, progress: Progress) -> bool:
-    asked = asked_in(wait.error)
     # Two policy rules may require different approvers for the same effect. So an approval counts only if it came from an
     # approver whom this request lists.
-    approvers = asked.approvers if asked else ()
+    approvers = asked.approvers if (asked := wait.approval) else ()
     grantors = (grant.by for grant in progress.approved if grant.digest == wait.name)
     is_given = any(by in approvers or by.startswith(CORRECTED) for by in grantors)
     return is_given or wait.name in decode_answers(progress.answers)
@@ -186,15 +178,13 @@ def _check_decided(wait: Wait, progress: Progress, began: Progress) -> None:
     Some work cannot continue after a denial. For such work, raise `ApprovalDenied` even if the denial arrived during the
     attempt.
     """
-    asked, error = asked_in(wait.error), from_record(wait.error)
-    if asked and not asked.goes_on and isinstance(error, ApprovalNeeded):
-        denied = in_durable_work(error, decode_answers(progress.answers))
-        if isinstance(denied, ApprovalDenied):
-            raise denied
+    asked = wait.approval
+    if asked and not asked.goes_on and (denied := denial_in(decode_answers(progress.answers), asked.digest)):
+        raise denied
     if not _is_decided(wait, began):
         return
     if asked is None:
-        raise error
+        raise from_record(wait.error)
     raise Denied(
         f"the work asks again for an approval that was decided: {asked.question[:200]}",
         hint="an agent in the chain of calls may not have passed the decision on",
@@ -203,11 +193,11 @@ def _check_decided(wait: Wait, progress: Progress, began: Progress) -> None:
 
 def ending_of(
     messages: Messages, id: str, digest: str, decision: Decision, decider: Decider, now: float
-) -> tuple[WaitRequest, Ending]:
+) -> tuple[ApprovalWait, Ending]:
     """Return the approval request that a decision refers to, and its outcome. Raises the errors of `transitions.decide`."""
     message, progress = messages.get(id)
     waits = {wait.name: wait for wait in waits_of(message, progress) if wait.kind == "approval"}
-    if digest not in waits or (asked := asked_in(waits[digest].error)) is None:
+    if digest not in waits or (asked := waits[digest].approval) is None:
         why = "has no such open approval, but waits for another one" if waits else f"is {progress.state}"
         raise transitions.not_open(f"{id}/{digest}", f"the message {why}")
     return asked, transitions.decide(f"{id}/{digest}", asked, decision, decider, waits[digest].due_at, now)
@@ -238,14 +228,14 @@ def expire(messages: Messages, id: str, wait: Wait, now: float) -> Written:
 
     Depending on the kind of wait, the message `id` resumes or expires. After a sleep, it resumes.
     """
-    if asked := asked_in(wait.error):
+    if asked := wait.approval:
         return _end_approval(messages, id, asked, Ending(Verdict.EXPIRE), now)
     if TRANSITIONS["event" if wait.kind == "sleep" else wait.kind][Verdict.EXPIRE] is Next.REPEATED:
         return messages.resume(id, now)
     return messages.stop(id, State.EXPIRED, now, error=wait.error)
 
 
-def _end_approval(messages: Messages, id: str, asked: WaitRequest, ending: Ending, now: float) -> Written:
+def _end_approval(messages: Messages, id: str, asked: ApprovalWait, ending: Ending, now: float) -> Written:
     progress, sequel = messages.get(id)[1], transitions.follows(asked, ending)
     # This function ends a message only if it is suspended. If an attempt is running, the outcome is only recorded. That attempt
     # ends the message later, when it requests the same approval again.
@@ -264,7 +254,7 @@ def _end_approval(messages: Messages, id: str, asked: WaitRequest, ending: Endin
             return _go_on(
                 messages, id, asked.digest, now, answers=answers, approved=approved, decided=decided
             )
-    error = to_record(approval.denied(ending.by, ending.comment[:COMMENT_CHARS_MAX]))
+    error = to_record(approval.denied(ending.by, ending.decision.comment[:COMMENT_CHARS_MAX]))
     return messages.stop(id, State.REFUSED if ending.by else State.EXPIRED, now, error=error, decided=decided)
 
 

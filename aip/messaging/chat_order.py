@@ -27,7 +27,6 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from ..runtime.waits import approval_in
 from .chat_log import HELD, OPEN, WORKING, Chat, Pause, Position, Turn
 from .states import Wait
 
@@ -80,8 +79,7 @@ def _may_be_overtaken(turn: Turn, waits: Sequence[Wait]) -> bool:
     # The prompt itself may be what awaits approval. Later turns must then wait, or their history would show the unapproved
     # prompt to the agent.
     return all(
-        (asked := approval_in(wait.error)) is not None and (asked.goes_on or turn.output.events)
-        for wait in waits
+        (asked := wait.approval) is not None and (asked.goes_on or turn.output.events) for wait in waits
     )
 
 

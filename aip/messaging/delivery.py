@@ -220,7 +220,7 @@ class Delivery:
         elif waits := approvals.waits_of(message, progress):
             first = min(waits, key=lambda wait: wait.due_at)
             self.write(approvals.expire(self._messages, id, first, now))
-            if asked := approvals.asked_in(first.error):
+            if asked := first.approval:
                 self._note("approval.decided", id, {**views.audited(message, asked), "decision": "expired"})
         elif message.timer and message.timer.repeats and message.run and self._has_ended(message.run):
             self.cancel(id)

@@ -46,6 +46,7 @@ from ..errors import (
     to_record,
 )
 from ..runtime.addresses import AddressBook
+from ..runtime.guard.approval import denial_in
 from ..runtime.guard.correction import corrections
 from ..runtime.guard.question import decode_answers
 from ..runtime.guard.transitions import check_in_time
@@ -958,19 +959,18 @@ def _is_of_durable_work(wait: ErrorRecord) -> bool:
 def _decisions(turn: Turn, before: Progress, after: Progress) -> Iterator[Decision]:
     """Yield a `Decision` for each approval of `turn` that was open in `before` and is no longer open in `after`."""
     for wait in () if after.before else unheld(before).waits:
-        if any(left.name == wait.name for left in after.waits) or (asked := approval_in(wait.error)) is None:
+        if any(left.name == wait.name for left in after.waits) or (asked := wait.approval) is None:
             continue
         arguments = None
         with suppress(msgspec.DecodeError):
             arguments = msgspec.json.decode("".join(asked.pieces))
         about = after.at, asked.capability, call_of(asked.capability, arguments, turn.output.events)
-        denial = decode_answers(after.answers).get(wait.name)
-        if after.error is not None and after.error.code == ApprovalDenied.code:
-            denial = {"denied_by": after.error.details.get("by")}
+        has_ended = after.error is not None and after.error.code == ApprovalDenied.code
+        denial = after.error if has_ended else denial_in(decode_answers(after.answers), wait.name)
         if grant := next((given for given in after.approved if given.digest == wait.name), None):
             yield Decision("approved", next(corrections([grant]), grant).by, *about)
-        elif isinstance(denial, dict):
-            by = str(denial.get("denied_by") or "")
+        elif denial:
+            by = str(denial.details.get("by") or "")
             yield Decision("denied" if by else "expired", by, *about)
         else:
             yield Decision("withdrawn", "", *about)

@@ -50,7 +50,7 @@ from ..runtime.envelope import CAUSES_MAX
 from ..runtime.guard.approval import ARGUMENTS_CHARS_MAX, Grant
 from ..runtime.guard.question import questions_in
 from ..runtime.new_message import Timer
-from ..runtime.waits import LOGIN_FIELD, WaitRequest
+from ..runtime.waits import LOGIN_FIELD, ApprovalWait, WaitRequest, approval_in
 from .addresses import unversioned
 from .event_ids import is_trigger
 
@@ -203,6 +203,10 @@ class Wait(msgspec.Struct, frozen=True, array_like=True):
     error: ErrorRecord
     asked_at: float
     due_at: float
+
+    @property
+    def approval(self) -> ApprovalWait | None:
+        return approval_in(self.error)
 
 
 class Decided(msgspec.Struct, frozen=True, array_like=True):

@@ -29,8 +29,8 @@ from ..runtime.guard.credential import person_of
 from ..runtime.guard.question import questions_in
 from ..runtime.guard.waiting import row_of
 from ..runtime.guard.waiting import shown as shown_of
-from ..runtime.waits import WaitRequest, combined
-from .approvals import asked_in, waits_of
+from ..runtime.waits import ApprovalWait, ExternalEventWait, QuestionWait, combined
+from .approvals import waits_of
 from .failures import FAILED_KEPT_S, STALLED_AFTER_S, is_chosen
 from .messages import KEPT_S, Messages
 from .states import ENDED, Message, Progress, State, Wait, age_from, unheld
@@ -171,7 +171,7 @@ def row(
         **shown_of(asked),
         "question": asked.question,
         "approvers": asked.approvers,
-        "schema": asked.schema,
+        "schema": asked.schema if isinstance(asked, QuestionWait) else None,
         "run": asked.run or message.run,
         "message": message.id,
         "expires_at_s": wait.due_at,
@@ -185,7 +185,7 @@ def row(
     }
     if progress.before:
         fields |= _next_act(message, progress, is_readable=sees_all or not fields["is_private"])
-    return row_of(id, "event" if asked.event else wait.kind, fields)
+    return row_of(id, "event" if isinstance(asked, ExternalEventWait) else wait.kind, fields)
 
 
 def _next_act(message: Message, held: Progress, *, is_readable: bool) -> dict[str, Any]:
@@ -197,7 +197,7 @@ def _next_act(message: Message, held: Progress, *, is_readable: bool) -> dict[st
     progress, timer = unheld(held), message.timer
     what = "clean-up" if message.cancels else "queued effect" if message.keep_s else "message"
     what = "timer that repeats" if timer and timer.repeats else "timer" if timer else what
-    calls = (asked for wait in waits_of(message, progress) if (asked := asked_in(wait.error)) and asked.agent)
+    calls = (asked for wait in waits_of(message, progress) if (asked := wait.approval) and asked.agent)
     if (asked := next(calls, None)) is not None:
         call, state = shown_of(asked), "awaited the approval of this call"
     else:
@@ -231,9 +231,9 @@ def waiting(message: Message, progress: Progress) -> list[WaitingMessage]:
 
 def _waiting(message: Message, wait: Wait) -> WaitingMessage:
     assert wait.kind != "sleep"
-    questions = questions_in(from_record(wait.error))
+    asked, questions = wait.approval, questions_in(from_record(wait.error))
     text = questions[0].text if questions else wait.error.message
-    asked = asked_in(wait.error) or WaitRequest(run="", digest=wait.name, question=text, approvers=())
+    call = shown_of(asked) if asked else {}
     view: WaitingMessage = {
         "message": message.id,
         "project": message.tenant,
@@ -242,27 +242,20 @@ def _waiting(message: Message, wait: Wait) -> WaitingMessage:
         "asked_at": wait.asked_at,
         "kind": wait.kind,
         "expires_at": wait.due_at,
-        "approval": asked.digest,
-        "question": asked.question,
-        "approvers": list(asked.approvers),
-        "agent": asked.agent,
-        "capability": asked.capability,
-        "arguments": _arguments(asked),
-        "run": asked.run or message.run,
+        "approval": wait.name,
+        "question": asked.question if asked else text,
+        "approvers": list(asked.approvers) if asked else [],
+        "agent": call.get("agent", ""),
+        "capability": call.get("capability", ""),
+        "arguments": call.get("arguments"),
+        "run": (asked and asked.run) or message.run,
     }
-    if asked.is_unlabelled:
+    if "is_unlabelled" in call:
         view["is_unlabelled"] = True
     return view if wait.kind != "question" else {**view, "questions": msgspec.to_builtins(list(questions))}
 
 
-def _arguments(asked: WaitRequest) -> Any:
-    try:
-        return asked.arguments
-    except (ValueError, RecursionError):  # One agent's malformed arguments must not break the whole list.
-        return "".join(asked.pieces)
-
-
-def audited(message: Message, asked: WaitRequest) -> dict[str, Any]:
+def audited(message: Message, asked: ApprovalWait) -> dict[str, Any]:
     """Return the audit log details of an approval, with a digest in place of the arguments."""
     detail = {
         "digest": asked.digest,

@@ -26,8 +26,16 @@ from typing import NamedTuple
 from ..base.ids import event_queue, plain_type
 from ..base.principals import folded
 from ..runtime.guard.conversations import conversation_owner, owner_name
-from ..runtime.guard.waiting import OPERATORS, Reader, WaitQuery, asked_in
-from ..runtime.waits import WaitRequest, event_in, records
+from ..runtime.guard.waiting import Reader, WaitQuery, waits_in
+from ..runtime.waits import (
+    OPERATORS,
+    AnyWait,
+    ApprovalWait,
+    ExternalEventWait,
+    QuestionWait,
+    records,
+    wait_in,
+)
 from .approvals import waits_of
 from .event_ids import is_trigger
 from .messages import Messages
@@ -74,13 +82,17 @@ def open_waits(message: Message, progress: Progress) -> tuple[Wait, ...]:
     """Return a message's open waits. For a sleeping message, return its waits for outside events, parsed from its error."""
     if progress.state is not State.SCHEDULED or progress.error is None:
         return waits_of(message, progress)
-    due = ((record, wakes_at(record, progress.at)) for record in records(progress.error) if event_in(record))
-    return tuple(Wait("sleep", "", record, progress.at, due_at) for record, due_at in due if due_at)
+    events = (record for record in records(progress.error) if isinstance(wait_in(record), ExternalEventWait))
+    return tuple(
+        Wait("sleep", "", record, progress.at, due_at)
+        for record in events
+        if (due_at := wakes_at(record, progress.at))
+    )
 
 
-def asks(message: Message, wait: Wait) -> Iterator[tuple[str, WaitRequest]]:
+def asks(message: Message, wait: Wait) -> Iterator[tuple[str, AnyWait]]:
     """Yield (inbox row id, request) for each request in `wait`. Each question is a request of its own; a plain sleep has none."""
-    return ((f"{message.id}/{asked.digest}", asked) for asked in asked_in(wait.error))
+    return ((f"{message.id}/{asked.digest}", asked) for asked in waits_in(wait.error))
 
 
 class WaitIndex:
@@ -112,9 +124,9 @@ class WaitIndex:
                 [self._add(message, (at, row), asked) for row, (at, asked) in rows.items()],
             )
 
-    def _add(self, message: Message, entry: Entry, asked: WaitRequest) -> Entry:
+    def _add(self, message: Message, entry: Entry, asked: AnyWait) -> Entry:
         owners = frozenset(filter(None, map(conversation_owner, (message.sender, message.recipient))))
-        is_question = asked.schema is not None
+        is_question = isinstance(asked, QuestionWait)
         names = (message.sender,) if is_question else asked.approvers
         if (
             asked.kind == "question"
@@ -122,13 +134,14 @@ class WaitIndex:
             and (is_trigger(message.sender) or not message.sender.startswith("client/"))
         ):
             names, is_question = OPERATORS, False  # No person sent the message, so the operators answer.
-        audience = Audience(names, is_question, bool(asked.agent), not owners)
-        queue = asked.event and event_queue(asked.event)
-        lane = asked.kind, asked.agent.partition("/")[0] or plain_type(message.recipient)
-        amounts = {total.key: total.amount for total in asked.totals}
-        listed = self._rows[entry[1]] = _Listed(
-            audience, lane, folded(asked.excluded), owners, queue, amounts
+        agent, excluded, totals = (
+            (asked.agent, asked.excluded, asked.totals) if isinstance(asked, ApprovalWait) else ("", "", ())
         )
+        audience = Audience(names, is_question, bool(agent), not owners)
+        queue = event_queue(asked.event) if isinstance(asked, ExternalEventWait) else ""
+        lane = asked.kind, agent.partition("/")[0] or plain_type(message.recipient)
+        amounts = {total.key: total.amount for total in totals}
+        listed = self._rows[entry[1]] = _Listed(audience, lane, folded(excluded), owners, queue, amounts)
         self._count(listed, 1)
         for name in listed.lists:
             insort(self._lists.setdefault(name, {}).setdefault(lane, []), entry)

@@ -53,6 +53,18 @@ class TotalRow(TypedDict):
     is_binding: bool
 
 
+class ApprovalDetails(TypedDict, total=False):
+    """The details of an approval in a run's view, where empty ones are left out. `ApprovalRow` has and describes them all."""
+
+    rule: str
+    condition: str
+    description: str
+    takes: Any
+    correctable: bool
+    is_unlabelled: bool
+    totals: list[TotalRow]
+
+
 class ApprovalRow(Asked):
     """An approval, a question or another item of work that waits for a person.
 

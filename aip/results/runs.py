@@ -3,7 +3,7 @@
 from typing import Any, NotRequired, TypedDict
 
 from . import ErrorView
-from .approvals import TotalRow
+from .approvals import ApprovalDetails
 
 RunEvent = dict[str, Any]  # Has the keys `index`, `event` and `at_s`, plus the fields of that kind of event.
 
@@ -32,7 +32,7 @@ class TaskView(TypedDict):
     spent: NotRequired[dict[str, int]]
 
 
-class GateView(TypedDict):
+class GateView(ApprovalDetails):
     """A point at which a run waits for a person.
 
     With `schema` it is an agent's question. With `for_task` it is an approval for that task.
@@ -44,7 +44,6 @@ class GateView(TypedDict):
     expires_at_s: float | None
     default: str | None
     schema: NotRequired[Any]
-    is_unlabelled: NotRequired[bool]  # True if the waiting task has read no data with a security label.
     # Increases each time a person retries the task; absent before the first retry.
     generation: NotRequired[int]
     excluded: NotRequired[str]  # The requester, who may not decide this gate.
@@ -54,12 +53,6 @@ class GateView(TypedDict):
     agent: NotRequired[str]
     capability: NotRequired[str]
     arguments: NotRequired[Any]
-    rule: NotRequired[str]  # This field and the next five have the same meaning as in `ApprovalRow`.
-    condition: NotRequired[str]
-    description: NotRequired[str]
-    takes: NotRequired[Any]
-    correctable: NotRequired[bool]
-    totals: NotRequired[list[TotalRow]]
     event: NotRequired[str]  # The name of the external event that the run waits for.
 
 

@@ -1,4 +1,12 @@
-"""Represents the waits of a piece of work as one error, which ends the current turn.
+"""The six types of wait (`AnyWait`), and their encoded forms.
+
+    edge                 encoded form                    decoded by
+    an attempt's reply   the details of an error         `wait_in`; `guard.waiting.waits_in` for several waits and questions
+    a run's journal      a `WaitRequest`                 `WaitRequest.typed`
+    the broker's store   the error, in a `states.Wait`   `Wait.approval`, `wait_index.asks`
+
+Code between these edges matches on the types. Agent code can raise an error with any details, so a decoder returns no wait for
+details that are malformed, or that belong to another kind of wait than their error.
 
 Concurrent branches of a turn may wait for different things: approvals, answers, the outcome of an effect, budget, or a time.
 `combined` merges these waits into one error. `WAITS` ranks the kinds of wait, and the merged error takes the class and details
@@ -10,7 +18,8 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Sequence
-from typing import Any, Literal, NamedTuple
+from contextlib import suppress
+from typing import Any, ClassVar, Literal, NamedTuple
 
 import msgspec
 
@@ -25,12 +34,14 @@ from ..errors import (
     InputNeeded,
     Sleeping,
     UsageError,
+    WorkRestored,
     from_record,
     to_record,
 )
 
 WAITS = (ApprovalNeeded, InputNeeded, EffectInDoubt, BudgetExceeded, Sleeping)
 DOUBT = "e-"  # The id prefix of an effect in doubt.
+OPERATORS = ("role:operator",)
 RESTORED = "restored"  # The wait id of work that is on hold after a restore.
 # The error code of work that needs a code change. After the change, a manual retry continues the work.
 DIVERGED = "steps.diverged"
@@ -52,17 +63,22 @@ class RuleTotal(NamedTuple):
     is_binding: bool = False
 
 
-class WaitRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A request that a task or message waits on: an approval, a question, an event or an effect in doubt (`guard/waiting.py`).
-
-    `scope` sets whether an approval covers this piece of work or the whole run. If `schema` is set, the request is an agent's
-    question (`guard/question.py`), and `digest` is the question's id.
-    """
-
+class _Wait(msgspec.Struct, frozen=True, kw_only=True):
     run: str
-    digest: str
+    digest: str  # The id of the wait, which is the same in every attempt.
     question: str
     approvers: tuple[str, ...]
+
+    def stored(self) -> WaitRequest:
+        return WaitRequest(**msgspec.structs.asdict(self))
+
+
+class WaitRequest(_Wait, frozen=True, kw_only=True):
+    """The stored form of a wait. It has the fields of an approval, and the `schema` and `event` of the other types.
+
+    `scope` sets whether an approval covers this piece of work or the whole run.
+    """
+
     expires_s: float | None = None
     scope: Literal["once", "run"] = "once"
     schema: dict[str, Any] | None = None
@@ -84,27 +100,21 @@ class WaitRequest(msgspec.Struct, frozen=True, kw_only=True):
     condition: str = ""  # The `when` condition of the capability's own approval.
     event: str = ""  # The name of the external event that ends this wait instead of a person.
     totals: tuple[RuleTotal, ...] = ()  # The totals of the rules that can require approval for this call.
-    ruled_call: str = (
-        # The call's digest, if a rule requires the approval. A denial is tied to this digest, so it outlasts a rule change.
-        ""
-    )
+    # The call's digest, if a rule requires the approval. A denial is tied to this digest, so it outlasts a rule change.
+    ruled_call: str = ""
 
-    @property
-    def kind(self) -> Literal["approval", "question", "login", "event", "doubt", "restored"]:
-        if self.digest == RESTORED:
-            return "restored"
+    def typed(self) -> AnyWait:
+        """Return the wait that this form stores. It is an approval only if it has no mark of another type."""
+        kind: type[AnyWait] = DoubtWait if self.digest.startswith(DOUBT) else ApprovalWait
         if self.schema is not None:
-            return "login" if LOGIN_FIELD in self.schema else "question"
-        return "event" if self.event else "doubt" if self.is_doubt else "approval"
+            kind = LoginWait if LOGIN_FIELD in self.schema else QuestionWait
+        elif self.event or self.digest == RESTORED:
+            kind = ExternalEventWait if self.event else RestoredWait
+        return kind(**{name: getattr(self, name) for name in kind.__struct_fields__})
 
     @property
     def size_chars(self) -> int:
         return sum(map(len, self.pieces))
-
-    @property
-    def is_doubt(self) -> bool:
-        """Whether this waits for the outcome of an effect in doubt. `digest` is then the effect's id."""
-        return self.digest.startswith(DOUBT)
 
     @property
     def arguments(self) -> Any:
@@ -112,20 +122,79 @@ class WaitRequest(msgspec.Struct, frozen=True, kw_only=True):
         return json.loads("".join(self.pieces)) if self.pieces else None
 
 
+class ApprovalWait(WaitRequest, frozen=True, kw_only=True):
+    """Work waits for a person to approve, correct or deny a call (`guard/approval.py`)."""
+
+    kind: ClassVar[str] = "approval"
+    schema: None = None
+    event: Literal[""] = ""
+
+
+class QuestionWait(_Wait, frozen=True, kw_only=True):
+    """Work waits for the answer to an agent's question (`guard/question.py`). Only a question for a person has a `schema`."""
+
+    kind: ClassVar[str] = "question"
+    schema: dict[str, Any]
+
+
+class LoginWait(QuestionWait, frozen=True, kw_only=True):
+    """Work waits for a person to log in, which answers the question."""
+
+    kind: ClassVar[str] = "login"
+
+
+class ExternalEventWait(_Wait, frozen=True, kw_only=True):
+    """Work waits for the external event with the name `event`."""
+
+    kind: ClassVar[str] = "event"
+    event: str
+    goes_on: bool = True
+
+
+class DoubtWait(_Wait, frozen=True, kw_only=True):
+    """Work waits for a person to state the outcome of the effect with the id `digest`."""
+
+    kind: ClassVar[str] = "doubt"
+    goes_on: bool = True
+
+
+class RestoredWait(_Wait, frozen=True, kw_only=True):
+    """Work from a backup waits for a person to release, cancel or resolve it."""
+
+    kind: ClassVar[str] = RESTORED
+
+
+AnyWait = ApprovalWait | QuestionWait | LoginWait | ExternalEventWait | DoubtWait | RestoredWait
+
+
 def approval_needed(asked: WaitRequest, message: str, hint: str = "") -> ApprovalNeeded:
     """Return the error that carries a request for approval to the run or the broker. `approval_in` reads it."""
     return ApprovalNeeded(message, hint=hint, approval=msgspec.structs.asdict(asked))
 
 
-def approval_in(error: AIPError | ErrorRecord | None, run: str | None = None) -> WaitRequest | None:
-    """Return the request in an `ApprovalNeeded`; None for any other error, or for a request of another run than `run`."""
-    if error is None or error.code != ApprovalNeeded.code:
-        return None
-    try:
-        asked = msgspec.convert(error.details.get("approval"), WaitRequest)
-    except msgspec.ValidationError:
-        return None  # Agent code raised this error, not a guard.
-    return asked if run in (None, asked.run) else None
+def wait_in(error: AIPError | ErrorRecord, run: str | None = None) -> AnyWait | None:
+    """Return the wait that `error` carries, or None. `guard.waiting.waits_in` also reads questions and combined errors.
+
+    If `run` is given, only a wait that this run can have is returned.
+    """
+    about: dict[str, Any] = {"run": run or "", "question": error.message, "approvers": ()}
+    with suppress(msgspec.ValidationError, UsageError):  # Agent code has built the error, not AIP.
+        match error.code, error.details:
+            case ApprovalNeeded.code, {"approval": request}:
+                wait = msgspec.convert(request, WaitRequest).typed()
+                return wait if isinstance(wait, ApprovalWait) and run in (None, wait.run) else None
+            case EffectInDoubt.code, {"doubt": str(id)} if id.startswith(DOUBT):
+                return DoubtWait(**about, digest=id)
+            case Sleeping.code, {"event": str(name), "wait": str(id)} if id.isalnum() and event_queue(name):
+                return ExternalEventWait(**about, digest=id, event=name)
+            case WorkRestored.code, _ if run is None:
+                return RestoredWait(run="", digest=RESTORED, question=error.message, approvers=OPERATORS)
+    return None
+
+
+def approval_in(error: AIPError | ErrorRecord | None, run: str | None = None) -> ApprovalWait | None:
+    """Like `wait_in`, but return None for any wait other than an approval."""
+    return wait if error and isinstance(wait := wait_in(error, run), ApprovalWait) else None
 
 
 def cancelled(agent: str) -> Cancelled:
@@ -175,49 +244,8 @@ def records(error: ErrorRecord) -> list[ErrorRecord]:
     return [to_record(wait) for wait in each(from_record(error))] if "waits" in error.details else [error]
 
 
-def doubt_in(error: AIPError | ErrorRecord) -> str:
-    """Return the id with which a person resolves an `EffectInDoubt`, or "" for any other error."""
-    id = error.details.get("doubt")
-    return id if error.code == EffectInDoubt.code and isinstance(id, str) and id.startswith(DOUBT) else ""
-
-
-class Event(NamedTuple):
-    """A wait for an external event. `id` is unique to the wait, and the same in every attempt."""
-
-    name: str
-    id: str
-
-
-def event_in(error: AIPError | ErrorRecord) -> Event | None:
-    """Return the event that a `Sleeping` error waits for, or None if there is none."""
-    name, id = error.details.get("event"), error.details.get("wait")
-    if (
-        error.code != Sleeping.code
-        or not isinstance(name, str)
-        or not isinstance(id, str)
-        or not id.isalnum()
-    ):
-        return None
-    try:
-        event_queue(name)
-    except UsageError:  # AIP never waits for an invalid event name, so agent code must have built `error`.
-        return None
-    return Event(name, id)
-
-
 def how_to_resolve(doubt: str) -> str:
     return f"aip effects resolve {doubt} --happened [--result JSON] | --not-happened"
-
-
-def not_a_decision(doubt: str) -> UsageError:
-    """Build the error for an attempt to approve or deny an effect in doubt.
-
-    This is refused so that a script that denies everything cannot cause a payment to be repeated.
-    """
-    return UsageError(
-        f"{doubt[:80]} is an effect in doubt, which is neither approved nor denied",
-        hint=f"check the outside system, then: {how_to_resolve(doubt[:80])}",
-    )
 
 
 def _rank(error: AIPError) -> tuple[int, float]:
@@ -228,11 +256,9 @@ def _rank(error: AIPError) -> tuple[int, float]:
 
 def _identity(error: AIPError) -> Any:
     """Return a key that is equal for errors that represent the same wait."""
-    if isinstance(error, InputNeeded | Sleeping):
-        return event_in(error) or error.code
-    if asked := approval_in(error):
-        return asked.digest, asked.approvers
-    return doubt_in(error) or msgspec.json.encode(to_record(error))
+    if wait := wait_in(error):
+        return wait.digest, wait.event if isinstance(wait, ExternalEventWait) else wait.approvers
+    return error.code if isinstance(error, InputNeeded | Sleeping) else msgspec.json.encode(to_record(error))
 
 
 def _with_questions(first: AIPError, other: AIPError) -> AIPError:

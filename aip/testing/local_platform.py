@@ -39,7 +39,7 @@ from ..runtime.turns.agent_type import AgentType
 from ..runtime.turns.context_propagation import inherit
 from ..runtime.turns.frameworks import watch_imports
 from ..runtime.turns.turn import CURRENT
-from ..runtime.waits import CANCEL, WAITS, WaitRequest, approval_in, each
+from ..runtime.waits import CANCEL, WAITS, ApprovalWait, approval_in, each
 from ..storage.settings import Limits
 from .clock import SkippingClock
 from .ports import (
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from ..client.users import UserId
     from ..runtime.durable.playback import Player
 
-Approver = Callable[[WaitRequest], bool | str | dict[str, Any]]
+Approver = Callable[[ApprovalWait], bool | str | dict[str, Any]]
 
 CLIENT = "client/test"
 ACCOUNT = "test"
@@ -115,7 +115,7 @@ class LocalPlatform:
         self.addresses: dict[str, str] = {}  # The addresses of agents that are not `NAME/any`, by name.
         # The message labels that carry the plan's rules and settings on each call.
         self.labels: dict[str, str] = {}
-        self.approvals: list[WaitRequest] = []  # The requests that the approver received.
+        self.approvals: list[ApprovalWait] = []  # The requests that the approver received.
         self.answers = dict(answers or {})
         self.audit = MemoryAudit()
         self.checkpoints = MemoryCheckpoints()

@@ -11,14 +11,31 @@ from typing import Any
 
 import msgspec
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from test_wait_transitions import EXPIRES_S, WAITS, InMessage, InTask, no, result, yes
 
-from aip.errors import AIPError, to_record
+from aip.errors import AIPError, ApprovalNeeded, EffectInDoubt, Sleeping, to_record
 from aip.messaging import restored, views
 from aip.orchestration.views.run_view import view
 from aip.runtime.guard.restore_record import Restore
-from aip.runtime.guard.waiting import of_gate
-from aip.runtime.waits import RuleTotal, WaitRequest, approval_needed, combined
+from aip.runtime.guard.transitions import Decision
+from aip.runtime.guard.waiting import of_gate, waits_in
+from aip.runtime.waits import (
+    LOGIN_FIELD,
+    AnyWait,
+    ApprovalWait,
+    DoubtWait,
+    ExternalEventWait,
+    LoginWait,
+    QuestionWait,
+    RestoredWait,
+    RuleTotal,
+    WaitRequest,
+    approval_needed,
+    combined,
+    wait_in,
+)
 
 STORED = Path(__file__).with_name("stored_waits.json")
 EVERY_FIELD = WaitRequest(
@@ -119,6 +136,84 @@ def today() -> dict[str, str]:
 @pytest.mark.parametrize("case", json.loads(STORED.read_text()))
 def test_a_wait_is_stored_and_listed_as_before(today: dict[str, str], case: str) -> None:
     assert today[case] == json.dumps(json.loads(STORED.read_text())[case])
+
+
+TEXT = st.text(max_size=8)
+DIGESTS = st.text("0123456789abcdef", min_size=1, max_size=8)
+NAMES = st.lists(TEXT, max_size=2).map(tuple)
+SCHEMAS = st.dictionaries(st.sampled_from(["type", "title"]), TEXT)
+COMMON: dict[str, Any] = {"run": TEXT, "digest": DIGESTS, "question": TEXT, "approvers": NAMES}
+AMOUNTS = st.integers(0, 10**18)
+APPROVALS = st.builds(
+    ApprovalWait,
+    **COMMON,
+    **dict.fromkeys(
+        ("agent", "capability", "rule", "excluded", "call", "key", "condition", "ruled_call"), TEXT
+    ),
+    expires_s=st.none() | st.floats(1, 1e6),
+    scope=st.sampled_from(["once", "run"]),
+    pieces=NAMES,
+    goes_on=st.booleans(),
+    takes=st.none() | SCHEMAS,
+    totals=st.tuples(st.builds(RuleTotal, TEXT, TEXT, st.just("per_day"), AMOUNTS, AMOUNTS, st.booleans())),
+)
+ANY_WAIT = (
+    APPROVALS
+    | st.builds(QuestionWait, **COMMON, schema=SCHEMAS)
+    | st.builds(LoginWait, **COMMON, schema=st.fixed_dictionaries({LOGIN_FIELD: TEXT}))
+    | st.builds(ExternalEventWait, **COMMON, event=DIGESTS)
+    | st.builds(DoubtWait, **COMMON | {"digest": DIGESTS.map("e-{}".format)})
+    | st.builds(RestoredWait, **COMMON | {"digest": st.just("restored")})
+)
+
+
+@given(ANY_WAIT)
+def test_a_wait_comes_back_from_its_stored_form(wait: AnyWait) -> None:
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(wait.stored()), type=WaitRequest).typed() == wait
+
+
+@given(APPROVALS)
+def test_an_approval_comes_back_from_its_error(wait: ApprovalWait) -> None:
+    error = to_record(approval_needed(wait, "it waits"))
+    assert wait_in(error) == wait
+    assert msgspec.msgpack.encode(wait) == msgspec.msgpack.encode(wait.stored())
+
+
+def requested(**fields: Any) -> ApprovalNeeded:
+    return ApprovalNeeded("it waits", approval=msgspec.to_builtins(EVERY_FIELD) | fields)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        ApprovalNeeded("it waits"),
+        ApprovalNeeded("it waits", approval="yes"),
+        ApprovalNeeded("it waits", doubt="e-1"),
+        requested(approvers=None),
+        requested(scope="for ever"),
+        requested(schema={}),
+        requested(event="paid"),
+        requested(digest="e-1"),
+        requested(digest="restored"),
+        EffectInDoubt("it waits", doubt="b" * 40),
+        EffectInDoubt("it waits", **requested().details),
+        Sleeping("it waits", event="", wait="w1"),
+        Sleeping("it waits", event="paid", wait="w/1"),
+    ],
+)
+def test_malformed_details_are_no_wait(error: AIPError) -> None:
+    assert list(waits_in(to_record(error))) == []
+
+
+def test_a_request_has_only_the_values_that_a_decision_sets() -> None:
+    assert Decision.given(False, totals=[]).fields() == {"approve": False}
+    assert Decision.given(True, answer=False).fields() == {"approve": True, "answer": False}
+    assert Decision.given(True, comment="Less.", arguments={}, totals=SEEN).fields() == {
+        "approve": True,
+        "comment": "Less.",
+        "arguments": {},
+        "totals": {"rules.daily": 900_500_000},
+    }
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from pydantic import BaseModel
 import aip
 from aip.base.ids import check_address, event_queue
 from aip.errors import EventTimeout, InvalidPayload, Sleeping, UsageError
-from aip.runtime.waits import each, event_in
+from aip.runtime.waits import each, wait_in
 from aip.testing import platform
 
 KEY = {"idempotency_key": "work"}
@@ -77,7 +77,7 @@ async def test_branches_wait_for_their_events_together() -> None:
         for waiting in (["paid", "signed"], ["paid"]):
             with pytest.raises(Sleeping) as caught:
                 await p.call("shop/a", "both", fields=KEY)
-            assert sorted(event_in(one).name for one in each(caught.value)) == waiting
+            assert sorted(wait_in(one).event for one in each(caught.value)) == waiting
             p.send_event(waiting[-1], waiting[-1].upper())
         assert await p.call("shop/a", "both", fields=KEY) == ["PAID", "SIGNED"]
 

@@ -277,7 +277,7 @@ class RehearsalPlayer(Player):
             ):
                 policy.rules.label(envelope)
             if needs:
-                request = waits.WaitRequest(run="", digest="", question="", approvers=(), rule=needs[0][1])
+                request = waits.ApprovalWait(run="", digest="", question="", approvers=(), rule=needs[0][1])
                 return refusal or waits.approval_needed(request, "a rule demands an approval"), recall
             if terms.approval:
                 approval.demand(terms.approval, envelope, arguments, turn.cell.services.holds)

@@ -13,7 +13,7 @@ from ...errors import UsageError
 from ...runtime.guard.totals import figure, in_millionths
 from ...runtime.guard.transitions import check_decidable
 from ...runtime.guard.waiting import KINDS, of_gate
-from ...runtime.waits import DOUBT, how_to_resolve, not_a_decision
+from ...runtime.waits import DOUBT, how_to_resolve
 from ..framework import text
 from ..framework.arguments import KEY_VALUE, RUN_OR_TASK, RunAddress
 from ..framework.command import Command
@@ -181,7 +181,7 @@ def _decide(
     from ..framework.question import corrected
 
     if address.run.startswith(DOUBT):
-        raise not_a_decision(address.run)
+        check_decidable(address.run, "doubt")
     row = _find(session, platform, address)
     check_decidable(row["id"], row["kind"], row["name"])
     name, takes_answer = row["task"] or row["id"], row["kind"] == "question" and not deny

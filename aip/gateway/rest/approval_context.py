@@ -112,15 +112,13 @@ def _works(reader: TranscriptReader, **named: Any) -> Iterator[tuple[str, Transc
 
 def _waits_for(work: TranscriptView, row: Mapping[str, Any]) -> bool:
     errors = (step["error"] for step in work["steps"] if step["state"] == "waiting" and step["error"])
-    for error in errors:
-        if (approval := approval_in(ErrorRecord(**error))) is None:
-            continue
-        if approval.pieces:
-            if (approval.capability, approval.arguments) == (row["capability"], row["arguments"]):
-                return True
-        elif approval.question in row["question"]:
-            return True
-    return False
+    return any(
+        (approval.capability, approval.arguments) == (row["capability"], row["arguments"])
+        if approval.pieces
+        else approval.question in row["question"]
+        for error in errors
+        if (approval := approval_in(ErrorRecord(**error)))
+    )
 
 
 def _context(request: Any, earlier: list[Step], works: Sequence[TranscriptView]) -> Context:

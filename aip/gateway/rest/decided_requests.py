@@ -22,9 +22,9 @@ from ...orchestration.stored_runs.transcript_reader import LISTED_MAX
 from ...orchestration.stored_runs.transcripts import transcript_reader
 from ...orchestration.views.stored_journal import events_in
 from ...runtime.guard.approval import DIGEST_CHARS
-from ...runtime.guard.waiting import asked_in
+from ...runtime.guard.waiting import waits_in
 from ...runtime.transcripts.transcript import Outcome, StepEnded, decode_entry
-from ...runtime.waits import WaitRequest
+from ...runtime.waits import ApprovalWait, WaitRequest
 from ...storage.settings import Home
 
 
@@ -61,7 +61,7 @@ def in_transcripts(home: Home, tenant: str, message: str, digest: str) -> tuple[
     for log in filter(None, (reader.log(row["id"]) for row in rows)):
         for entry in map(decode_entry, log.entries) if log.work.tenant == tenant else ():
             if isinstance(entry, StepEnded | Outcome) and entry.error:
-                for request in asked_in(entry.error):
-                    if request.digest == digest and request.kind == "approval":
+                for request in waits_in(entry.error):
+                    if request.digest == digest and isinstance(request, ApprovalWait):
                         return Decided(request), any(row["is_private"] for row in rows)
     return None, True

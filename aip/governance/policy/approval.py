@@ -21,7 +21,7 @@ from ...base.ids import base_type, name_of
 from ...errors import AIPError, ApprovalNeeded, plain, to_record
 from ...runtime import codec, waits
 from ...runtime.guard.approval import QUESTION_CHARS_MAX
-from ...runtime.waits import WaitRequest
+from ...runtime.waits import ApprovalWait
 from .decision import PolicyError
 from .rules import WRITE_RULE
 
@@ -80,7 +80,7 @@ def approval_needed(
             f"{again[0]} has already approved this, but the policy asks for the approval again",
             hint="make the rule check `input.approved` before it demands an approval",
         )
-    request = WaitRequest(
+    request = ApprovalWait(
         run=run,
         digest=digest,
         question=f"{question} {description}"[:QUESTION_CHARS_MAX],

@@ -25,9 +25,9 @@ from ...runtime.guard import transitions
 from ...runtime.guard.approval import COMMENT_CHARS_MAX, DIGEST_CHARS, Grant, audit_name
 from ...runtime.guard.correction import Correction
 from ...runtime.guard.question import with_defaults
-from ...runtime.guard.transitions import Ending, Sequel, Verdict
-from ...runtime.guard.waiting import asked_in
-from ...runtime.waits import WaitRequest
+from ...runtime.guard.transitions import Decision, Ending, Sequel, Verdict
+from ...runtime.guard.waiting import waits_in
+from ...runtime.waits import AnyWait, ApprovalWait, DoubtWait, ExternalEventWait, QuestionWait
 from ..plan import Role
 from . import run_messages as msg
 from .run_lifecycle import TaskState
@@ -74,7 +74,7 @@ class TooManyGates(Refused):
     default_hint = "ask less often (`when` of the approval), or divide the work among several items"
 
 
-def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str, WaitRequest]:
+def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str, AnyWait]:
     """Return the approval requests and questions in `error` that block the attempt, keyed by the task name of their gate.
 
     The result is empty if the attempt has simply failed. Compensation and `finally` tasks never wait for a person, but a task
@@ -84,25 +84,40 @@ def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str
     may_wait = run.phase is Role.WORK or attempt.task.cleans is not None
     if run.ending is not None or not may_wait or attempt.task.is_lost:
         return {}
-    needed, limit, before = dict[str, WaitRequest](), "", _gates_of(run, attempt.task, attempt.unit)
-    waiting = [run.approvals[gate.number].asked for gate in before if not gate.state.terminal]
-    count, new = sum(not run.approvals[gate.number].asked.event for gate in before), 0
-    for request in _asked_in(error, run.id):
-        gate = _last_gate(run, before, request)
+    needed, limit = dict[str, AnyWait](), ""
+    gates = (run.order[number] for number in run.unit_gates.get((attempt.task.number, attempt.unit), ()))
+    # A gate is skipped, and no longer counts, once a person has retried its task.
+    before = [
+        (gate, run.approvals[gate.number].asked) for gate in gates if gate.state is not TaskState.SKIPPED
+    ]
+    last_gates = {(asked.digest, asked.approvers): gate for gate, asked in before}
+    waiting = [asked for gate, asked in before if not gate.state.terminal]
+    count, new = sum(not isinstance(asked, ExternalEventWait) for _, asked in before), 0
+    for request in filter(_can_be_asked, waits_in(error, run.id)):
+        gate, is_for_person = (
+            last_gates.get((request.digest, request.approvers)),
+            not isinstance(request, ExternalEventWait),
+        )
         if gate and (not gate.state.terminal or (gate.gate and gate.gate.lease_last >= attempt.lease)):
             needed[gate.name] = request
-        elif request.is_doubt and (attempt.task.spec.plan or (gate and gate.state is TaskState.SUCCEEDED)):
+        elif isinstance(request, DoubtWait) and (
+            attempt.task.spec.plan or (gate and gate.state is TaskState.SUCCEEDED)
+        ):
             # This request asks for an effect's unknown outcome. Open no gate for it if the task runs a sub-plan, or if the
             # request was already resolved once. The next attempt would only fail in the same way.
             continue
-        elif count >= APPROVALS_MAX and not request.event:
+        elif count >= APPROVALS_MAX and is_for_person:
             limit = (
                 f"this work has already asked people {APPROVALS_MAX} times, the limit for one task or item"
             )
-        elif needed and sum(wait.size_chars for wait in (request, *waiting)) > CALLS_CHARS_MAX:
+        elif (
+            needed
+            and sum(wait.size_chars for wait in (request, *waiting) if isinstance(wait, ApprovalWait))
+            > CALLS_CHARS_MAX
+        ):
             continue
         else:
-            count, new = count + (not request.event), new + 1
+            count, new = count + is_for_person, new + 1
             needed[f"{attempt.task.name}{_SUFFIXES[request.kind]}-{len(run.approvals) + new}"] = request
             waiting.append(request)
     if limit and not needed:
@@ -110,40 +125,17 @@ def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str
     return needed
 
 
-def _gates_of(run: Run, task: TaskRun, unit: int) -> list[TaskRun]:
-    """Return the approval tasks that item number `unit` of `task` has created since a person last retried `task`."""
-    gates = (run.order[number] for number in run.unit_gates.get((task.number, unit), ()))
-    return [gate for gate in gates if gate.state is not TaskState.SKIPPED]
+def _can_be_asked(wait: AnyWait) -> bool:
+    """Return whether a run can open a gate for `wait`.
 
-
-def _asked_in(error: ErrorRecord, run: str) -> Iterator[WaitRequest]:
-    """Yield the approval requests, questions and other waits that `error` carries.
-
-    An MCP server may request a model completion or a list of folders. Runs do not support these requests, so they are skipped.
-    They are recognised by their empty schema.
-    """
-    return (request for request in asked_in(error, run) if request.schema != {} and _can_be_shown(request))
-
-
-def _last_gate(run: Run, gates: list[TaskRun], found: WaitRequest) -> TaskRun | None:
-    """Return the last of `gates` whose request has the same digest and approvers as `found`, or None."""
-    for gate in reversed(gates):
-        request = run.approvals[gate.number].asked
-        if (request.digest, request.approvers) == (found.digest, found.approvers):
-            return gate
-    return None
-
-
-def _can_be_shown(found: WaitRequest) -> bool:
-    """Return whether the arguments of the request `found` can be encoded for display.
-
-    The request was read from an agent's error, so its arguments may contain any value.
+    Runs do not support an MCP server's request for a model completion or a list of folders, which has an empty schema. The
+    arguments of an approval were read from an agent's error, so they may contain a value that cannot be shown.
     """
     try:
-        codec.encode(found.arguments)
+        codec.encode(wait.arguments if isinstance(wait, ApprovalWait) else None)
     except (ValueError, RecursionError, AIPError):
         return False
-    return True
+    return not isinstance(wait, QuestionWait) or bool(wait.schema)
 
 
 def approval_record(run: Run, name: str) -> dict[str, Any]:
@@ -154,9 +146,9 @@ def approval_record(run: Run, name: str) -> dict[str, Any]:
     """
     gate, request = run.tasks[name].gate, run.asked_by(name)
     assert gate is not None
-    if request is None:  # The gate is declared in the plan.
+    if not isinstance(request, ApprovalWait):  # The gate is declared in the plan.
         digest = hashlib.sha256(gate.question.encode()).hexdigest()[:DIGEST_CHARS]
-        request = WaitRequest(
+        request = ApprovalWait(
             run=run.id, digest=digest, question="", approvers=(), agent=run.plan.name, capability=name
         )
         work = f"{run.id}/{name}/0/{run.tasks[name].generation}"
@@ -164,7 +156,7 @@ def approval_record(run: Run, name: str) -> dict[str, Any]:
         task = run.order[(asking := run.approvals[run.tasks[name].number]).task]
         cleaned = task.cleans and task.cleans.attempt.rpartition(".")[0]
         work = cleaned or f"{run.id}/{task.name}/{asking.unit}/{task.generation}"
-    correction = _correction(gate)
+    correction = _ending(request, gate).correction
     record = {
         "run": run.id,
         "task": name,
@@ -195,8 +187,8 @@ def decided_units(run: Run, task: TaskRun) -> Iterator[tuple[int, GateDenied | N
 
 
 def _denial(run: Run, task: TaskRun, name: str) -> GateDenied | None:
-    asks, gate = run.asked_by(name), run.tasks[name].gate
-    if asks is not None and gate is not None and gate.decision and _sequel(asks, gate).goes_on:
+    asked, gate = run.asked_by(name), run.tasks[name].gate
+    if asked and gate and gate.decision and transitions.follows(asked, _ending(asked, gate)).goes_on:
         return None
     by, note = ("nobody", "") if gate is None else (gate.by, gate.note)
     return GateDenied(f"{by} did not approve what {task.name} wanted to do", gate=name, by=by, note=note)
@@ -217,25 +209,26 @@ def withdrawn_gates(run: Run, task: TaskRun) -> Iterator[TaskRun]:
             yield gate
 
 
-def awaited(run: Run) -> dict[str, WaitRequest]:
+def awaited(run: Run) -> dict[str, AnyWait]:
     """Return, by gate name, the open waits that need no approver: for an effect's unknown outcome, or for an outside event."""
     gates = (run.order[number] for numbers in run.open_gates.values() for number in numbers)
     waits = (
         (gate.name, run.approvals[gate.number].asked) for gate in gates if gate.state is TaskState.WAITING
     )
-    return {name: asked for name, asked in waits if not transitions.is_decidable(asked.kind)}
+    return {name: asked for name, asked in waits if isinstance(asked, DoubtWait | ExternalEventWait)}
 
 
-def wait_of(run: Run, task: TaskRun) -> WaitRequest:
+def wait_of(run: Run, task: TaskRun) -> AnyWait:
     """Return the request that the gate `task` waits on. For a gate that the plan declares, build one from its settings."""
     if (asked := run.asked_by(task.name)) is not None:
         return asked
     gate = task.spec.gate
     assert gate is not None
-    excluded = run.submitted_by if gate.exclude_requester else ""
-    schema = None if gate.schema is None else dict(gate.schema)
-    return WaitRequest(
-        run=run.id, digest="", question="", approvers=gate.approvers, schema=schema, excluded=excluded
+    about: dict[str, Any] = {"run": run.id, "digest": "", "question": "", "approvers": gate.approvers}
+    return (
+        ApprovalWait(**about, excluded=run.submitted_by if gate.exclude_requester else "")
+        if gate.schema is None
+        else QuestionWait(**about, schema=dict(gate.schema))
     )
 
 
@@ -252,10 +245,10 @@ def check_decision(run: Run, task: TaskRun, act: msg.Decide, now_s: float) -> tu
         raise transitions.not_open(act.task, f"it is {task.state}")
     asked, due_at_s = wait_of(run, task), task.gate.expires_at_s
     ending = transitions.decide(task.name, asked, act.decision, act.decider, due_at_s, now_s, task=task.name)
-    if ending.verdict is Verdict.ANSWER:
-        return ending.role, _encoded_answer(asked.schema or {}, ending.answer)
+    if isinstance(asked, QuestionWait) and ending.verdict is Verdict.ANSWER:
+        return ending.role, _encoded_answer(asked.schema, ending.decision.answer)
     fields = (msgspec.to_builtins(ending.correction) or {}) | (
-        {TOTALS: ending.totals} if ending.totals else {}
+        {TOTALS: ending.decision.totals} if ending.decision.totals else {}
     )
     return ending.role, msgspec.json.encode(fields) if fields else None
 
@@ -272,44 +265,27 @@ def _encoded_answer(schema: dict[str, Any], answer: Any) -> bytes:
     return data
 
 
-def _correction(gate: GateState) -> Correction | None:
-    fields = _terms(gate)
-    return msgspec.convert(fields, Correction) if fields.keys() - {TOTALS} else None
-
-
-def _terms(gate: GateState) -> dict[str, Any]:
-    """Decode the data stored with an approval.
-
-    The data holds the approver's edits to the call's arguments. It also holds the totals that the approver saw, such as the
-    day's spending.
-    """
-    return msgspec.json.decode(gate.answer, type=dict) if gate.answer else {}
-
-
-def _ending(asked: WaitRequest, gate: GateState) -> Ending:
+def _ending(asked: AnyWait, gate: GateState) -> Ending:
     """Reconstruct how a wait ended from the `approve` or `deny` that the journal stores for its gate."""
-    if not transitions.is_decidable(asked.kind):
-        return Ending(Verdict.DELIVER if asked.event else Verdict.RESOLVE)
-    if asked.schema is not None:
-        if gate.answer is None:
+    match asked:
+        case ApprovalWait() if gate.decision == "approve":
+            # The stored answer has the totals that the approver saw, beside the fields of a correction.
+            fields = msgspec.json.decode(gate.answer or b"{}", type=dict)
+            decision = Decision(True, gate.note, totals=fields.pop(TOTALS, {}))
+            correction = msgspec.convert(fields, Correction) if fields else None
+            return Ending(
+                Verdict.CORRECT if correction else Verdict.APPROVE, gate.by, gate.role, decision, correction
+            )
+        case ApprovalWait() if gate.by == BY_EXPIRY:
+            return Ending(Verdict.EXPIRE)
+        case ApprovalWait():
+            return Ending(Verdict.DENY, gate.by, decision=Decision(False, gate.note))
+        case QuestionWait() if gate.answer is not None:
+            return Ending(Verdict.ANSWER, gate.by, decision=Decision(True, answer=codec.decode(gate.answer)))
+        case QuestionWait():
             return Ending(Verdict.DECLINE, gate.by)
-        return Ending(Verdict.ANSWER, gate.by, answer=codec.decode(gate.answer))
-    if gate.decision == "approve":
-        correction = _correction(gate)
-        return Ending(
-            Verdict.CORRECT if correction else Verdict.APPROVE,
-            gate.by,
-            gate.role,
-            correction=correction,
-            totals=_terms(gate).get(TOTALS, {}),
-        )
-    return (
-        Ending(Verdict.EXPIRE) if gate.by == BY_EXPIRY else Ending(Verdict.DENY, gate.by, comment=gate.note)
-    )
-
-
-def _sequel(asked: WaitRequest, gate: GateState) -> Sequel:
-    return transitions.follows(asked, _ending(asked, gate))
+        case _:
+            return Ending(Verdict.DELIVER if isinstance(asked, ExternalEventWait) else Verdict.RESOLVE)
 
 
 def _sequels(run: Run, task: TaskRun, unit: int, *more: tuple[int, int]) -> Iterator[Sequel]:
@@ -324,7 +300,7 @@ def _sequels(run: Run, task: TaskRun, unit: int, *more: tuple[int, int]) -> Iter
     units = (task.number, unit), *cleaned, *more
     for number in sorted({number for key in units for number in run.unit_gates.get(key, ())}):
         if (gate := run.order[number].gate) is not None and gate.decision is not None:
-            yield _sequel(run.approvals[number].asked, gate)
+            yield transitions.follows(asked := run.approvals[number].asked, _ending(asked, gate))
 
 
 def grants_for(run: Run, task: TaskRun, unit: int) -> list[Grant]:

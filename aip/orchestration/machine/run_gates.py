@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import msgspec
 
 from ...errors import AIPError, ErrorRecord, to_record
-from ...runtime.waits import WaitRequest, records
+from ...runtime.waits import AnyWait, ApprovalWait, ExternalEventWait, records
 from . import run_events as ev
 from . import run_messages as msg
 from .alarms import wakes_at_s
@@ -64,7 +64,7 @@ def decide(
 ) -> None:
     note = note[: step.limits.inline_bytes_max // 4]
     step.emit(ev.GateDecided(step.now_s, task.name, decision, by, note, role, answer))
-    if (asked := step.run.asked_by(task.name)) is None or asked.kind == "approval":
+    if isinstance(step.run.asked_by(task.name), ApprovalWait | None):
         step.command(msg.ReportApproval(task.name))
     step.changed.append(task)
     if step.run.state is RunState.HELD:
@@ -80,7 +80,9 @@ def resolve(step: RunStep, news: msg.Resolved) -> None:
                 task,
                 "approve",
                 BY_EXPIRY,
-                "the event has come" if asked.event else "the effect's outcome is known",
+                "the event has come"
+                if isinstance(asked, ExternalEventWait)
+                else "the effect's outcome is known",
             )
 
 
@@ -88,24 +90,24 @@ def ask_people(
     step: RunStep,
     attempt: Attempt,
     error: ErrorRecord,
-    needed: Mapping[str, WaitRequest],
+    needed: Mapping[str, AnyWait],
     spent: Mapping[str, int],
 ) -> None:
     """End the attempt without using up a retry, and make its work wait for a decision on the requests in `needed`.
 
     If `error` shows that the agent is also sleeping, the work resumes when the sleep ends, even without a decision.
     """
-    task, now_s = attempt.task, step.now_s
+    task, now_s, stored = attempt.task, step.now_s, {gate: wait.stored() for gate, wait in needed.items()}
     wakes = min(filter(None, (wakes_at_s(record, now_s) for record in records(error))), default=None)
     if "waits" in error.details or any(
-        request.schema is not None or request.pieces for request in needed.values()
+        request.schema is not None or request.pieces for request in stored.values()
     ):
         # Do not journal the requests twice: `ApprovalAsked` has them.
         error = msgspec.structs.replace(error, details={})
-    agent = attempt.found if wakes or any(request.goes_on for request in needed.values()) else ""
+    agent = attempt.found if wakes or any(request.goes_on for request in stored.values()) else ""
     step.emit(ev.AttemptFailed(now_s, attempt.lease, error, now_s, False, step.run.countable(spent)))
     repeat = attempt.replica, attempt.arguments_sha256, agent, wakes
-    for gate, asked in needed.items():
+    for gate, asked in stored.items():
         if gate in step.run.tasks:
             # An earlier attempt made the same request, and its `ApprovalAsked` event holds the question and arguments. Do not
             # journal them again.

@@ -31,7 +31,7 @@ from typing import Any, NamedTuple, NoReturn
 import msgspec
 
 from ...errors import BudgetExceeded, Corrupt, ErrorRecord, Sleeping
-from ...runtime.waits import DIVERGED, WaitRequest
+from ...runtime.waits import DIVERGED, AnyWait, ApprovalWait, QuestionWait
 from ..artifact import ArtifactRef
 from ..budget import AMOUNT_MAX, UNITS_MAX, Ledger, account_of, add, positive
 from ..parse.plan_file import added_entries
@@ -80,7 +80,7 @@ class Repeat(NamedTuple):
 class Approval(NamedTuple):
     """A request for approval, with the numbers of the task and of its unit of work (such as an item) that made it."""
 
-    asked: WaitRequest
+    asked: AnyWait
     task: int
     unit: int
 
@@ -226,7 +226,7 @@ class Run:
                 room -= not known
         return counted
 
-    def asked_by(self, gate: str) -> WaitRequest | None:
+    def asked_by(self, gate: str) -> AnyWait | None:
         """Return the request, such as for an approval, that made an attempt open the gate named `gate`.
 
         Return None if no attempt has opened a gate with this name.
@@ -260,7 +260,7 @@ class Run:
             return all(attempt.waits_since_s is not None for attempt in self.in_flight.values())
         return any(
             repeat.is_asleep
-            or any(asked and asked.schema is None for asked in map(self.asked_by, repeat.gates))
+            or any(not isinstance(asked, QuestionWait | None) for asked in map(self.asked_by, repeat.gates))
             for repeat in self.repeats.values()
         )
 
@@ -289,7 +289,14 @@ class Run:
                 del self.open_gates[approval.task]
 
     def _units_served(self, approval: Approval) -> list[tuple[int, int]]:
-        return [(approval.task, approval.unit), *([RUN_WIDE] if approval.asked.scope == "run" else [])]
+        return [
+            (approval.task, approval.unit),
+            *(
+                [RUN_WIDE]
+                if isinstance(approval.asked, ApprovalWait) and approval.asked.scope == "run"
+                else []
+            ),
+        ]
 
     # The run
 
@@ -602,7 +609,7 @@ class Run:
             # Make the task that needs the approval the owner of this gate task, so that a retry of the owner removes the gate.
             gate.adder = asking
             asking.added.append(gate)
-            approval = self.approvals[gate.number] = Approval(event.asked, asking.number, event.unit)
+            approval = self.approvals[gate.number] = Approval(event.asked.typed(), asking.number, event.unit)
             self.open_gates.setdefault(asking.number, {})[gate.number] = event.asked.size_chars
             for unit in self._units_served(approval):
                 self.unit_gates.setdefault(unit, []).append(gate.number)

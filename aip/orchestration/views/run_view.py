@@ -14,6 +14,7 @@ from ...errors import ErrorRecord
 from ...results import ErrorView
 from ...results.runs import GateView, RunView, TaskView
 from ...runtime.guard import waiting
+from ...runtime.waits import ApprovalWait, DoubtWait, ExternalEventWait
 from .. import graph, vote
 from ..machine.decision import wait_of
 from ..machine.run import RunMachine
@@ -81,7 +82,10 @@ def _overview(run: Run, tasks: dict[str, Any]) -> RunView:
         first = next(number for number, until_s in run.sleepers().items() if until_s == at_s)
         until = datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
         gates = (run.approvals[number].asked for number in run.open_gates.get(first, ()))
-        activity = next((f"waits for the event {wait.event}" for wait in gates if wait.event), "sleeps")
+        activity = next(
+            (f"waits for the event {wait.event}" for wait in gates if isinstance(wait, ExternalEventWait)),
+            "sleeps",
+        )
         result |= {"wakes_at_s": at_s, "reason": f"{run.order[first].name} {activity} until {until}"}
     if waited_for := run.open_clean_ups():
         more = f" and {len(waited_for) - 1} more" if len(waited_for) > 1 else ""
@@ -196,15 +200,15 @@ def _gate(task: TaskRun, run: Run) -> GateView:
         result["schema"] = task.spec.gate.schema
     if task.generation:
         result["generation"] = task.generation
-    if excluded := wait_of(run, task).excluded:
-        result["excluded"] = excluded
-    asked = run.asked_by(task.name)
-    if asked is not None and asked.is_doubt:
+    asked = wait_of(run, task)
+    if isinstance(asked, ApprovalWait) and asked.excluded:
+        result["excluded"] = asked.excluded
+    if isinstance(asked, DoubtWait):
         result["doubt"] = asked.digest
-    # A request without an answer schema waits for an approval or an event. Show which task made it.
-    elif asked is not None and asked.schema is None and task.adder is not None:
-        result |= {"for_task": task.adder.name, "goes_on": asked.goes_on}
-        result |= cast(GateView, waiting.shown(asked))
+    elif isinstance(asked, ApprovalWait | ExternalEventWait) and run.asked_by(task.name) and task.adder:
+        result |= cast(
+            GateView, {"for_task": task.adder.name, "goes_on": asked.goes_on, **waiting.shown(asked)}
+        )
     return result
 
 

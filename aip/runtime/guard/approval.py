@@ -1,13 +1,13 @@
 """Requests and verifies a person's approval of one message.
 
-The request is a `WaitRequest`. The decision comes back as `Grants`, each of which pairs a message's digest with an approver.
+The request is an `ApprovalWait`. The decision comes back as `Grants`, each of which pairs a message's digest with an approver.
 
 1. A guard refuses the message with `approval_needed(asked)`, an error that carries the question and its approvers.
 2. The run reads the request with `approval_in`, waits for the decision, and resends the message with the approver's grants.
 3. The guard finds the message's digest in `Grants.of(envelope)`, and passes the approvers' names to its policy.
 
 In transit and in journals, the request is encoded in the error's details. The grants are encoded in the envelope label
-`approved`. Code accesses these encodings only through `WaitRequest` and `Grants`. docs/internals/chat-turn.md follows one
+`approved`. Code accesses these encodings only through `ApprovalWait` and `Grants`. docs/internals/chat-turn.md follows one
 approval through all processes.
 
 The digest covers the run, sender, recipient, capability and payload, byte for byte, so a different recipient or amount needs a
@@ -18,7 +18,7 @@ A capability can also declare an `Approval` itself. The hosting cell then refuse
 guard has admitted it (`demand`). The digest of such a call also covers the approvers. If the caller is an agent, the digest
 covers the call's idempotency key too.
 
-Durable work continues after a denial (`WaitRequest.goes_on`). The work's message is sent again, with a `denial` stored under
+Durable work continues after a denial (`ApprovalWait.goes_on`). The work's message is sent again, with a `denial` stored under
 the digest in `Envelope.answers`. The step that needed approval then fails with `ApprovalDenied`. Any caller can write
 `Envelope.answers`, so any caller can deny a request. That field cannot approve a request.
 """
@@ -36,7 +36,7 @@ from ...base.ids import name_in_plan, name_of, plain_type
 from ...errors import AIPError, ApprovalDenied, ApprovalNeeded, InvalidPayload
 from .. import codec
 from ..envelope import OWN, Envelope
-from ..waits import WaitRequest, approval_in, approval_needed, combined, each
+from ..waits import ApprovalWait, approval_in, approval_needed, combined, each
 
 if TYPE_CHECKING:
     from ..terms import Approval
@@ -46,11 +46,11 @@ APPROVED = "approved"
 CORRECTED = "corrected:"  # The prefix of `by` in a grant that carries a correction (`correction.py`).
 TOTAL = "total:"  # The prefix of `by` in a grant that carries an approved total (`totals.py`).
 DIGEST_CHARS = 40  # 160 bits in hex. Kept short because an attempt may carry dozens.
-# The key under which a denial stores the denied call's digest (`WaitRequest.ruled_call`).
+# The key under which a denial stores the denied call's digest (`ApprovalWait.ruled_call`).
 DENIED_CALL = "denied_call"
 QUESTION_CHARS_MAX = 2_000  # The length limit of the question that an approver reads.
 SHOWN_CHARS_MAX = (
-    1_200  # How much of the arguments a question shows. `WaitRequest.arguments` has all of them.
+    1_200  # How much of the arguments a question shows. `ApprovalWait.arguments` has all of them.
 )
 ARGUMENTS_CHARS_MAX = 128 * 2**10  # The size limit for the arguments of a call that needs approval.
 PIECE_CHARS = 4_000  # Arguments are split into pieces of this size, because errors truncate longer texts.
@@ -184,7 +184,7 @@ def demand(
     note: str = "",
     show: Callable[[], Any] | None = None,
     repeat: str = "",
-    complete: Callable[[WaitRequest], WaitRequest] | None = None,
+    complete: Callable[[ApprovalWait], ApprovalWait] | None = None,
     former: Sequence[Envelope] = (),
 ) -> str:
     """Require `approval` for this call: raise `ApprovalNeeded` unless the call is already approved.
@@ -194,7 +194,7 @@ def demand(
     `holds` evaluates the condition `approval.when`. `excluded` is a person who may not approve. If an approver has corrected
     the arguments, `mark` is the corrected call's digest, and `note` is a remark for the next approver. `show` returns the
     arguments as the approver should see them. `repeat` identifies the retry of a failed effect; earlier approvals do not cover
-    such a retry. `complete` lets the caller add fields to the `WaitRequest`. `former` holds other forms of the same call, whose
+    such a retry. `complete` lets the caller add fields to the `ApprovalWait`. `former` holds other forms of the same call, whose
     approvals count too.
     """
     if approval.when and holds is not None:
@@ -229,7 +229,7 @@ def demand(
     # The question puts `note` before the arguments, so that long arguments cannot push it off the approver's screen.
     cut = f"{len(text)} characters, of which these are the first: " if len(text) > SHOWN_CHARS_MAX else ""
     question = f"{approval.question[:400] or 'May this be done?'}{note} {agent}.{capability} with {cut}"
-    needed = WaitRequest(
+    needed = ApprovalWait(
         run=envelope.run,
         digest=mark,
         question=(question + text[:SHOWN_CHARS_MAX])[:QUESTION_CHARS_MAX],
@@ -279,12 +279,18 @@ def in_durable_work(needed: ApprovalNeeded, answers: Mapping[str, Any]) -> AIPEr
         )
     if (asked := approval_in(needed)) is None:
         return needed
-    answer = answers.get(asked.digest)
-    if not isinstance(answer, dict) or "denied_by" not in answer:
-        # Modify `needed` instead of copying it, since a caller that caught it may re-raise the same object.
-        needed.details |= approval_needed(msgspec.structs.replace(asked, goes_on=True), "").details
-        return needed
-    return denied(str(answer["denied_by"]), str(answer.get("comment", ""))[:COMMENT_CHARS_MAX])
+    if refusal := denial_in(answers, asked.digest):
+        return refusal
+    # Modify `needed` instead of copying it, since a caller that caught it may re-raise the same object.
+    needed.details |= approval_needed(msgspec.structs.replace(asked, goes_on=True), "").details
+    return needed
+
+
+def denial_in(answers: Mapping[str, Any], digest: str) -> ApprovalDenied | None:
+    """Return the error for the denial of the approval `digest`, if `answers` has one."""
+    if isinstance(answer := answers.get(digest), dict) and "denied_by" in answer:
+        return denied(str(answer["denied_by"]), str(answer.get("comment", ""))[:COMMENT_CHARS_MAX])
+    return None
 
 
 def denied(by: str, comment: str) -> ApprovalDenied:

@@ -25,7 +25,7 @@ import msgspec
 
 from ...errors import AIPError, InvalidPayload, UsageError
 from .. import codec
-from ..waits import WaitRequest
+from ..waits import ApprovalWait
 from .approval import COMMENT_CHARS_MAX, CORRECTED, DIGEST_CHARS, Grant, Grants
 
 CHANGES_BYTES_MAX = 16 * 2**10  # The size limit of a correction, which every message of the work carries.
@@ -35,7 +35,7 @@ STAYS_OPEN = "the approval is still open: correct it differently, approve it or 
 class Correction(msgspec.Struct, frozen=True):
     """An approver's changes to a call's arguments. Only the changes are stored as JSON, so other arguments keep their types."""
 
-    digest: str  # This field and the next five are copied from the approval request (`WaitRequest`).
+    digest: str  # This field and the next five are copied from the approval request (`ApprovalWait`).
     call: str
     key: str
     capability: str
@@ -89,7 +89,7 @@ class Correction(msgspec.Struct, frozen=True):
 
 
 def correct(
-    asked: WaitRequest | None, arguments: Any, approves: bool, by: str, comment: str
+    asked: ApprovalWait | None, arguments: Any, approves: bool, by: str, comment: str
 ) -> Correction | None:
     """Return the correction by which the approver `by` changes the arguments of the pending call `asked` to `arguments`.
 

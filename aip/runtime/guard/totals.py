@@ -1,7 +1,7 @@
 """Tracks the running totals that policy rules keep, such as money spent per day, while a call waits for approval.
 
     stage              what happens to the totals
-    on request         `WaitRequest.totals` stores each total, including the call's amount
+    on request         `ApprovalWait.totals` stores each total, including the call's amount
     while waiting      the list of approvals shows the current totals and the pending calls (`aip/client/approvals.py`)
     on approval        the approval stores the totals that the approver saw; by default, those of the request
     on the retry       the call needs a new approval if a total has grown beyond its approved value (`turns/review.py`)
@@ -20,7 +20,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 from ...errors import UsageError
-from ..waits import RuleTotal, WaitRequest
+from ..waits import ApprovalWait, RuleTotal, WaitRequest
 from .approval import TOTAL, Grant, Grants
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ def seen_totals(totals: Any) -> dict[str, int]:
     )
 
 
-def grown(asked: WaitRequest, seen: Mapping[str, int]) -> dict[str, int]:
+def grown(asked: ApprovalWait, seen: Mapping[str, int]) -> dict[str, int]:
     """Return the running totals that an approval accepts, by policy rule.
 
     `asked` has the totals at the time of the request, and `seen` has the totals that the approver saw. The higher value counts.
@@ -74,7 +74,7 @@ def grown(asked: WaitRequest, seen: Mapping[str, int]) -> dict[str, int]:
     }
 
 
-def total_grants(asked: WaitRequest, seen: Mapping[str, int]) -> list[Grant]:
+def total_grants(asked: ApprovalWait, seen: Mapping[str, int]) -> list[Grant]:
     """Return one `Grant` (a stored permission) for each running total that limits the approval.
 
     `seen` maps policy rules to the totals that the approver accepted. These replace the totals in the request `asked`. A grant

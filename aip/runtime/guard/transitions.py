@@ -34,7 +34,7 @@ import msgspec
 
 from ...base.ids import council_of
 from ...errors import Denied, UsageError
-from ..waits import WaitRequest, not_a_decision
+from ..waits import AnyWait, ApprovalWait, DoubtWait, ExternalEventWait, how_to_resolve
 from .approval import Grant, denial
 from .approvers import PENDING_HINT, approving_role, check_not_excluded
 from .correction import Correction, as_arguments, correct, not_correctable
@@ -103,9 +103,11 @@ class Decision(msgspec.Struct, frozen=True):
     @classmethod
     def given(cls, approve: bool, *, arguments: Any = None, totals: Any = None, **others: Any) -> Decision:
         """Build a decision from the values that the SDK and the REST API take. Raises `InvalidPayload` or `UsageError`."""
-        corrected = None if arguments is None else as_arguments(arguments)
         return cls(
-            approve, arguments=corrected, totals={} if totals is None else seen_totals(totals), **others
+            approve,
+            arguments=None if arguments is None else as_arguments(arguments),
+            totals={} if totals is None else seen_totals(totals),
+            **others,
         )
 
     def fields(self) -> dict[str, Any]:
@@ -131,11 +133,9 @@ class Ending:
     verdict: Verdict
     by: str = ""
     role: str = ""
-    comment: str = ""
-    answer: Any = None
+    # The person's decision, whose `totals` are those that the approval accepts (`totals.grown`).
+    decision: Decision = field(default=Decision(approve=False))
     correction: Correction | None = None
-    # The running totals that were approved, by rule (`totals.grown`).
-    totals: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +149,7 @@ class Sequel:
 
 def decide(
     id: str,
-    asked: WaitRequest,
+    asked: AnyWait,
     decision: Decision,
     decider: Decider,
     due_at_s: float | None,
@@ -160,30 +160,33 @@ def decide(
 
     Raises `UsageError`, `Denied` or `InvalidPayload`, and the wait then stays open.
     """
-    check_decidable(asked.digest if asked.is_doubt else id, asked.kind, asked.event)
+    event = asked.event if isinstance(asked, ExternalEventWait) else ""
+    check_decidable(asked.digest if isinstance(asked, DoubtWait) else id, asked.kind, event)
     check_in_time(id, due_at_s, now_s)
-    role, by, comment = _role(id, asked, decider, details), decider.by, decision.comment
-    verdict = verdict_of(id, asked.kind, decision)
-    correction = correct(asked, decision.arguments, decision.approve, by, comment)
-    totals = grown(asked, decision.totals) if decision.approve else {}
-    return Ending(
-        Verdict.CORRECT if correction else verdict, by, role, comment, decision.answer, correction, totals
+    role, verdict = _role(id, asked, decider, details), verdict_of(id, asked.kind, decision)
+    if not isinstance(asked, ApprovalWait):
+        return Ending(verdict, decider.by, role, decision)
+    correction = correct(asked, decision.arguments, decision.approve, decider.by, decision.comment)
+    accepted = msgspec.structs.replace(
+        decision, totals=grown(asked, decision.totals) if decision.approve else {}
     )
+    return Ending(Verdict.CORRECT if correction else verdict, decider.by, role, accepted, correction)
 
 
-def follows(asked: WaitRequest, ending: Ending) -> Sequel:
+def follows(asked: AnyWait, ending: Ending) -> Sequel:
     """Return how the waiting work continues after this ending."""
     match TRANSITIONS[asked.kind][ending.verdict]:
-        case Next.GRANTED:
+        case Next.GRANTED if isinstance(asked, ApprovalWait):
             grants = [Grant(asked.digest, by) for by in (ending.by, ending.role) if by]
             if ending.correction:
                 grants = ending.correction.grants(ending.by, ending.role)
-            return Sequel(True, (*grants, *total_grants(asked, ending.totals)))
+            return Sequel(True, (*grants, *total_grants(asked, ending.decision.totals)))
         case Next.ANSWERED:
-            return Sequel(True, answers={asked.digest: ending.answer})
-        case Next.DENIED:
+            return Sequel(True, answers={asked.digest: ending.decision.answer})
+        case Next.DENIED if isinstance(asked, ApprovalWait):
             return Sequel(
-                asked.goes_on, answers={asked.digest: denial(ending.by, ending.comment, asked.ruled_call)}
+                asked.goes_on,
+                answers={asked.digest: denial(ending.by, ending.decision.comment, asked.ruled_call)},
             )
         case following:
             return Sequel(following is Next.REPEATED)
@@ -217,8 +220,11 @@ def check_decidable(id: str, kind: str, event: str = "") -> None:
     """Raise `UsageError` if this kind of wait cannot be approved or denied. The hint says how to end it instead."""
     if is_decidable(kind):
         return
-    if kind == "doubt":
-        raise not_a_decision(id)
+    if kind == "doubt":  # A script that denies everything must not cause a payment to be repeated.
+        raise UsageError(
+            f"{id[:80]} is an effect in doubt, which is neither approved nor denied",
+            hint=f"check the outside system, then: {how_to_resolve(id[:80])}",
+        )
     what, hint = _OTHER_ENDS[kind]
     raise UsageError(
         f"cannot decide: {id[:120]} {what} neither approved nor denied",
@@ -241,8 +247,8 @@ def not_open(id: str, why: str) -> UsageError:
     return UsageError(f"{id[:120]} is not waiting for a decision; {why}", hint=PENDING_HINT)
 
 
-def _role(id: str, asked: WaitRequest, decider: Decider, details: Mapping[str, str]) -> str:
-    check_not_excluded(asked.excluded, decider.by)
+def _role(id: str, asked: AnyWait, decider: Decider, details: Mapping[str, str]) -> str:
+    check_not_excluded(asked.excluded if isinstance(asked, ApprovalWait) else "", decider.by)
     if council := council_of(asked.approvers):
         if decider.council == council:
             return ""

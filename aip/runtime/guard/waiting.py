@@ -21,7 +21,7 @@
     stalled           the work fails after seven days
     doubt, restored   the work waits indefinitely
 
-Runs and the broker use `asked_in` to read a wait from an attempt's error, `transitions.py` to end the wait, and `row_of` to
+Runs and the broker use `waits_in` to read a wait from an attempt's error, `transitions.py` to end the wait, and `row_of` to
 show it. The inbox, `aip approve` and the receivers of notifications all read these rows.
 
 A list shows the reader's own rows first, and is then sorted oldest first. A page begins after the `cursor` of the previous
@@ -34,16 +34,17 @@ import json
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Literal
+from functools import cache
+from typing import TYPE_CHECKING, Any, Literal, cast, get_origin, get_type_hints
 from urllib.parse import quote, unquote
 
 import msgspec
 
 from ...base.ids import name_in_plan, plain_type
 from ...base.principals import is_same
-from ...errors import ErrorRecord, InputNeeded, UsageError, WorkRestored, from_record
+from ...errors import ErrorRecord, InputNeeded, UsageError, from_record
 from ..failure_selection import failure_id
-from ..waits import RESTORED, WaitRequest, approval_in, doubt_in, event_in, records
+from ..waits import AnyWait, ExternalEventWait, LoginWait, QuestionWait, WaitRequest, records, wait_in
 from .question import LOGIN_FIELD, questions_in
 from .totals import total_rows
 from .transitions import TRANSITIONS
@@ -56,7 +57,6 @@ if TYPE_CHECKING:
 KINDS = tuple(TRANSITIONS)
 # The kinds of wait that are listed unless the query names others.
 USUAL = ("approval", "question", "login", "doubt", "budget", "restored")
-OPERATORS = ("role:operator",)
 PAGE_MAX = 10_000
 FILES_MAX = 100  # The maximum number of file links in one row.
 
@@ -159,96 +159,58 @@ def page(query: WaitQuery, rows: Iterable[ApprovalRow], *pages: WaitPage) -> Wai
 # From errors ------------------------------------------------------------------------------------------------------------
 
 
-def asked_in(error: ErrorRecord, run: str | None = None) -> Iterator[WaitRequest]:
+def waits_in(error: ErrorRecord, run: str | None = None) -> Iterator[AnyWait]:
     """Yield each wait that an attempt's error contains. If `run` is given, approvals for other runs are omitted."""
     for record in records(error):
-        if doubt := doubt_in(record):
-            yield WaitRequest(
-                run=run or "", digest=doubt, question=record.message, approvers=(), goes_on=True
-            )
-        elif event := event_in(record):
-            yield WaitRequest(
-                run=run or "",
-                digest=event.id,
-                question=record.message,
-                approvers=(),
-                goes_on=True,
-                event=event.name,
-            )
-        elif approval := approval_in(record, run):
-            yield approval
-        elif record.code == WorkRestored.code and run is None:
-            yield WaitRequest(run="", digest=RESTORED, question=record.message, approvers=OPERATORS)
-        elif record.code == InputNeeded.code:
-            for question in questions_in(from_record(record)):
-                schema = question.schema if question.kind == "question" else {}
-                yield WaitRequest(
-                    run=run or "", digest=question.id, question=question.text, approvers=(), schema=schema
-                )
+        if wait := wait_in(record, run):
+            yield wait
+        for question in questions_in(from_record(record)) if record.code == InputNeeded.code else ():
+            schema = question.schema if question.kind == "question" else {}
+            kind = LoginWait if LOGIN_FIELD in schema else QuestionWait
+            yield kind(run=run or "", digest=question.id, question=question.text, approvers=(), schema=schema)
 
 
-def shown(asked: WaitRequest) -> dict[str, Any]:
-    """Return the non-empty fields of `asked` that a list of waits shows, such as its call and its rule."""
+def shown(wait: AnyWait | WaitRequest) -> dict[str, Any]:
+    """Return what a list shows of an event or an approval: the event's name, or the call and the non-empty `ApprovalDetails`."""
+    from ...results.approvals import ApprovalDetails  # Imported here because most commands show no wait.
+
+    if not isinstance(wait, WaitRequest):
+        return {"event": wait.event} if isinstance(wait, ExternalEventWait) else {}
     try:
-        arguments = asked.arguments
+        arguments = wait.arguments
     except (ValueError, RecursionError):  # Malformed arguments from one agent must not break the whole list.
-        arguments = "".join(asked.pieces)
-    call = (
-        {"agent": asked.agent, "capability": asked.capability, "arguments": arguments} if asked.agent else {}
-    )
-    more = {
-        "rule": asked.rule,
-        "condition": asked.condition,
-        "description": asked.description,
-        "takes": asked.takes,
-        "correctable": bool(asked.call),
-        "is_unlabelled": asked.is_unlabelled,
-        "event": asked.event,
-        "totals": total_rows(asked),
-    }
-    return call | {name: value for name, value in more.items() if value}
+        arguments = "".join(wait.pieces)
+    call = {"agent": wait.agent, "capability": wait.capability, "arguments": arguments} if wait.agent else {}
+    values = msgspec.structs.asdict(wait) | {"correctable": bool(wait.call), "totals": total_rows(wait)}
+    return call | {name: values[name] for name in ApprovalDetails.__annotations__ if values[name]}
 
 
 # Rows -------------------------------------------------------------------------------------------------------------------
 
 
 def row_of(id: str, kind: str, known: Mapping[str, Any]) -> ApprovalRow:
-    """Build a row from the fields in `known`, with defaults for the rest."""
-    question, agent = known["question"], known.get("agent", "")
-    if agent:  # Cut the call and its arguments from the question's text; the row has fields for both.
-        question = question.partition(f" {agent.partition('/')[0]}.{known['capability']} with ")[0]
-    return {
-        "id": id,
-        "kind": kind,
-        "question": question,
-        "approvers": list(known.get("approvers", ())),
-        "agent": agent,
-        "capability": known.get("capability", ""),
-        "arguments": known.get("arguments"),
-        "schema": known.get("schema"),
-        "run": known.get("run", ""),
-        "plan": known.get("plan", ""),
-        "task": known.get("task", ""),
-        "message": known.get("message", ""),
-        "expires_at_s": known.get("expires_at_s"),
-        "project": known.get("project", ""),
-        "requested_by": known.get("requested_by", ""),
-        "since_s": known.get("since_s"),
-        "mine": known.get("mine", False),
-        "worker": known.get("worker", ""),
-        "sender": known.get("sender", ""),
-        "is_private": known.get("is_private", False),
-        "rule": known.get("rule", ""),
-        "condition": known.get("condition", ""),
-        "description": known.get("description", ""),
-        "takes": known.get("takes"),
-        "correctable": known.get("correctable", False),
-        "files": _links(known.get("arguments")),
+    """Build a row with each key of `ApprovalRow`. A key that `known` lacks gets the empty value of its type."""
+    row = {name: known[name] if name in known else empty() for name, empty in _empty_values().items()}
+    if agent := row[
+        "agent"
+    ]:  # Cut the call and its arguments from the question's text; the row has fields for both.
+        row["question"] = row["question"].partition(f" {agent.partition('/')[0]}.{row['capability']} with ")[
+            0
+        ]
+    derived = {
+        "approvers": list(row["approvers"]),
+        "files": _links(row["arguments"]),
         "name": known.get("event", ""),
-        "is_unlabelled": known.get("is_unlabelled", False),
-        "generation": known.get("generation", 0),
-        "totals": known.get("totals", []),
     }
+    return cast("ApprovalRow", row | derived | {"id": id, "kind": kind})
+
+
+@cache
+def _empty_values() -> dict[str, Callable[[], Any]]:
+    from ...results.approvals import ApprovalRow
+
+    kinds = {name: get_origin(hint) or hint for name, hint in get_type_hints(ApprovalRow).items()}
+    return {name: kind if kind in (str, bool, int, list) else type(None) for name, kind in kinds.items()}
 
 
 def _links(arguments: Any) -> list[str]:

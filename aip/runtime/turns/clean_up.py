@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from ...errors import AIPError, ApprovalNeeded, BudgetExceeded, Cancelled
+from ...errors import AIPError, BudgetExceeded, Cancelled
 from ..durable.open_calls import HAS_CLEANED_UP, OpenCall
 from ..durable.recorder import Recorder
 from ..waits import CANCEL, WAITS, approval_in, combined
@@ -52,11 +52,7 @@ async def _cancel(view: CellTurn, call: OpenCall) -> bool | AIPError:
     except Cancelled as ended:
         return ended.details.get(HAS_CLEANED_UP) is True
     except AIPError as error:
-        if (
-            isinstance(error, ApprovalNeeded)
-            and (asked := approval_in(error))
-            and asked.digest == call.approval
-        ):
+        if (asked := approval_in(error)) and asked.digest == call.approval:
             return False  # The policy has never let the call begin.
         if call.is_suspended or (isinstance(error, WAITS) and not isinstance(error, BudgetExceeded)):
             return error

@@ -33,7 +33,7 @@ from ..guard.sessions import plan_rules
 from ..guard.totals import approved_total
 from ..terms import Approval, Function, Terms
 from ..unknown_outcome import was_never_sent
-from ..waits import WAITS, WaitRequest, approval_needed
+from ..waits import WAITS, ApprovalWait, approval_needed
 from .effect_attempts import Tries
 from .rules import acts_once, judge_call, recall_call
 from .turn import CellTurn, NoteRaised, PartTurn
@@ -247,7 +247,7 @@ class Review:
             decode_answers(self._sent.answers).items() if approval.has_denied_calls(self._sent) else ()
         ):
             if isinstance(answer, dict) and answer.get(approval.DENIED_CALL) == self._call:
-                asked = WaitRequest(
+                asked = ApprovalWait(
                     run=self._sent.run, digest=digest, question="", approvers=("role:operator",)
                 )
                 raise approval_needed(asked, f"the approval of {self._sent.capability} was not given")
@@ -317,7 +317,7 @@ class Review:
             totals = tuple(total._replace(is_binding=True) for total in totals)
         show = None if self._spec else lambda: bytes_as_links(arguments)[0]
 
-        def complete(asked: WaitRequest) -> WaitRequest:
+        def complete(asked: ApprovalWait) -> ApprovalWait:
             if self._spec and not mark:
                 self._refuse_changing_values()
             labels = self._turn.seen_labels(()) or services.seen_labels(envelope, ())
@@ -389,7 +389,7 @@ class Review:
                 return ""
         return own.when
 
-    def _correctable(self, asked: WaitRequest) -> WaitRequest:
+    def _correctable(self, asked: ApprovalWait) -> ApprovalWait:
         """Add to a request the fields that a correction of its arguments needs."""
         schema = self._spec.input_schema() if self._spec else self._terms.schema
         return msgspec.structs.replace(
