@@ -40,6 +40,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from ..base.formats.amounts import AMOUNT_MAX as AMOUNT_MAX
 from ..base.formats.amounts import figure, unit_name
 from ..errors import AIPError, BudgetExceeded, BudgetNotDrawn, Corrupt, NotFound, UsageError
 
@@ -50,7 +51,7 @@ ACCOUNTS_MAX = 250_000  # Twice the maximum number of items in a `for_each`.
 RESERVATIONS_MAX = 250_000
 DEPTH_MAX = 16  # Allows plan/task/agent, plus levels for agents that delegate parts of their budget.
 UNITS_MAX = 16
-AMOUNT_MAX = 2**53 - 1  # Amounts are sent as JSON numbers, and some readers round larger ones.
+
 DRAW_SHARE = 4  # Beyond what it needs at once, a draw gets at most 1/4 of what is left.
 
 

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 import click
 import pytest
+from generators.plan_keys_page import tables
 from pydantic import BaseModel
 
 from aip import errors, testing
@@ -28,7 +29,7 @@ from aip.cli.framework.exit_code import ExitCode
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.orchestration.parse import parse
-from aip.orchestration.parse.vocabulary import KNOWN, NOT_YET, NOT_YET_USES, NOT_YET_VALUES
+from aip.orchestration.parse.vocabulary import NOT_YET, NOT_YET_USES, NOT_YET_VALUES
 from aip.storage.settings import DEFAULT_LIMITS, Home
 
 ROOT = Path(__file__).parents[2]
@@ -288,7 +289,7 @@ def test_every_key_of_a_plan_is_in_the_reference_plan() -> None:
     plan += "".join(block.text for block in blocks("yaml") if block.document.name == "schedules.md")
     plan += "".join(block.text for block in blocks("yaml") if block.document.name == "triggers.md")
     used = set(re.findall(r"([\w$]+):", re.sub(r" #.*", "", plan)))
-    assert {key for keys in KNOWN.values() for key in keys} - used == set()
+    assert {key for keys in tables().values() for key in keys} - used == set()
 
 
 @pytest.mark.parametrize("word", sorted({*NOT_YET_USES}.union(*NOT_YET.values(), *NOT_YET_VALUES.values())))

@@ -25,7 +25,7 @@ def pages() -> Any:
 
 
 @pytest.mark.parametrize(
-    "name", ["api.md", "commands.md", "errors.md", "metrics.md", "settings.md", "stores.md"]
+    "name", ["api.md", "commands.md", "errors.md", "metrics.md", "plan-keys.md", "settings.md", "stores.md"]
 )
 def test_a_generated_page_is_current(pages: Any, name: str) -> None:
     assert pages.page(name) == (REFERENCE / name).read_text(encoding="utf-8"), (

@@ -8,7 +8,7 @@ from aip.compute.sandbox import SandboxLimits
 from aip.errors import PlanInvalid
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.plan_schema import plan_schema
-from aip.orchestration.parse.vocabulary import ISOLATIONS, SANDBOX_MEMORY_BYTES_MIN
+from aip.orchestration.parse.vocabulary import SANDBOX_MEMORY_BYTES_MIN
 from aip.orchestration.plan import Isolation
 
 HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\ntasks: {t: {agent: a, capability: c}}\nagents:\n"
@@ -89,5 +89,4 @@ def test_the_least_memory_of_a_plan_is_the_least_of_a_sandbox():
 
 
 def test_container_is_a_valid_isolation_value():
-    assert set(ISOLATIONS) == {isolation.value for isolation in Isolation}
     assert "container" in plan_schema()["$defs"]["agent"]["properties"]["isolation"]["enum"]

@@ -1,4 +1,4 @@
-"""docs/reference/plans.md is the reference of plan.yaml: its examples are plans, and it leaves out no key."""
+"""docs/reference/plans.md is the reference of plan.yaml: its examples are plans, and it explains no key that is refused."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import re
 from pathlib import Path
 
 import pytest
+from generators.plan_keys_page import tables
 
 from aip.orchestration.parse import parse
-from aip.orchestration.parse.vocabulary import KNOWN, NOT_YET
+from aip.orchestration.parse.vocabulary import NOT_YET
 
 PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "plans.md").read_text()
 EXAMPLES = re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)
@@ -34,16 +35,7 @@ def test_every_example_is_a_plan(example: str) -> None:
     parse(whole(example).encode(), "plan.yaml")
 
 
-@pytest.mark.parametrize("section", sorted(KNOWN))
-def test_every_key_is_explained(section: str) -> None:
-    words = set(re.findall(r"`([^`]*)`", PAGE)) | set(
-        re.findall(r"[\w$]+", " ".join(re.findall(r"`([^`]*)`", PAGE)))
-    )
-    words |= set(re.findall(r"^## (.*)$", PAGE, re.MULTILINE))
-    assert [key for key in KNOWN[section] if key not in words] == []
-
-
 def test_no_key_that_is_refused_is_explained() -> None:
     explained = set(re.findall(r"^\| `(\w+)`", PAGE, re.MULTILINE))
-    refused = set().union(*NOT_YET.values()) - {key for keys in KNOWN.values() for key in keys}
+    refused = set().union(*NOT_YET.values()) - {key for keys in tables().values() for key in keys}
     assert explained & refused == set()

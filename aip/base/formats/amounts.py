@@ -15,6 +15,7 @@ from ...errors import BudgetExceeded
 
 # A million dollars, which is more than any budget. So reserving this amount fails exactly if spending is limited in money.
 UNPRICED_USD_MICRO = 10**12
+AMOUNT_MAX = 2**53 - 1  # Amounts are sent as JSON numbers, and some readers round larger ones.
 _MICRO = "_micro"
 # The name of a daily or monthly limit is its dotted path in the plan, such as `per_person.per_day.usd_micro`. The last part is
 # the unit, since a unit's name never contains a dot.

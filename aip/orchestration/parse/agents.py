@@ -9,6 +9,8 @@ The agents for models and tool servers run only AIP's own code. So the plan auth
 keys. The plan file gives model prices in USD per million tokens. `AgentSpec.config` has them in micro-dollars per million
 tokens.
 
+The keys are declared at the end of this module, and those of a model in `models.py`.
+
 Tool servers are not trusted. A server chooses which tools it offers, and may offer others tomorrow. So the plan must list the
 tools that may be called (`allow`), and those that change the outside world (`effects`). The plan also lists the calls that need
 a person's approval (`approval`). It sets the server's environment variables (`env`) and working directory (`cwd`) too.
@@ -28,6 +30,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from ...base.formats.amounts import unit_of
@@ -40,7 +44,30 @@ from ..plan import AgentSpec, Isolation, Plan, Restart
 from . import vocabulary as v
 from .document import Node
 from .problem import quoted
-from .reader import Reader, Section
+from .reader import (
+    BOOLEAN,
+    CONSTANTS,
+    DURATION,
+    MAP,
+    NAMES,
+    SECRET,
+    TEXT,
+    Key,
+    Reader,
+    Section,
+    ValueType,
+    at_most,
+    choice,
+    duration,
+    either,
+    integer,
+    map_of,
+    named,
+    number,
+    size,
+    text,
+    texts,
+)
 
 MODEL_AGENT = "aip.models.agent:ModelAgent"
 # The names by which an entry of `agents:` can refer to the model agent class.
@@ -57,8 +84,8 @@ OUTSIDE = frozenset({TOOL_SERVER, REMOTE_AGENT})  # These agents pass their argu
 TOOL_TIMEOUT_S = 30.0  # A tool that is silent for longer is more often stuck than busy.
 ANY_TOOL = "*"
 
-_NODE_HINT = "name a kind of node in lower case, such as edge or gpu, or leave it out for ordinary nodes"
 _ALLOW_HINT = "name the tools that may be called, or write ['*'] for all"
+_APPROVERS_HINT = "such as approvers: [role:editor, user:ada]"
 _STDIO = f"{v.MCP}stdio/"
 _THIS_MACHINE = re.compile(r"(localhost|127\.[0-9.]+)(:[0-9]+)?/", re.IGNORECASE)
 _SECRET_BY_NAME = re.compile(r"(^|[-_])(authorization|cookie|token|secret|password|api[-_]?key)\Z", re.I)
@@ -74,11 +101,11 @@ def agent(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
             return _tool_server_by_address(reader, name, node, place)
         if use.value.startswith(v.A2A):
             return _remote_agent(reader, name, node, place)
-    section = reader.section(node, "agent", f"agents.{name}")
-    isolation = section.choice("isolation", v.ISOLATIONS) or "cell"
+    section = reader.section(node, AGENT, f"agents.{name}")
+    isolation = section.read("isolation")
     low, high = _replicas(section)
-    resources = section.section("resources", "resources")
-    memory_bytes = resources.size_bytes("memory") if resources else None
+    resources = section.read("resources")
+    memory_bytes = resources.read("memory") if resources else None
     if isolation == Isolation.CONTAINER:
         _refuse_in_container(section)
         if resources and memory_bytes is not None and memory_bytes < v.SANDBOX_MEMORY_BYTES_MIN:
@@ -91,24 +118,22 @@ def agent(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
         replicas_min=low,
         replicas_max=high,
         isolation=Isolation(isolation),
-        density=section.integer("density", 1, reader.limits.agents_per_cell_max),
-        cpu=resources.number("cpu", 0, 1024) if resources else None,
+        density=section.read("density"),
+        cpu=resources.read("cpu") if resources else None,
         memory_bytes=memory_bytes,
-        runtime_env=_runtime_env(section),
+        runtime_env=section["runtime_env"].plain() if section.read("runtime_env") else {},
         restart=_restart(section),
         position=reader.position(place),
         config=_agent_config(section),
-        effects=_connectors(section),
+        effects=tuple(section.read("effects") or ()),
         image=_image(section, isolation),
-        node=section.text("node", v.NODE_FORM, _NODE_HINT) or "",
+        node=section.read("node") or "",
         data=_data(section, isolation),
     )
 
 
 def _data(found: Section, isolation: str) -> str:
-    name = found.text(
-        "data", v.DATA_FORM, "give the folder a name in lower case, such as books; it is no path"
-    )
+    name = found.read("data")
     conflicts = (
         ("node" in found, "the folder is on the control node", "remove node"),
         (isolation == Isolation.CONTAINER, "a sandbox keeps no files", "use ctx.checkpoint, or a memory"),
@@ -132,20 +157,14 @@ def _use(found: Section) -> str:
     if isinstance(use.value, str) and use.value.startswith(v.NOT_YET_USES):
         found.reader.not_yet(use, f"{found.path('use')}: {quoted(use.value)}")
         return ""
-    return found.text("use", v.USE_FORM, "write module:Name, such as my_agents:Researcher") or ""
+    return found.read("use") or ""
 
 
 def _replicas(found: Section) -> tuple[int, int]:
-    limit = found.reader.limits.agents_per_cell_max
-    if "replicas" not in found:
-        return 1, 1
-    if not isinstance(found["replicas"].value, dict):
-        number = found.integer("replicas", 1, limit) or 1
-        return number, number
-    limits = found.section("replicas", "replicas")
-    assert limits is not None
-    low = limits.integer("min", 0, limit) if "min" in limits else 1
-    high = limits.integer("max", 1, limit) if "max" in limits else max(low or 1, 1)
+    if isinstance(limits := found.read("replicas"), int):
+        return limits, limits
+    low = limits.written("min") if "min" in limits else limits.read("min")
+    high = limits.read("max") if "max" in limits else max(low or 1, 1)
     if low is not None and high is not None and low > high:
         message = f"{limits.path('min')} is {low}, which is more than max ({high})"
         found.reader.problem("plan.value", limits.node, message, "swap them")
@@ -153,39 +172,9 @@ def _replicas(found: Section) -> tuple[int, int]:
 
 
 def _restart(found: Section) -> Restart:
-    rule = found.section("restart", "restart")
-    if rule is None:
+    if (rule := found.read("restart")) is None:
         return Restart()
-    restarts = rule.integer("max", 0, 1_000)
-    return Restart(
-        rule.choice("strategy", v.STRATEGIES) or Restart().strategy,
-        Restart().max if restarts is None else restarts,
-        rule.duration_s("within") or Restart().within_s,
-    )
-
-
-def _runtime_env(found: Section) -> Mapping[str, Any]:
-    key = "runtime_env"
-    is_map = key in found and found.reader.is_kind(found[key], dict, found.path(key), "a map")
-    return dict(found[key].plain()) if is_map else {}
-
-
-def _constants(found: Section, key: str) -> Mapping[str, Any]:
-    if key not in found or not found.reader.is_kind(found[key], dict, found.path(key), "a map"):
-        return {}
-    values: Mapping[str, Any] = found.reader.constant(found[key], found.path(key))
-    return values
-
-
-def _connectors(found: Section) -> tuple[str, ...]:
-    names = found.texts(
-        "effects", v.CONNECTOR_FORM, "write connectors as the platform's effects.yaml names them"
-    )
-    if len(names) > v.CONNECTORS_MAX:
-        message = f"{found.path('effects')} names {len(names)} connectors; the limit is {v.CONNECTORS_MAX}"
-        found.reader.problem("plan.value", found["effects"], message, "split the work among several agents")
-        return ()
-    return tuple(name for name, _ in names)
+    return Restart(max=rule.read("max"), strategy=rule.read("strategy"), within_s=rule.read("within"))
 
 
 def _image(found: Section, isolation: str) -> str:
@@ -195,11 +184,7 @@ def _image(found: Section, isolation: str) -> str:
             "plan.value", found["image"], message, "add isolation: container, or remove image"
         )
         return ""
-    hint = (
-        "write NAME@sha256:DIGEST, because a tag can be moved to another image;"
-        " `podman image inspect --format '{{.Digest}}' NAME` prints the digest"
-    )
-    return found.text("image", v.IMAGE_FORM, hint) or ""
+    return found.read("image") or ""
 
 
 def _refuse_in_container(found: Section) -> None:
@@ -217,138 +202,7 @@ def _refuse_in_container(found: Section) -> None:
         found.reader.problem("plan.value", found["runtime_env"], message, hint)
 
 
-# Models
-
-
-def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> AgentSpec:
-    """Parse an entry of `models:`."""
-    from ...models.profiles.names import PROVIDERS, with_defaults
-
-    if isinstance(node.value, str):
-        node = Node({"model": node}, node.line, node.column, keys={"model": (node.line, node.column)})
-    section = reader.section(node, "model", f"models.{name}")
-    section.require("model", "write PROVIDER:NAME, or the name that its endpoint has for it")
-    config: dict[str, Any] = {}
-    for key in section.entries:
-        match key:
-            case "base_url":
-                config[key] = _url(
-                    section, key, v.MODEL_URL_FORM, "write http://HOST:PORT/v1 or https://HOST/v1"
-                )
-            case "model":
-                config[key] = section.text(key, v.MODEL_FORM, "write its name at the endpoint")
-            case "api_key" if str(section[key].value).startswith("cloud:"):
-                config[key] = section.choice(key, v.CLOUD_KEYS)
-            case "api_key" if section[key].value == v.NO_KEY:
-                config[key] = ""
-            case "api_version":
-                config[key] = section.text(key, v.API_VERSION_FORM, "write a version such as 2024-10-21")
-            case "api_key":
-                config[key] = reader.secret(section[key], section.path(key))
-            case "prices":
-                config[key] = _prices(section)
-            case "timeout" | "idle_timeout":
-                config[f"{key}_s"] = section.duration_s(key, v.CALL_S_MAX)
-            case "output_limit_field":
-                config[key] = section.choice(key, v.OUTPUT_LIMIT_FIELDS)
-            case "structured_output":
-                config[key] = section.choice(key, v.STRUCTURED_OUTPUTS)
-            case "retries":
-                config[key] = section.integer(key, 0, v.CALL_RETRIES_MAX)
-            case "concurrency":
-                config[key] = section.integer(key, 1, v.CALLS_MAX)
-            case "calls_from":
-                config[key] = section.choice(key, v.CALLS_FROM)
-            case "provider":
-                config[key] = section.choice(key, tuple(PROVIDERS))
-            case "api":
-                config[key] = section.choice(key, v.MODEL_APIS)
-            case "reasoning" if isinstance(section[key].value, str):
-                config[key] = section.text(
-                    key, v.EFFORT_FORM, "write an effort such as low, or a number of tokens"
-                )
-            case "seed":
-                config[key] = section.integer(key, 0, v.SEED_MAX)
-            case "top_p":
-                config[key] = section.number(key, 0, 1)
-            case "headers":
-                config[key] = variables(section, key, v.HEADER_FORM)
-            case "extra_body":
-                config[key] = _constants(section, key)
-            case "fallback":
-                config[key] = _fallback(section)
-            case "web_search":
-                if reader.is_kind(section[key], bool, section.path(key), "true or false"):
-                    config[key] = section[key].value
-            case "serves":
-                config[key] = _serves(section)
-            case _:
-                config[key] = section.integer(key, 1, v.TOKENS_MAX)
-    config = with_defaults({key: value for key, value in config.items() if value is not None})
-    if "provider" not in config:
-        prefix, _, rest = config.get("model", "").partition(":")
-        hint = (
-            "write the model as PROVIDER:NAME, or give a base_url such as http://127.0.0.1:8000/v1. "
-            f"Providers: {', '.join(PROVIDERS)}"
-        )
-        section.require("base_url", (rest and nearest(prefix, PROVIDERS)) or hint)
-    # Models run AIP's own code only, so they can share a process.
-    return _own_agent(reader, section.what, MODEL_AGENT, Isolation.CELL, place, config)
-
-
-def _fallback(found: Section) -> list[str]:
-    names = found.texts("fallback", v.PART_FORM, "name a model of the plan's `models`, without `models.`")
-    if len(names) > v.FALLBACKS_MAX:
-        message = f"{found.path('fallback')} names {len(names)} models; the limit is {v.FALLBACKS_MAX}"
-        found.reader.problem("plan.value", found["fallback"], message)
-    return [name for name, _ in names]
-
-
-def _serves(found: Section) -> list[str]:
-    hint = 'write a model\'s name as the code has it, with * for any text: "gpt-4*"'
-    patterns = found.texts("serves", v.SERVED_FORM, hint)
-    if len(patterns) > v.SERVED_MAX:
-        message = f"{found.path('serves')} has {len(patterns)} patterns; the limit is {v.SERVED_MAX}"
-        found.reader.problem("plan.value", found["serves"], message)
-    return [pattern for pattern, _ in patterns]
-
-
-def _prices(found: Section) -> dict[str, Any]:
-    prices = found.section("prices", "prices")
-    assert prices is not None
-    rates = _rates(prices)
-    return {**rates, "tiers": _tiers(prices, rates)} if "tiers" in prices else rates
-
-
-def _rates(found: Section) -> dict[str, int]:
-    for key in ("input", "output"):
-        found.require(key, "write USD per million tokens, or 0 if it costs nothing")
-    keys = [key for key in found.entries if key in v.RATES]
-    read = {key: found.reader.usd_micro(found[key], found.path(key), v.PRICE_USD_MAX) for key in keys}
-    return {key: amount for key, amount in read.items() if amount is not None}
-
-
-def _tiers(prices: Section, usual: Mapping[str, int]) -> list[dict[str, int]]:
-    reader, node, what = prices.reader, prices["tiers"], prices.path("tiers")
-    if not reader.is_kind(node, list, what, "a list"):
-        return []
-    if len(node.value) > v.TIERS_MAX:
-        reader.problem("plan.value", node, f"{what} has {len(node.value)} tiers; the limit is {v.TIERS_MAX}")
-        return []
-    tiers: list[dict[str, int]] = []
-    for index, item in enumerate(node.value):
-        tier = reader.section(item, "tier", f"{what}[{index}]")
-        tier.require("above", "write the number of prompt tokens above which these prices apply")
-        rates = _rates(tier)
-        for key in sorted(usual.keys() - {"input", "output"}):
-            tier.require(key, f"a tier has each price that {prices.what} has")
-        above = tier.integer("above", 1, v.TOKENS_MAX)
-        if above is not None and tiers and above <= tiers[-1]["above"]:
-            message = f"{tier.path('above')} is not more than that of the tier before it"
-            reader.problem("plan.value", tier["above"], message, "write tiers in rising order")
-        elif above is not None:
-            tiers.append({"above": above, **rates})
-    return tiers
+# Model agents
 
 
 def models_of(agents: Iterable[AgentSpec]) -> list[AgentSpec]:
@@ -357,7 +211,7 @@ def models_of(agents: Iterable[AgentSpec]) -> list[AgentSpec]:
 
 
 def _agent_config(found: Section) -> Mapping[str, Any]:
-    config = _constants(found, "config")
+    config: Mapping[str, Any] = found.read("config") or {}
     if "use" not in found or str(found["use"].value) not in MODEL_AGENTS:
         return config
     from ...models.profiles.names import with_defaults
@@ -382,7 +236,7 @@ def refuse_unpriced(
             )
 
 
-def _own_agent(
+def own_agent(
     reader: Reader,
     name: str,
     use: str,
@@ -407,13 +261,12 @@ def _own_agent(
     )
 
 
-def _url(found: Section, key: str, form: str, hint: str) -> str | None:
-    node = found[key]
+def _url(reader: Reader, node: Node, what: str, form: str, hint: str) -> str | None:
     if isinstance(node.value, str) and "@" in node.value:
         # A URL with `@` may contain a password. `Reader.secret` rejects the URL without quoting it in the error message.
-        found.reader.secret(node, found.path(key))
+        reader.secret(node, what)
         return None
-    return found.text(key, form, hint)
+    return reader.text(node, what, form, hint)
 
 
 # Tool servers
@@ -421,7 +274,7 @@ def _url(found: Section, key: str, form: str, hint: str) -> str | None:
 
 def tool_server(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> AgentSpec:
     """Parse an entry of `tools:`."""
-    section = reader.section(node, "tool", f"tools.{name}")
+    section = reader.section(node, TOOL, f"tools.{name}")
     if isinstance(node.value, dict):
         if ("command" in section) == ("url" in section):
             code = "plan.missing" if "url" not in section else "plan.value"
@@ -431,7 +284,7 @@ def tool_server(reader: Reader, name: str, node: Node, place: tuple[int, int]) -
             _refuse_other_transport(section, "command" if "command" in section else "url")
         section.require("allow", _ALLOW_HINT)
     config = {"timeout_s": TOOL_TIMEOUT_S, "name": name, **_server_config(section)}
-    return _own_agent(reader, section.what, TOOL_SERVER, Isolation.PROCESS, place, config)
+    return own_agent(reader, section.what, TOOL_SERVER, Isolation.PROCESS, place, config)
 
 
 def _tool_server_by_address(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> AgentSpec:
@@ -439,20 +292,20 @@ def _tool_server_by_address(reader: Reader, name: str, node: Node, place: tuple[
     section = _only_configured(reader, name, node, "a tool server")
     address = _address(section)
     config = {"timeout_s": TOOL_TIMEOUT_S, "name": name, **address}
-    settings = section.section("config", "tool_config")
-    if settings is None:
+    if "config" not in section:
         reader.missing(node, f"{section.path('config')}.allow", _ALLOW_HINT)
     else:
+        settings = reader.section(section["config"], TOOL_CONFIG, section.path("config"))
         settings.require("allow", _ALLOW_HINT)
         for transport in address:
             _refuse_other_transport(settings, transport)
         config |= _server_config(settings)
-    return _own_agent(reader, name, TOOL_SERVER, Isolation.PROCESS, place, config)
+    return own_agent(reader, name, TOOL_SERVER, Isolation.PROCESS, place, config)
 
 
 def _only_configured(reader: Reader, name: str, node: Node, what: str) -> Section:
     """Read an `agents:` entry that has an address instead of a class, and report any key but `use` and `config`."""
-    section = reader.section(node, "agent", f"agents.{name}")
+    section = reader.section(node, AGENT, f"agents.{name}")
     for key in section.entries:
         if key not in ("use", "config"):
             message = (
@@ -468,12 +321,12 @@ def _remote_agent(reader: Reader, name: str, node: Node, place: tuple[int, int])
     config: dict[str, Any] = {"name": name}
     if "@" in str(section["use"].value):
         reader.secret(section["use"], section.path("use"))
-    elif (address := section.text("use", v.A2A_FORM, f"write {v.A2A}HOST/PATH")) is not None:
+    elif (address := section.read("use", form=v.A2A_FORM, hint=f"write {v.A2A}HOST/PATH")) is not None:
         host = address.removeprefix(v.A2A)
         config["url"] = f"{'http' if _THIS_MACHINE.match(f'{host}/') else 'https'}://{host}"
-    settings = section.section("config", "a2a_config")
-    config |= _server_config(settings) if settings else {}
-    return _own_agent(reader, name, REMOTE_AGENT, Isolation.CELL, place, config)
+    if "config" in section:
+        config |= _server_config(reader.section(section["config"], A2A_CONFIG, section.path("config")))
+    return own_agent(reader, name, REMOTE_AGENT, Isolation.CELL, place, config)
 
 
 def _address(found: Section) -> dict[str, Any]:
@@ -481,7 +334,7 @@ def _address(found: Section) -> dict[str, Any]:
     address = str(found["use"].value)
     if address.startswith(_STDIO):
         hint = f"write {_STDIO}PROGRAM WORD WORD, or tools: {{NAME: {{command: [PROGRAM, WORD]}}}} for other words"
-        command = found.text("use", v.MCP_COMMAND_FORM, hint)
+        command = found.read("use", form=v.MCP_COMMAND_FORM, hint=hint)
         return {} if command is None else {"command": command.removeprefix(_STDIO).split(" ")}
     host = address.removeprefix(v.MCP)
     if "@" in host:
@@ -493,7 +346,7 @@ def _address(found: Section) -> dict[str, Any]:
         found.reader.problem("plan.value", found["use"], message, hint)
         return {}
     hint = f'write {v.MCP}HOST/PATH or {_STDIO}PROGRAM, or tools: {{NAME: {{url: "…"}}}} for other addresses'
-    url = found.text("use", v.MCP_HOST_FORM, hint)
+    url = found.read("use", form=v.MCP_HOST_FORM, hint=hint)
     return {} if url is None else {"url": "https://" + url.removeprefix(v.MCP)}
 
 
@@ -512,62 +365,26 @@ def _refuse_other_transport(found: Section, transport: str) -> None:
 def _server_config(found: Section) -> dict[str, Any]:
     """Read a tool server's settings for `aip.protocols.mcp`, which has the defaults for any that the plan omits."""
     config: dict[str, Any] = {}
+    is_personal = "login" in found and found["login"].value == v.PERSONAL
     for key in found.entries:
-        match key:
-            case "command":
-                config[key] = _words(found)
-            case "url":
-                config[key] = _url(found, key, v.TOOL_URL_FORM, "write https://HOST/PATH")
-            case "env":
-                config[key] = variables(found, key, v.VARIABLE_FORM)
-            case "headers":
-                config[key] = variables(found, key, v.HEADER_FORM)
-            case "allow" | "effects":
-                config[key] = _tools(found, key)
-            case "timeout":
-                config["timeout_s"] = found.duration_s(key, v.CALL_S_MAX)
-            case "start_timeout":
-                config["start_timeout_s"] = found.duration_s(key, v.TOOL_START_S_MAX)
-            case "result_bytes_max":
-                config[key] = found.size_bytes(key, v.TOOL_RESULT_BYTES_MAX)
-            case "concurrency":
-                config[key] = found.integer(key, 1, v.TOOL_CALLS_MAX)
-            case "session":
-                config[key] = found.choice(key, v.SESSIONS)
-                if config[key] == "shared" and "login" in found and found["login"].value == v.PERSONAL:
-                    message = f"{found.what} has personal logins, so its session cannot be shared"
-                    found.problem(key, "plan.value", message, "write person or conversation")
-            case "sessions_max":
-                config[key] = found.integer(key, 1, v.SESSIONS_MAX)
-                if "session" not in found or found["session"].value == "shared":
-                    message = f"{found.path(key)} is for sessions that have an owner"
-                    found.problem(
-                        key, "plan.value", message, "write `session: person` or `session: conversation`"
-                    )
-            case "login" if found[key].value == v.PERSONAL:
-                config[key] = v.PERSONAL
-            case "client_id" | "client_secret" if not (
-                "client_id" in found and "login" in found and found["login"].value == v.PERSONAL
-            ):
-                message = f"{found.path(key)} is for personal logins with a registered client"
-                found.problem(key, "plan.value", message, "write `login: personal` and `client_id`")
-            case "client_id":
-                config[key] = found.text(key)
-            case "login" | "client_secret":
-                config[key] = found.reader.secret(found[key], found.path(key))
-            case "sampling":
-                config[key] = found.text(
-                    key, v.PART_FORM, "name a model of the plan's `models`, without `models.`"
-                )
-            case "calls_from":
-                config[key] = found.choice(key, v.CALLS_FROM)
-                if config[key] == "caller" and (bound := [name for name in AT_CONTROL_KEYS if name in found]):
-                    message = f"{found.what} has `{bound[0]}`, so only the control node can call it"
-                    found.reader.problem("plan.value", found[key], message, "leave calls_from out")
-            case "protocol":
-                config[key] = found.choice(key, v.PROTOCOLS)
-            case "cwd":
-                config[key] = found.text(key)
+        if key in ("client_id", "client_secret") and not (is_personal and "client_id" in found):
+            message = f"{found.path(key)} is for personal logins with a registered client"
+            found.problem(key, "plan.value", message, "write `login: personal` and `client_id`")
+        elif key != "approval":
+            config[key + found.keys[key].type.suffix] = found.written(key)
+        if key == "session" and config[key] == "shared" and is_personal:
+            message = f"{found.what} has personal logins, so its session cannot be shared"
+            found.problem(key, "plan.value", message, "write person or conversation")
+        if key == "sessions_max" and ("session" not in found or found["session"].value == "shared"):
+            message = f"{found.path(key)} is for sessions that have an owner"
+            found.problem(key, "plan.value", message, "write `session: person` or `session: conversation`")
+        if (
+            key == "calls_from"
+            and config[key] == "caller"
+            and (bound := [name for name in AT_CONTROL_KEYS if name in found])
+        ):
+            message = f"{found.what} has `{bound[0]}`, so only the control node can call it"
+            found.reader.problem("plan.value", found[key], message, "leave calls_from out")
     _refuse_effects_not_allowed(found, config.get("allow") or [ANY_TOOL])
     if "approval" in found:
         config["approval"] = _approvals(found, config.get("allow") or [ANY_TOOL])
@@ -580,8 +397,7 @@ def _approvals(found: Section, allow: list[str]) -> dict[str, dict[str, Any]]:
     Report names that are not in `allow`. Such a name may be misspelled, and the real tool would then run without approval.
     """
     reader, node, what = found.reader, found["approval"], found.path("approval")
-    hint = "write tools as their server names them, or '*' for all"
-    entries = reader.entries(node, what, v.TOOL_OR_ANY_FORM, hint)
+    entries = found.read("approval")
     if len(entries) > v.WORDS_MAX:
         reader.problem(
             "plan.value", node, f"{what} names {len(entries)} tools; the limit is {v.WORDS_MAX}", "write '*'"
@@ -595,19 +411,16 @@ def _approvals(found: Section, allow: list[str]) -> dict[str, dict[str, Any]]:
             message = f"{what} names one tool as {quoted(first)} and as {quoted(name)}"
             reader.problem("plan.value", node.keys[name], message, "keep one of them")
     return {
-        name: _approval(reader.section(entry, "approval", f"{what}.{name}"))
-        for name, entry in entries.items()
+        name: _approval(reader.section(entry, APPROVAL, f"{what}.{name}")) for name, entry in entries.items()
     }
 
 
 def _approval(found: Section) -> dict[str, Any]:
-    reader, hint = found.reader, "such as approvers: [role:editor, user:ada]"
-    found.require("approvers", hint)
-    approvers = [name for name, _ in found.texts("approvers", v.PERSON_OR_ROLE_FORM, hint)]
+    reader, approvers = found.reader, found.read("approvers") or []
     if "approvers" in found and (found["approvers"].value == [] or len(approvers) > v.APPROVERS_MAX):
         message = f"{found.path('approvers')} must name 1 to {v.APPROVERS_MAX} persons or roles"
-        reader.problem("plan.value", found["approvers"], message, hint)
-    when = found.text("when")
+        reader.problem("plan.value", found["approvers"], message, _APPROVERS_HINT)
+    when = found.read("when")
     if when is not None:
         try:
             # Check only the syntax: argument names are unknown until the server runs.
@@ -615,24 +428,17 @@ def _approval(found: Section) -> dict[str, Any]:
         except ExpressionInvalid as error:
             hint = "write it without ${{ }}, such as usd > 50" if "${{" in when else error.hint
             reader.problem(error.code, found["when"], f"{found.path('when')}: {error.message}", hint)
-    key = "exclude_requester"
-    excludes = (
-        key in found
-        and reader.is_kind(found[key], bool, found.path(key), "true or false")
-        and found[key].value
-    )
     return {
-        **({key: True} if excludes else {}),
+        **({"exclude_requester": True} if found.read("exclude_requester") else {}),
         "approvers": approvers,
         "when": when or "",
-        "question": found.text("question") or "",
-        "expires_s": found.duration_s("expires"),
+        "question": found.read("question") or "",
+        "expires_s": found.read("expires"),
     }
 
 
-def _words(found: Section) -> list[str] | None:
+def _words(reader: Reader, node: Node, what: str) -> list[str] | None:
     """Parse `command` into a list of words. No shell interprets it, and a word may occur twice."""
-    reader, node, what = found.reader, found["command"], found.path("command")
     if isinstance(node.value, str):
         words = ", ".join(node.value.split())[:80]
         reader.problem("plan.type", node, f"{what} is a text, not a list of words", f"write [{words}]")
@@ -646,17 +452,10 @@ def _words(found: Section) -> list[str] | None:
     return [word for word in read if word is not None]
 
 
-def variables(found: Section, key: str, form: str, *, has_words: bool = True) -> dict[str, str]:
-    """Parse the map of strings under `key`, such as `env` or `headers`, whose names must match the regex `form`.
-
-    If a name suggests a secret, its value must be `secret:NAME`. With `has_words`, a word such as `Bearer` may precede that.
-    """
-    reader, what = found.reader, found.path(key)
-    entries = reader.entries(found[key], what, form, "use letters, digits and _")
+def _variables(reader: Reader, node: Node, what: str, form: str, has_words: bool) -> dict[str, str]:
+    entries = reader.entries(node, what, form, "use letters, digits and _")
     if len(entries) > v.WORDS_MAX:
-        reader.problem(
-            "plan.value", found[key], f"{what} has {len(entries)} entries; the limit is {v.WORDS_MAX}"
-        )
+        reader.problem("plan.value", node, f"{what} has {len(entries)} entries; the limit is {v.WORDS_MAX}")
         return {}
     read: dict[str, str | None] = {}
     for name, value in entries.items():
@@ -666,9 +465,8 @@ def variables(found: Section, key: str, form: str, *, has_words: bool = True) ->
     return {name: value for name, value in read.items() if value is not None}
 
 
-def _tools(found: Section, key: str) -> list[str]:
-    reader, node, what = found.reader, found[key], found.path(key)
-    names = found.texts(key)
+def _tools(reader: Reader, node: Node, what: str) -> list[str]:
+    names = reader.texts(node, what)
     if node.value == [] or len(names) > v.WORDS_MAX:
         reader.problem(
             "plan.value", node, f"{what} must name 1 to {v.WORDS_MAX} tools", "write ['*'] for all of them"
@@ -719,3 +517,287 @@ def servers_without_owner(plan: Plan) -> list[AgentSpec]:
 def programs_of(agents: Iterable[AgentSpec]) -> dict[str, AgentSpec]:
     """Return the tool servers that the plan starts as programs, by name."""
     return {spec.name: spec for spec in agents if spec.use == TOOL_SERVER and "command" in spec.config}
+
+
+# Keys
+
+
+def variables(form: str, *, has_words: bool = True) -> ValueType:
+    """Declare a map of texts, such as `env` or `headers`, whose names must match the regex `form`.
+
+    If a name suggests a secret, its value must be `secret:NAME`. With `has_words`, a word such as `Bearer` may precede that.
+    """
+    return ValueType(
+        "texts by name", named(form, "", TEXT).schema, partial(_variables, form=form, has_words=has_words)
+    )
+
+
+def url_type(form: str, hint: str) -> ValueType:
+    return ValueType("a URL", text(form).schema, partial(_url, form=form, hint=hint))
+
+
+def _agents_from(low: int) -> ValueType:
+    return integer(low, lambda limits: limits.agents_per_cell_max)
+
+
+REPLICAS = map_of(
+    {
+        "min": Key(_agents_from(0), "This many instances of the agent start with the run.", 1),
+        "max": Key(
+            _agents_from(1),
+            "At most this many instances run at the same time. Without this key, it is `min`, but at least "
+            "1.",
+        ),
+    }
+)
+RESOURCES = map_of(
+    {
+        "cpu": Key(
+            number(0, 1024), "Each process of the agent reserves this many processor cores, such as `0.1`."
+        ),
+        "memory": Key(
+            size(),
+            "Each process of the agent reserves this much memory, such as `64Mi`. A container cannot use "
+            "more.",
+        ),
+    }
+)
+RESTART = map_of(
+    {
+        "strategy": Key(
+            choice(("one_for_one", "one_for_all", "rest_for_one")),
+            "When a process of the agent fails, its supervisor restarts only that process (`one_for_one`), "
+            "all of its processes (`one_for_all`), or that process and those that started after it "
+            "(`rest_for_one`).",
+            Restart().strategy,
+        ),
+        "max": Key(
+            integer(0, 1_000),
+            "The supervisor makes at most this many restarts during `within`. After that it gives up, and "
+            "reports the failure to its own supervisor.",
+            Restart().max,
+        ),
+        "within": Key(DURATION, "The restarts of this period count towards `max`.", Restart().within_s),
+    }
+)
+AGENT = map_of(
+    {
+        "use": Key(
+            replace(
+                text(v.USE_FORM, "write module:Name, such as my_agents:Researcher"),
+                schema={"anyOf": [*map(text, (v.USE_FORM, v.MCP_COMMAND_FORM, v.MCP_HOST_FORM, v.A2A_FORM))]},
+            ),
+            "The agent runs this class or function, written as `module:Name`. The module is beside the "
+            "plan, or installed. An address names a tool server (`mcp://…`) or an outside agent (`a2a://…`) "
+            "instead.",
+            required=True,
+        ),
+        "key": Key(
+            TEXT.having(minLength=1),
+            "All runs share the one instance of the agent that has this key, and its state. The key may "
+            "refer to inputs, as in `${{ inputs.user }}`. Without a key, each run has its own instance.",
+        ),
+        "replicas": Key(
+            either(_agents_from(1), REPLICAS, lambda value: isinstance(value, dict)),
+            "This many instances of the agent share its work. With `{min, max}`, further instances start "
+            "when there is work for them.",
+            1,
+        ),
+        "isolation": Key(
+            choice(Isolation),
+            "With `cell`, many agents share one process. With `process`, each instance has its own. With "
+            "`container`, it runs in a sandbox for untrusted code.",
+            Isolation.CELL,
+        ),
+        "image": Key(
+            text(
+                v.IMAGE_FORM,
+                "write NAME@sha256:DIGEST, because a tag can be moved to another image;"
+                " `podman image inspect --format '{{.Digest}}' NAME` prints the digest",
+            ),
+            "With `isolation: container`, the agent runs in this image, written as `NAME@sha256:DIGEST`. "
+            "Podman must have the image already. Without this key, the sandbox uses this machine's Python.",
+        ),
+        "density": Key(
+            _agents_from(1),
+            "At most this many instances of the agent share one process. Without this key, `limits.density` "
+            "of aip.yaml applies, or a lower number for containers.",
+        ),
+        "resources": Key(
+            RESOURCES, "Each process that hosts the agent reserves these resources on its node."
+        ),
+        "node": Key(
+            text(
+                v.NODE_FORM,
+                "name a kind of node in lower case, such as edge or gpu, or leave it out for ordinary nodes",
+            ),
+            "On a cluster, the agent runs on nodes of this kind, such as `edge` or `gpu`. Without this key, "
+            "it runs on ordinary nodes.",
+        ),
+        "data": Key(
+            text(v.DATA_FORM, "give the folder a name in lower case, such as books; it is no path"),
+            "The agent gets a lasting folder of this name as `ctx.data_dir`, such as `books`. It then runs "
+            "on the control node.",
+        ),
+        "restart": Key(
+            RESTART,
+            "These settings decide how the processes that host the agent are restarted after a failure.",
+        ),
+        "runtime_env": Key(
+            MAP, "Ray starts the agent's processes in this runtime environment. A container cannot have one."
+        ),
+        "config": Key(
+            CONSTANTS,
+            "The `Config` of the agent's class gets these values. Write a secret as `secret:NAME`. "
+            "Expressions are not allowed.",
+        ),
+        "effects": Key(
+            at_most(
+                v.CONNECTORS_MAX,
+                texts(v.CONNECTOR_FORM, "write connectors as the platform's effects.yaml names them"),
+                "names {} connectors",
+                "split the work among several agents",
+            ),
+            "The agent may use these connectors of the platform's effects.yaml. Without this key, it may "
+            "use none.",
+        ),
+    },
+    v.NOT_YET["agent"],
+)
+
+# A model or a tool server gets only the keys that the plan writes. Its `Config` class applies the defaults, which the tables
+# show as a plan would write them.
+HEADERS = variables(v.HEADER_FORM)
+MODEL_HINT = "name a model of the plan's `models`, without `models.`"
+CALLS_FROM = Key(
+    choice(("caller", "control")),
+    "On a cluster, requests leave from the node of the calling agent (`caller`) or from the control node "
+    "(`control`). Without this key, they leave from the caller's node, unless they need something that only "
+    "the control node has.",
+)
+_WORDS = {"type": "array", "minItems": 1, "maxItems": v.WORDS_MAX}
+_TOOLS = ValueType(
+    NAMES.name,
+    {"anyOf": [{"const": [ANY_TOOL]}, {**_WORDS, "items": text(v.TOOL_FORM), "uniqueItems": True}]},
+    _tools,
+)
+APPROVAL = map_of(
+    {
+        "approvers": Key(
+            texts(v.PERSON_OR_ROLE_FORM, _APPROVERS_HINT).having(minItems=1, maxItems=v.APPROVERS_MAX),
+            "Any one of these persons may decide, written as `user:NAME` or `role:NAME`.",
+            required=_APPROVERS_HINT,
+        ),
+        "when": Key(
+            TEXT.having(minLength=1),
+            "A call needs approval only if this CEL condition on its arguments is true, such as `usd > 50`. "
+            "Without this key, every call needs approval.",
+        ),
+        "question": Key(TEXT, "The approver reads this text before the details of the call."),
+        "expires": Key(
+            DURATION, "A call counts as denied if nobody has decided after this long, such as `24h`."
+        ),
+        "exclude_requester": Key(
+            BOOLEAN, "With `true`, the person for whom the call is made may not decide.", False
+        ),
+    }
+)
+TOOL_CONFIG = map_of(  # `use: mcp://…` implies the two further keys of an entry of `tools:`.
+    {
+        "env": Key(
+            variables(v.VARIABLE_FORM),
+            "The server's program gets these environment variables, and inherits only `PATH`, `HOME` and "
+            "`LANG`. Write a secret as `secret:NAME`.",
+        ),
+        "headers": Key(
+            HEADERS,
+            "Each request to the URL has these HTTP headers. Write a secret as `secret:NAME` or "
+            "`Bearer secret:NAME`.",
+        ),
+        "allow": Key(
+            _TOOLS,
+            'Agents may call only these tools of the server; `["*"]` allows all. `resources.read` and `prompts.get` allow its '
+            "resources and prompts.",
+            required=True,
+        ),
+        "effects": Key(
+            _TOOLS,
+            'These tools change the outside world, so a retry does not repeat a call of them; `["*"]` stands for all tools.',
+        ),
+        "approval": Key(
+            named(v.TOOL_OR_ANY_FORM, "write tools as their server names them, or '*' for all", APPROVAL),
+            'A person must approve each call of the tools that are named here. `"*"` stands for all other tools.',
+        ),
+        "timeout": Key(duration(v.CALL_S_MAX), "One call of a tool may take this long.", TOOL_TIMEOUT_S),
+        "start_timeout": Key(
+            duration(v.TOOL_START_S_MAX), "The server has this long to start and list its tools.", "30s"
+        ),
+        "result_bytes_max": Key(
+            size(v.TOOL_RESULT_BYTES_MAX), "An answer may have at most this size, such as `64Ki`.", "1Mi"
+        ),
+        "concurrency": Key(
+            integer(1, v.TOOL_CALLS_MAX), "The server gets at most this many calls at the same time.", 8
+        ),
+        "calls_from": CALLS_FROM,
+        "session": Key(
+            choice(("shared", "person", "conversation")),
+            "All callers use one session with the server (`shared`), or each `person` or each "
+            "`conversation` has its own. Without this key, it is `person` with personal logins and in a "
+            "service of `aip/v2`, and otherwise `shared`.",
+        ),
+        "sessions_max": Key(
+            integer(1, v.SESSIONS_MAX),
+            "At most this many sessions of persons or conversations are open at once. Without this key, the "
+            "limit is 16 for a command and 256 for a URL.",
+        ),
+        "login": Key(
+            either(
+                SECRET,
+                replace(choice([v.PERSONAL]), schema={"const": v.PERSONAL}),
+                lambda value: value == v.PERSONAL,
+            ),
+            "The server at the URL is called with the OAuth login that `aip mcp login` has stored as this "
+            "secret. With `personal`, each person logs in with their own account.",
+        ),
+        "client_id": Key(
+            TEXT,
+            "Personal logins use this OAuth client, given as its id or as the URL of its metadata. Without "
+            "this key, AIP registers a client.",
+        ),
+        "client_secret": Key(
+            SECRET, "This secret holds the password of the OAuth client that `client_id` names."
+        ),
+        "sampling": Key(
+            text(v.PART_FORM, MODEL_HINT),
+            "If the server asks for a model's answer, the model of this name under `models` gives it.",
+        ),
+        "protocol": Key(
+            choice(("auto", "2025-11-25", "2026-07-28")),
+            "AIP speaks this version of MCP with the server. With `auto`, the two negotiate the version.",
+            "auto",
+        ),
+        "cwd": Key(
+            TEXT, "The server's program runs in this folder. Without this key, it runs in the plan's folder."
+        ),
+    }
+)
+TOOL = map_of(
+    {
+        "command": Key(
+            ValueType("a list of words", {**_WORDS, "items": TEXT}, _words),
+            "AIP starts the server with this command, and talks to it over its standard streams. No shell "
+            "reads the words. A server needs either `command` or `url`.",
+        ),
+        "url": Key(
+            url_type(v.TOOL_URL_FORM, "write https://HOST/PATH"),
+            "AIP calls the server over HTTP at this URL.",
+        ),
+        **TOOL_CONFIG.keys,
+    }
+)
+A2A_CONFIG = map_of(  # There is no `url` key, since `use: a2a://…` gives the URL.
+    {
+        "timeout": Key(duration(v.CALL_S_MAX), "One call of the outside agent may take this long.", "5m"),
+        **{key: TOOL.keys[key] for key in ("headers", "result_bytes_max")},
+    }
+)

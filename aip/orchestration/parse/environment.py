@@ -5,13 +5,12 @@ from __future__ import annotations
 from ...base.ids import OWN_CODE
 from ..plan import EnvironmentSpec, Isolation, Plan
 from . import vocabulary as v
-from .agents import variables
 from .reader import Section
 
 
 def environment(section: Section, plan: Plan) -> EnvironmentSpec:
     first_key = next(key for key in v.ENVIRONMENT_KEYS if key in section)
-    env = variables(section, "env", v.VARIABLE_FORM, has_words=False) if "env" in section else {}
+    env = section.read("env") or {}
     for name, text in env.items():
         if name.startswith(v.PLATFORM_VARIABLES):
             message = f"env.{name} would change the platform's own process"
@@ -19,11 +18,7 @@ def environment(section: Section, plan: Plan) -> EnvironmentSpec:
         if "\0" in text or "${" in text:
             message = f"env.{name} has ${{…}}, which is not expanded here, or a null character"
             section.problem("env", "plan.value", message, "write the value itself, or secret:NAME")
-    files: tuple[str, ...] | None = None
-    if "env_file" in section and isinstance(section["env_file"].value, str):
-        files = (section.text("env_file", v.LOCAL_PATH_FORM, "write env_file: .env") or "",)
-    elif "env_file" in section:
-        files = tuple(name for name, _ in section.texts("env_file", v.LOCAL_PATH_FORM, "name a file"))
+    files = section.read("env_file")
     has_code = any(
         agent.isolation is not Isolation.CONTAINER and not agent.use.startswith(OWN_CODE)
         for agent in plan.agents.values()
@@ -35,7 +30,7 @@ def environment(section: Section, plan: Plan) -> EnvironmentSpec:
     return EnvironmentSpec(
         section.reader.position(section.node.keys[first_key]),
         env,
-        files,
-        section.text("workdir", v.LOCAL_PATH_FORM, "write workdir: .") or "",
-        tuple(name for name, _ in section.texts("scratch_files", v.LOCAL_PATH_FORM, "such as cache/*")),
+        (files,) if isinstance(files, str) else None if files is None else tuple(files),
+        section.read("workdir") or "",
+        tuple(section.read("scratch_files") or ()),
     )

@@ -11,6 +11,7 @@ import json
 import re
 from collections.abc import Iterator, Mapping
 from copy import deepcopy
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -21,14 +22,31 @@ from ...errors import UsageError
 from ..plan import InputSpec, Plan
 from .document import Node
 from .problem import quoted
-from .reader import Reader, Section
+from .reader import (
+    BOOLEAN,
+    NAMES,
+    TEXT,
+    Key,
+    Reader,
+    Schema,
+    Section,
+    ValueType,
+    choice,
+    either,
+    map_of,
+    of_kind,
+    text,
+)
 from .vocabulary import INPUT_TYPES
 
 GIVEN_CHARS_MAX = 1_000_000  # The maximum length of a text that is parsed as JSON.
 NESTING_MAX = 64  # The same depth limit as for payloads.
 
-_NUMBERS = ("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum")
-_COUNTS = ("minLength", "maxLength", "minItems", "maxItems")
+# The keywords whose values need no check beyond their declared type.
+_PLAIN = (
+    *("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"),
+    *("minLength", "maxLength", "minItems", "maxItems", "uniqueItems", "format"),
+)
 _JSON_STRING = re.compile(r'"(?:[^"\\]|\\.)*+"?', re.DOTALL)
 _INTEGER = re.compile(r"[-+]?[0-9]{1,18}\Z")
 _TRUE, _FALSE = frozenset({"true", "yes", "1", "on"}), frozenset({"false", "no", "0", "off"})
@@ -39,7 +57,7 @@ _TRUE, _FALSE = frozenset({"true", "yes", "1", "on"}), frozenset({"false", "no",
 
 def input_spec(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> InputSpec:
     """Parse an entry of `inputs:`."""
-    section = reader.section(node, "input", f"inputs.{name}")
+    section = reader.section(node, INPUT, f"inputs.{name}")
     section.require("type", f"write type: and one of {', '.join(INPUT_TYPES)}")
     required = "default" not in section
     schema = {key: value.plain() for key, value in section.entries.items() if key != "default"}
@@ -50,7 +68,7 @@ def input_spec(reader: Reader, name: str, node: Node, place: tuple[int, int]) ->
             reader.problem(
                 "plan.value", node, f"{section.what} is required, so its default has no effect", "remove one"
             )
-    _check_schema(section, "input", is_input=True)
+    _check_schema(section, INPUT, is_input=True)
     default = section["default"].plain() if "default" in section else None
     if "default" in section and not any(problem.line >= place[0] for problem in reader.problems):
         for path, message in violations(default, schema):
@@ -68,33 +86,25 @@ def value_schema(reader: Reader, node: Node, what: str) -> dict[str, Any] | None
     """
     before = len(reader.problems)
     if not isinstance(node.value, bool):
-        _check_schema(reader.section(node, "schema", what), "schema")
+        _check_schema(reader.section(node, RESULT_KEYWORDS, what), RESULT_KEYWORDS)
     return node.plain() if isinstance(node.value, dict) and len(reader.problems) == before else None
 
 
-def _check_schema(found: Section, section: str, *, is_input: bool = False) -> None:
+def _check_schema(found: Section, keywords: ValueType, *, is_input: bool = False) -> None:
     """Check the keywords of a schema and its subschemas. `is_input` is true for a top-level entry of `inputs:`."""
     reader = found.reader
-    if "type" in found:
-        _check_type(found, several=section == "schema")
-    for key in (*_NUMBERS, *_COUNTS):
-        if key in found:
-            reader.is_kind(found[key], (int, float) if key in _NUMBERS else int, found.path(key), "a number")
-    if "uniqueItems" in found:
-        reader.is_kind(found["uniqueItems"], bool, found.path("uniqueItems"), "true or false")
-    found.choice("format", ("path",))
+    for key in ("type", *_PLAIN):
+        found.written(key)
     _check_pattern(found)
-    if "enum" in found:
-        is_list = reader.is_kind(found["enum"], list, found.path("enum"), "a list")
-        if is_list and not found["enum"].value:
-            message = f"{found.path('enum')} is empty"
-            reader.problem("plan.value", found["enum"], message, "add the values that are allowed")
+    if found.written("enum") == []:
+        message = f"{found.path('enum')} is empty"
+        reader.problem("plan.value", found["enum"], message, "add the values that are allowed")
     if "required" in found and not (is_input and isinstance(found["required"].value, bool)):
-        found.texts("required")
-    found.text("$ref", r"^#(/.*)?$", "refer to a place in the same schema, such as #/$defs/NAME")
+        found.items("required")
+    found.written("$ref")
     for key, value in _schemas_in(found):
-        if section != "schema" or not isinstance(value.value, bool):
-            _check_schema(reader.section(value, section, found.path(key)), section)
+        if keywords is INPUT or not isinstance(value.value, bool):
+            _check_schema(reader.section(value, keywords, found.path(key)), keywords)
 
 
 def _schemas_in(found: Section) -> Iterator[tuple[str, Node]]:
@@ -104,32 +114,21 @@ def _schemas_in(found: Section) -> Iterator[tuple[str, Node]]:
     if "additionalProperties" in found and not isinstance(found["additionalProperties"].value, bool):
         yield "additionalProperties", found["additionalProperties"]
     for key in ("properties", "$defs"):
-        if key in found and found.reader.is_kind(found[key], dict, found.path(key), "a map"):
-            for name, value in found[key].value.items():
-                yield f"{key}.{name}", value
+        for name, value in (found.written(key) or {}).items():
+            yield f"{key}.{name}", value
     for key in ("allOf", "anyOf", "oneOf", "prefixItems"):
-        if key in found and found.reader.is_kind(found[key], list, found.path(key), "a list of schemas"):
-            for number, value in enumerate(found[key].value):
-                yield f"{key}.{number}", value
-
-
-def _check_type(found: Section, *, several: bool) -> None:
-    if several and isinstance(found["type"].value, list):
-        for node in found["type"].value:
-            found.reader.choice(node, found.path("type"), INPUT_TYPES)
-    else:
-        found.choice("type", INPUT_TYPES)
+        for number, value in enumerate(found.written(key) or ()):
+            yield f"{key}.{number}", value
 
 
 def _check_pattern(found: Section) -> None:
-    text = found.text("pattern")
-    if text is None:
+    if (written := found.written("pattern")) is None:
         return
     # Imported late because it loads pydantic's core, and few inputs have a pattern.
     from ...base.formats.pattern import PatternUnusable, pattern
 
     try:
-        pattern(text)
+        pattern(written)
     except PatternUnusable as why:
         hint = "correct the regular expression; look-around and back-references are not supported"
         found.reader.problem("plan.value", found["pattern"], f"{found.path('pattern')}: {why}", hint)
@@ -248,3 +247,87 @@ def _expected(spec: InputSpec) -> str:
         if key not in ("type", "description")
     )
     return f"give {spec.name} as {examples.get(kind, kind)}" + (f" ({limits[:200]})" if limits else "")
+
+
+# Keys
+
+
+def _keywords(below: Schema) -> dict[str, Key]:
+    """Declare the keywords of an input. `below` refers to the definition of its subschemas."""
+    bound, count = (
+        of_kind((int, float), "a number", type="number"),
+        of_kind(int, "a number", type="integer", minimum=0),
+    )
+    return {
+        "type": Key(_TYPE, "The value must have this JSON type. Each input needs a type."),
+        "description": Key(TEXT, "This text tells people what the value means."),
+        "default": Key(of_kind(object, "any value"), "A run gets this value if none is given."),
+        "required": Key(
+            either(BOOLEAN, NAMES, lambda value: not isinstance(value, bool)),
+            "With `false`, an input without a default may be left out. For an object, this lists the names "
+            "that it must have.",
+        ),
+        "enum": Key(of_kind(list, "a list", type="array", minItems=1), "The value must be one of these."),
+        "minimum": Key(bound, "A number must be at least this."),
+        "maximum": Key(bound, "A number must be at most this."),
+        "exclusiveMinimum": Key(bound, "A number must be more than this."),
+        "exclusiveMaximum": Key(bound, "A number must be less than this."),
+        "minLength": Key(count, "A text must have at least this many characters."),
+        "maxLength": Key(count, "A text may have at most this many characters."),
+        "pattern": Key(TEXT, "This regular expression must match some part of a text."),
+        "format": Key(
+            choice(["path"]), "With `path`, a text names a file or folder, and AIP makes the path absolute."
+        ),
+        "items": Key(of_kind(dict, "a schema", **below), "Each item of a list must match this schema."),
+        "minItems": Key(count, "A list must have at least this many items."),
+        "maxItems": Key(count, "A list may have at most this many items."),
+        "uniqueItems": Key(BOOLEAN, "With `true`, no two items of a list may be equal."),
+        "properties": Key(
+            of_kind(dict, "a map", type="object", additionalProperties=below),
+            "Each member of an object must match the schema that has its name here.",
+        ),
+        "additionalProperties": Key(
+            of_kind(object, "true, false or a schema", anyOf=[BOOLEAN, below]),
+            "With `false`, an object may have only the members under `properties`. With a schema, all "
+            "others must match it.",
+        ),
+    }
+
+
+_TYPE = choice(INPUT_TYPES)
+_TYPES = ValueType(
+    "a list of these",
+    {"type": "array", "items": _TYPE},
+    lambda reader, node, what: [_TYPE.read(reader, item, what) for item in node.value],
+)
+_BELOW = {"$ref": "#/$defs/schema"}
+_SCHEMAS = of_kind(list, "a list of schemas", type="array", items=_BELOW)
+
+INPUT = map_of(_keywords({"$ref": "#/$defs/input"}))
+RESULT_KEYWORDS = map_of(
+    {
+        **{name: key for name, key in _keywords(_BELOW).items() if name not in ("default", "format")},
+        "type": Key(
+            either(_TYPE, _TYPES, lambda value: isinstance(value, list)),
+            "The value must have this JSON type, or one of the listed types.",
+        ),
+        "required": Key(NAMES, "An object must have members with these names."),
+        "title": Key(TEXT, "This text gives the value a short name for people."),
+        "const": Key(of_kind(object, "any value"), "The value must be equal to this."),
+        "prefixItems": Key(_SCHEMAS, "The first items of a list must match these schemas, one by one."),
+        "allOf": Key(_SCHEMAS, "The value must match all of these schemas."),
+        "anyOf": Key(_SCHEMAS, "The value must match at least one of these schemas."),
+        "oneOf": Key(_SCHEMAS, "The value must match exactly one of these schemas."),
+        "$ref": Key(
+            text(r"^#(/.*)?$", "refer to a place in the same schema, such as #/$defs/NAME"),
+            "The value must match the schema at this place of the same schema, such as `#/$defs/NAME`.",
+        ),
+        "$defs": Key(
+            of_kind(dict, "a map", type="object", additionalProperties=_BELOW),
+            "These schemas have names, by which `$ref` can refer to them.",
+        ),
+    }
+)
+RESULT_SCHEMA = replace(
+    RESULT_KEYWORDS, name="a JSON Schema", schema={"anyOf": [BOOLEAN, RESULT_KEYWORDS]}, read=value_schema
+)

@@ -7,7 +7,8 @@ Guarantees
 - No setting is silently ignored. An unsupported key or value is reported with the code `plan.not_yet`.
 - Parsed plans are cached by file name and text. Callers share the cached `Plan`, so they must copy any part before changing it.
 
-This module does not know the agents' capabilities. `check` compares the plan with the agents' manifests.
+The keys are declared at the end of this module. It does not know the agents' capabilities.
+`check` compares the plan with the agents' manifests.
 
 A task's agent can add tasks to its run (`ctx.add_tasks`). They are JSON in the format of `tasks:`, and `parse_added` parses
 them. They may refer to the plan's agents, models, tools, inputs and tasks. Tasks added by one task may also refer to each
@@ -23,7 +24,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from ...base.formats.amounts import PER_PERSON, duration_s
+from ...base.formats.amounts import DURATION_FORM, duration_s
 from ...base.formats.text_file import nearest
 from ...base.ids import OWN_CODE, PLAN_SETTING
 from ...base.system.sized_cache import SizedCache
@@ -31,15 +32,42 @@ from ...errors import InvalidPayload, UsageError
 from ...storage.settings import DEFAULT_LIMITS, Limits
 from ..expressions.expression import LATE_RUN_FIELDS, Template
 from ..graph import cycle
-from ..plan import AgentSpec, Defaults, InputSpec, Isolation, OnExceeded, Plan, PlanLimits, Role, TaskSpec
+from ..plan import AgentSpec, Defaults, InputSpec, Isolation, Plan, Role, TaskSpec
 from . import vocabulary as v
-from .agents import agent, model, models_of, refuse_unpriced, servers_without_owner, tool_server
+from .agents import (
+    AGENT,
+    TOOL,
+    agent,
+    models_of,
+    refuse_unpriced,
+    servers_without_owner,
+    tool_server,
+    variables,
+)
 from .document import Node, read, text_of
-from .inputs import input_spec
+from .inputs import INPUT, input_spec
+from .limits import LIMITS, plan_limits, refuse_unused_labels, refuse_unused_price
 from .problem import invalid, pointed, quoted
-from .reader import LocatedReference, Place, Reader, Section
-from .tasks import TaskDraft, defaults, task
+from .reader import (
+    BOOLEAN,
+    TEXT,
+    Key,
+    LocatedReference,
+    Place,
+    Reader,
+    Section,
+    ValueType,
+    choice,
+    either,
+    map_of,
+    named,
+    of_kind,
+    text,
+    texts,
+)
+from .tasks import CLOSING_TASK, DEFAULTS, TASK, TaskDraft, defaults, task
 
+KIND = "Plan"
 CYCLE_NAMES_MAX = 12  # The maximum number of task names that the error for a cycle lists.
 SERVICE_LIMITS = frozenset({"budget", "deadline"})  # The only limits that a plan without tasks may set.
 # The size limit for one `add_tasks` call, since the tasks are stored in the run's journal.
@@ -49,10 +77,11 @@ CACHED_BYTES_MAX = 32 << 20  # The size of a process's cache of parsed plans: ab
 _NAME_HINT = (
     "use letters, digits and _, beginning with a letter, at most 63, so that expressions can refer to it"
 )
+_TREATMENTS = ("approval", "deny", "allow")  # The words that `untrusted` can be.
 _AGENT_HINT = "use lower case letters, digits and - _ ., beginning with a letter"
 _PART_HINT = "use lower case letters, digits and - _, beginning with a letter, at most 55"
-# The parser for each plan section whose entries become agents.
-_PARTS = {"models": model, "tools": tool_server}
+_APPROVERS_HINT = "such as approvers: [role:approver, user:ada]"
+_PARTS = ("models", "tools")  # The entries of these sections also become agents.
 _NOT_ADDED = {  # Keys that only tasks of the plan itself can have.
     "plan": "a run can only run plans that were submitted with it",
     "compensate": "added tasks are not undone: add a task that does it",
@@ -79,29 +108,28 @@ def parse(text: bytes, file: str, limits: Limits = DEFAULT_LIMITS) -> Plan:
 
 
 def _plan(reader: Reader, root: Node, digest: str) -> Plan:
-    found = reader.section(root, "plan", "the plan")
+    found = reader.section(root, PLAN, "the plan")
     if isinstance(root.value, dict):
         _check_header(reader, found)
     name, labels, description = _metadata(found)
-    is_explicit = "apiVersion" in found and found["apiVersion"].value == v.API_VERSION
-    untrusted = "approval" if is_explicit else "allow"
-    if (
-        untrusted := _untrusted(reader, found["untrusted"]) if "untrusted" in found else untrusted
-    ) != "allow":
+    reader.is_explicit = is_explicit = "apiVersion" in found and found["apiVersion"].value == v.API_VERSION
+    if (untrusted := found.read("untrusted")) != "allow":
         labels[PLAN_SETTING] = untrusted
     if "transcripts" in found:
-        labels[v.TRANSCRIPTS] = _transcripts(reader, found["transcripts"])
-    base = defaults(reader, found["defaults"]) if "defaults" in found else Defaults()
-    limits = _limits(reader, found["limits"]) if "limits" in found else PlanLimits()
-    inputs = _inputs(reader, found["inputs"]) if "inputs" in found else {}
+        labels[v.TRANSCRIPTS] = found.read("transcripts")
+    base, limits = defaults(found), plan_limits(found)
+    inputs = {
+        name: input_spec(reader, name, entry, found["inputs"].keys[name])
+        for name, entry in (found.read("inputs", what="inputs") or {}).items()
+    }
     agents = _agents(reader, found, inputs)
-    _refuse_unused_price(reader, found, limits, agents.values())
+    refuse_unused_price(reader, found, limits, agents.values())
     written = found["limits"].value if "limits" in found else None
     if models_of(agents.values()) and not (isinstance(written, dict) and "concurrency" in written):
         # Raise the default concurrency to the total number of replicas. This is safe: each model limits its own calls.
         replicas = sum(agent.replicas_max for agent in agents.values())
         limits = replace(limits, concurrency=max(limits.concurrency, min(replicas, v.CONCURRENCY_MAX)))
-    together = "together" in found and _together(reader, found["together"], agents.values())
+    together = _together(found, agents.values())
     drafts = _drafts(reader, found, "tasks", base, agents)
     closing_drafts = _drafts(reader, found, "finally", base, agents)
     tasks = {name: _linked(reader, draft, drafts, inputs) for name, draft in drafts.items()}
@@ -113,20 +141,36 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
         )
     _refuse_cycle(reader, tasks)
     _refuse_cycle(reader, closing)
-    _refuse_unused_labels(reader, found, limits, [*tasks.values(), *closing.values()])
+    refuse_unused_labels(reader, found, limits, [*tasks.values(), *closing.values()])
     budgets = {"limits.budget": limits.budget} | {
         f"tasks.{spec.name}.budget": spec.budget for spec in tasks.values()
     }
     refuse_unpriced(reader, agents.values(), budgets)
     outputs = {}
-    if "outputs" in found:
-        entries = reader.entries(found["outputs"], "outputs", v.NAME_FORM, _NAME_HINT, v.RESERVED_NAMES)
-        for key, node in entries.items():
-            outputs[key], references = reader.template(node, f"outputs.{key}")
-            for reference in references:
-                _check_reference(reader, reference, drafts, inputs, item_known=False)
+    for key, node in (found.read("outputs", what="outputs") or {}).items():
+        outputs[key], references = reader.template(node, f"outputs.{key}")
+        for reference in references:
+            _check_reference(reader, reference, drafts, inputs, item_known=False)
     plan = Plan(
-        name, labels, inputs, limits, agents, tasks, outputs, digest, closing, base, together, description
+        name,
+        labels,
+        inputs,
+        limits,
+        agents,
+        tasks,
+        outputs,
+        digest,
+        closing,
+        base,
+        together,
+        description,
+        is_explicit=is_explicit,
+        refuses_ungoverned=found.read("ungoverned") == "refuse",
+        chat_approvals=found.read("chat_approvals"),
+        shows_approvers_steps=found.read("approvers_see") == "steps",
+        repeated_tools=tuple(found.read("repeat_framework_tools"))
+        if "repeat_framework_tools" in found
+        else None,
     )
     if is_explicit:
         owned = {
@@ -134,17 +178,6 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
             for server in servers_without_owner(plan)
         }
         plan = replace(plan, agents={**agents, **owned})
-    ungoverned = found.choice("ungoverned", v.UNGOVERNED) or ("refuse" if is_explicit else "allow")
-    plan = replace(plan, is_explicit=is_explicit, refuses_ungoverned=ungoverned == "refuse")
-    chat_approvals = found.choice("chat_approvals", v.CHAT_APPROVALS)
-    plan = replace(plan, chat_approvals=chat_approvals or ("background" if is_explicit else "blocking"))
-    if found.choice("approvers_see", v.APPROVERS_SEE) == "steps":
-        plan = replace(plan, shows_approvers_steps=True)
-    if "repeat_framework_tools" in found:
-        tools = found.texts(
-            "repeat_framework_tools", v.TOOL_PATTERN_FORM, "write names of tools, such as search or get_*"
-        )
-        plan = replace(plan, repeated_tools=tuple(name for name, _ in tools))
     if any(key in found for key in v.ENVIRONMENT_KEYS):
         from .environment import environment
 
@@ -180,7 +213,7 @@ def _without_implied_retries(plan: Section, key: str, tasks: dict[str, TaskSpec]
 
 
 def _check_header(reader: Reader, found: Section) -> None:
-    for key, known in (("apiVersion", v.API_VERSIONS), ("kind", ("Plan",))):
+    for key, known in (("apiVersion", v.API_VERSIONS), ("kind", (KIND,))):
         hint = f"write {key}: {known[0]}"
         if key not in found:
             reader.missing(found.node, key, hint)
@@ -217,38 +250,27 @@ def _check_service(reader: Reader, found: Section, plan: Plan) -> None:
 
 def _metadata(plan: Section) -> tuple[str, dict[str, str], str]:
     """Return the plan's name, labels and description."""
-    if "metadata" not in plan:
+    if (section := plan.read("metadata", what="metadata")) is None:
         return "", {}, ""
-    reader, labels = plan.reader, {}
-    section = reader.section(plan["metadata"], "metadata", "metadata")
-    section.require("name", "give the plan a name")
-    if "labels" in section and reader.is_kind(section["labels"], dict, "metadata.labels", "a map of texts"):
-        texts = section["labels"].value.items()
-        read = {key: reader.text(value, f"metadata.labels.{key}") for key, value in texts}
-        labels = {key: value for key, value in read.items() if value is not None}
-    name = section.text("name", v.PLAN_NAME_FORM, _AGENT_HINT) or ""
-    return name, labels, section.text("description") or ""
+    labels = section.values("labels", section.read("labels"))
+    return section.read("name") or "", labels, section.read("description") or ""
 
 
-def _untrusted(reader: Reader, node: Node) -> str:
+def _untrusted(reader: Reader, node: Node, what: str) -> str:
     """Parse the plan's `untrusted` setting into "allow", "deny" or "approval".
 
     Any approvers are appended, as in "approval role:approver user:ada".
     """
     if isinstance(node.value, dict):
-        section, hint = (
-            reader.section(node, "untrusted", "untrusted"),
-            "such as approvers: [role:approver, user:ada]",
-        )
-        section.require("approvers", hint)
-        approvers = " ".join(name for name, _ in section.texts("approvers", v.PERSON_OR_ROLE_FORM, hint))
+        section = reader.section(node, UNTRUSTED, "untrusted")
+        approvers = " ".join(section.read("approvers") or ())
         if "approvers" in section and (
             section["approvers"].value == [] or len(approvers) > v.UNTRUSTED_CHARS_MAX
         ):
             message = f"untrusted.approvers must have 1 to {v.UNTRUSTED_CHARS_MAX} characters in all"
-            section.problem("approvers", "plan.value", message, hint)
+            section.problem("approvers", "plan.value", message, _APPROVERS_HINT)
         return f"approval {approvers}"
-    if node.value not in v.UNTRUSTED:
+    if node.value not in _TREATMENTS:
         reader.problem(
             "plan.value",
             node,
@@ -258,7 +280,7 @@ def _untrusted(reader: Reader, node: Node) -> str:
     return str(node.value)
 
 
-def _transcripts(reader: Reader, node: Node) -> str:
+def _transcripts(reader: Reader, node: Node, what: str) -> str:
     """Parse the plan's `transcripts` setting into a string: "off", or the retention time in seconds."""
     if node.value is False or node.value == "off":
         return "off"
@@ -270,100 +292,12 @@ def _transcripts(reader: Reader, node: Node) -> str:
     return str(int(kept_s))
 
 
-def _limits(reader: Reader, node: Node) -> PlanLimits:
-    section = reader.section(node, "limits", "limits")
-    act = section.choice("on_exceeded", [str(action) for action in OnExceeded])
-    by_label: dict[str, int | None] = {}
-    if "concurrency_by_label" in section:
-        what, hint = section.path("concurrency_by_label"), "write label=value, such as effect=external-write"
-        entries = reader.entries(section["concurrency_by_label"], what, v.LABEL_LIMIT_FORM, hint)
-        by_label = {
-            key: reader.integer(entry, f"{what}.{key}", 1, v.CONCURRENCY_MAX)
-            for key, entry in entries.items()
-        }
-    return PlanLimits(
-        deadline_s=section.duration_s("deadline"),
-        concurrency=section.integer("concurrency", 1, v.CONCURRENCY_MAX) or PlanLimits().concurrency,
-        budget=_budget(reader, section["budget"]) if "budget" in section else {},
-        on_exceeded=OnExceeded(act) if act else PlanLimits().on_exceeded,
-        concurrency_by_label={key: limit for key, limit in by_label.items() if limit is not None},
-        dynamic_tasks=section.integer("dynamic_tasks", 0, reader.limits.plan_tasks_max) or 0,
-        slot_price=_slot_price(section) if "slot_price" in section else {},
-    )
-
-
-def _budget(reader: Reader, node: Node) -> dict[str, int]:
-    """Parse `limits.budget` into a flat map of limits, with keys such as `tokens` or `per_day.tokens`.
-
-    A plain number under a key such as `per_day` is not a daily limit, but the limit of a custom unit with that name.
-    """
-    what, given = "limits.budget", node.value if isinstance(node.value, dict) else {}
-    scopes = {
-        key: given[key] for key in v.KNOWN["budget"] if key in given and not isinstance(given[key].value, int)
-    }
-    flat = replace(node, value={key: given[key] for key in given if key not in scopes}) if scopes else node
-    limits = reader.amounts(flat, what)
-    if PER_PERSON in scopes:
-        periods = reader.section(scopes.pop(PER_PERSON), PER_PERSON, f"{what}.{PER_PERSON}")
-        scopes |= {f"{PER_PERSON}.{key}": entry for key, entry in periods.entries.items()}
-    for scope, entry in scopes.items():
-        limits |= {
-            f"{scope}.{unit}": limit for unit, limit in reader.amounts(entry, f"{what}.{scope}").items()
-        }
-        for unit in ("messages", "credits"):
-            if f"{scope}.{unit}" in limits:
-                reader.problem(
-                    "plan.value", entry, f"{unit} are not counted by period", f"write {what}.{unit}"
-                )
-    if scopes and len(limits) > v.LIMITS_MAX:
-        reader.problem(
-            "plan.value", node, f"{what} has {len(limits)} limits, at most {v.LIMITS_MAX}", "remove some"
-        )
-    return limits
-
-
-def _slot_price(found: Section) -> dict[str, int]:
-    """Parse `slot_price`: the most that the run pays per hour to host one agent, in micro-dollars, by kind of node."""
-    node, what = found["slot_price"], found.path("slot_price")
-    hint = "write the kind of node and USD for a slot and hour, such as {gpu: 0.40}"
-    entries = found.reader.entries(node, what, v.NODE_FORM, hint)
-    if isinstance(node.value, dict) and len(entries) != 1:
-        found.problem("slot_price", "plan.value", f"{what} must name one kind of node", hint)
-    found.require("deadline", "the money for slots is reserved until the run's deadline: add one, such as 2h")
-    prices = {
-        kind: found.reader.usd_micro(price, f"{what}.{kind}", v.SLOT_PRICE_USD_MAX)
-        for kind, price in entries.items()
-    }
-    return {kind: price for kind, price in prices.items() if price is not None}
-
-
-def _refuse_unused_price(
-    reader: Reader, found: Section, limits: PlanLimits, agents: Iterable[AgentSpec]
-) -> None:
-    """Report a `limits.slot_price` that names a kind of node on which no agent of the plan runs."""
-    kinds = sorted({agent.node for agent in agents if agent.node})
-    for kind in limits.slot_price:
-        if kind not in kinds:
-            message = f"limits.slot_price names {quoted(kind)}, but no agent has `node: {kind}`"
-            hint = nearest(kind, kinds) or (
-                f"the agents live on {', '.join(kinds)}"
-                if kinds
-                else f"add `node: {kind}` to an agent, or remove it"
-            )
-            reader.problem("plan.value", found["limits"].value["slot_price"].keys[kind], message, hint)
-
-
-def _inputs(reader: Reader, node: Node) -> dict[str, InputSpec]:
-    entries = reader.entries(node, "inputs", v.NAME_FORM, _NAME_HINT, v.RESERVED_NAMES)
-    return {name: input_spec(reader, name, entry, node.keys[name]) for name, entry in entries.items()}
-
-
 def _agents(reader: Reader, found: Section, inputs: Mapping[str, InputSpec]) -> dict[str, AgentSpec]:
     """Parse the plan's agents, models and tool servers, keyed by the names that tasks use."""
     agents: dict[str, AgentSpec] = {}
     if "agents" in found:
         node = found["agents"]
-        for name, entry in reader.entries(node, "agents", v.AGENT_FORM, _AGENT_HINT).items():
+        for name, entry in found.read("agents", what="agents").items():
             section = name.partition(".")[0]
             if section in _PARTS and "." in name:
                 message = f"{quoted(name)} cannot be a name under agents: it belongs to the section {section}"
@@ -371,18 +305,20 @@ def _agents(reader: Reader, found: Section, inputs: Mapping[str, InputSpec]) -> 
             agents[name] = agent(reader, name, entry, node.keys[name])
             if isinstance(entry.value, dict) and "key" in entry.value:
                 agents[name] = replace(agents[name], key=_key(reader, agents[name], entry, inputs))
-    for section, read_entry in _PARTS.items():
-        if section in found:
-            node = found[section]
-            for name, entry in reader.entries(node, section, v.PART_FORM, _PART_HINT).items():
-                agents[f"{section}.{name}"] = read_entry(reader, name, entry, node.keys[name])
+    if "models" in found:
+        from .models import model
+
+        for name, entry in found.read("models", what="models").items():
+            agents[f"models.{name}"] = model(reader, name, entry, found["models"].keys[name])
+    for name, entry in (found.read("tools", what="tools") or {}).items():
+        agents[f"tools.{name}"] = tool_server(reader, name, entry, found["tools"].keys[name])
     return agents
 
 
 def _key(reader: Reader, agent: AgentSpec, node: Node, inputs: Mapping[str, InputSpec]) -> Template | None:
     """Parse the `key` of an agent that all runs share."""
     what, key = f"agents.{agent.name}.key", node.value["key"]
-    if reader.text(key, what) is None:
+    if AGENT.keys["key"].type.read(reader, key, what) is None:
         return None
     template, references = reader.template(key, what)
     for located in references:
@@ -397,19 +333,21 @@ def _key(reader: Reader, agent: AgentSpec, node: Node, inputs: Mapping[str, Inpu
     return template
 
 
-def _together(reader: Reader, node: Node, agents: Iterable[AgentSpec]) -> bool:
+def _together(plan: Section, agents: Iterable[AgentSpec]) -> bool:
     """Parse `together`, and report a problem if it is true while the plan's agents need different kinds of nodes."""
-    if not reader.is_kind(node, bool, "together", "true or false"):
+    if not plan.read("together", what="together"):
         return False
     own = (agent for agent in agents if not agent.use.startswith(OWN_CODE))
     kinds = {"the control node" if agent.data else agent.node: agent.name for agent in own}
-    if node.value and len(kinds) > 1:
+    if len(kinds) > 1:
         listing = ", ".join(f"{name} on {kind or 'an ordinary one'}" for kind, name in sorted(kinds.items()))
         message = (
             f"agents that are together run on one node, but these need nodes of different kinds: {listing}"
         )
-        reader.problem("plan.value", node, message, "give them the same `node` or `data`, or remove together")
-    return bool(node.value)
+        plan.reader.problem(
+            "plan.value", plan["together"], message, "give them the same `node` or `data`, or remove together"
+        )
+    return True
 
 
 def _drafts(
@@ -418,7 +356,7 @@ def _drafts(
     if section not in found:
         return {}
     node = found[section]
-    entries = reader.entries(node, section, v.NAME_FORM, _NAME_HINT, v.RESERVED_NAMES)
+    entries = found.read(section, what=section)
     limit = reader.limits.plan_tasks_max
     if len(entries) > limit:
         hint = "use for_each for tasks that differ only in their data"
@@ -543,22 +481,6 @@ def _unknown_task(reader: Reader, place: Place, name: str, drafts: Mapping[str, 
     reader.problem("plan.unknown_task", place, f"there is no task {quoted(name)}", hint)
 
 
-def _refuse_unused_labels(
-    reader: Reader, found: Section, limits: PlanLimits, tasks: Iterable[TaskSpec]
-) -> None:
-    """Report a concurrency limit for a label that no task has, which is most likely a misspelling."""
-    if not limits.concurrency_by_label:
-        return
-    labels = {f"{key}={value}" for task in tasks for key, value in task.labels.items()}
-    section = found["limits"].value["concurrency_by_label"]
-    for label in limits.concurrency_by_label:
-        if label not in labels:
-            hint = nearest(label, labels) or "add this label to a task"
-            reader.problem(
-                "plan.unknown_label", section.keys[label], f"no task has the label {quoted(label)}", hint
-            )
-
-
 def _refuse_cycle(reader: Reader, tasks: Mapping[str, TaskSpec]) -> None:
     names = cycle({name: task.needs for name, task in tasks.items()})
     if not names:
@@ -607,7 +529,7 @@ def parse_added(
     file = f"added by {by}"
     root = read(source, file, limits)
     reader = Reader(file, source.decode("utf-8"), limits)
-    entries = reader.entries(root, "tasks", v.NAME_FORM, _NAME_HINT, v.RESERVED_NAMES)
+    entries = PLAN.keys["tasks"].type.read(reader, root, "tasks")
     drafts: dict[str, TaskDraft] = {}
     for name, node in entries.items():
         if name in known or name in plan.closing:
@@ -632,3 +554,208 @@ def parse_added(
     if reader.problems:
         raise invalid(reader.problems)
     return specs
+
+
+# Keys
+
+
+def _by_name(item: ValueType) -> ValueType:
+    """Declare a map whose names can be used in expressions."""
+    return named(v.NAME_FORM, _NAME_HINT, item, v.RESERVED_NAMES)
+
+
+def _models() -> ValueType:
+    from .models import MODEL
+
+    return named(v.PART_FORM, _PART_HINT, MODEL)
+
+
+def _schedules() -> ValueType:
+    from .schedules import SCHEDULES
+
+    return SCHEDULES
+
+
+def _triggers() -> ValueType:
+    from .triggers import TRIGGERS
+
+    return TRIGGERS
+
+
+METADATA = map_of(
+    {
+        "name": Key(
+            text(v.PLAN_NAME_FORM, _AGENT_HINT),
+            "Runs, services and policies know the plan by this name. It consists of lower-case letters, "
+            "digits, `-`, `_` and `.`.",
+            required="give the plan a name",
+        ),
+        "description": Key(
+            TEXT, "This text says what the plan is for. People and models choose a published plan by it."
+        ),
+        "labels": Key(
+            replace(of_kind(dict, "a map of texts", type="object", additionalProperties=TEXT), item=TEXT),
+            "Each message of a run carries these labels, which policies can use.",
+        ),
+    }
+)
+UNTRUSTED = map_of(
+    {
+        "approvers": Key(
+            replace(
+                texts(v.PERSON_OR_ROLE_FORM, _APPROVERS_HINT),
+                schema={"type": "array", "minItems": 1, "items": text(v.PERSON_OR_ROLE_FORM)},
+            ),
+            "One of these persons approves each write that follows untrusted text, written as `user:NAME` "
+            "or `role:NAME`. If the policy tracks untrusted text itself, the policy names the approvers "
+            "instead.",
+            required=_APPROVERS_HINT,
+        )
+    }
+)
+PLAN = map_of(
+    {
+        "apiVersion": Key(
+            choice(v.API_VERSIONS),
+            "The plan is written in this version of the format. Use `aip/v2`; `aip/v1` keeps older defaults "
+            "and older rules of replay.",
+            required=True,
+        ),
+        "kind": Key(
+            replace(choice([KIND]), schema={"const": KIND}),
+            "This says that the file is a plan.",
+            required=True,
+        ),
+        "metadata": Key(METADATA, "These settings name and describe the plan.", required=True),
+        "inputs": Key(
+            _by_name(replace(INPUT, schema={"$ref": "#/$defs/input", "required": ["type"]})),
+            "A run is given these values, as in `aip submit plan.yaml -i name=value`. An input without a "
+            "`default` must be given, unless it has `required: false`.",
+        ),
+        "defaults": Key(DEFAULTS, "These settings apply to every task that does not set its own."),
+        "limits": Key(
+            LIMITS, "These settings limit the time, the concurrency and the spending of a whole run."
+        ),
+        "agents": Key(
+            named(v.AGENT_FORM, _AGENT_HINT, AGENT),
+            "These agents do the plan's work. Tasks refer to them by name.",
+        ),
+        "together": Key(
+            BOOLEAN,
+            "With `true`, all agents of the plan's own code run on one node, so that they can pass each "
+            "other files.",
+            False,
+        ),
+        "models": Key(
+            _models,
+            "Agents may ask these language models. Each model becomes an agent named `models.NAME`.",
+        ),
+        "tools": Key(
+            named(v.PART_FORM, _PART_HINT, TOOL),
+            "Agents may call the tools of these MCP servers. Each server becomes an agent named "
+            "`tools.NAME`.",
+        ),
+        "tasks": Key(
+            _by_name(TASK).having(minProperties=1),
+            "A run consists of these tasks. Each starts when the tasks that it needs or refers to have "
+            "ended. A plan without tasks is a service, whose agents answer calls.",
+        ),
+        "finally": Key(
+            _by_name(CLOSING_TASK).having(minProperties=1),
+            "These tasks run last, whether the run has succeeded, failed or been cancelled. They do not run "
+            "after a kill. "
+            "They cannot have `gate`, `budget`, `compensate`, `plan` or `rates`.",
+        ),
+        "transcripts": Key(
+            ValueType(
+                "`off`, or a duration",
+                {"anyOf": [{"enum": ["off", False]}, text(DURATION_FORM)]},
+                _transcripts,
+            ),
+            "Transcripts of the agents' work are kept this long, from `1m` to `3660d`. With `off`, they are "
+            "kept only while their work needs them.",
+            "30d",  # The parser leaves this to `aip.runtime.transcripts.lifetime`.
+        ),
+        "rules": Key(
+            ValueType(
+                "a file name, a list or a map",
+                {"anyOf": [text(v.LOCAL_PATH_FORM), {"type": "array"}, {"type": "object"}]},
+                text(v.LOCAL_PATH_FORM, v.RULES_HINT).read,
+            ),
+            "These rules allow, deny or require approval of the plan's calls. Name a file such as "
+            "`rules.yaml`, or write a list of rules, or a map with the keys of such a file.",
+        ),
+        "untrusted": Key(
+            replace(either(choice(_TREATMENTS), UNTRUSTED, bool), read=_untrusted),
+            "After an agent has read untrusted text, such as a web page, each of its writes needs a "
+            "person's `approval`, is refused (`deny`), or is left to the policy (`allow`). "
+            "`{approvers: […]}` names the persons who approve.",
+            "approval",
+            "allow",
+        ),
+        "chat_approvals": Key(
+            choice(("background", "blocking")),
+            "While a turn of a chat waits for an approval, the chat goes on (`background`) or waits too "
+            "(`blocking`).",
+            "background",
+            "blocking",
+        ),
+        "approvers_see": Key(
+            choice(("call", "steps")),
+            "With `call`, approvers see only the call that they decide on. With `steps`, they also see the "
+            "request and the steps that led to it.",
+            "call",
+        ),
+        "ungoverned": Key(
+            choice(("allow", "refuse")),
+            "An agent's code may send a request to a model's vendor that no model of the plan answers, so "
+            "that no rule or budget covers it. This key says whether to `allow` or `refuse` such a request.",
+            "refuse",
+            "allow",
+        ),
+        "repeat_framework_tools": Key(
+            texts(v.TOOL_PATTERN_FORM, "write names of tools, such as search or get_*"),
+            "These tools of agent frameworks are safe to run again after a crash or an error. `*` stands "
+            "for any text. Without this key, `aip/v2` repeats none of them, and `aip/v1` repeats all.",
+        ),
+        "env": Key(
+            variables(v.VARIABLE_FORM, has_words=False),
+            "The plan's own code gets these environment variables. Write a secret as `secret:NAME`.",
+        ),
+        "env_file": Key(
+            either(
+                text(v.LOCAL_PATH_FORM, "write env_file: .env"),
+                texts(v.LOCAL_PATH_FORM, "name a file"),
+                lambda value: not isinstance(value, str),
+            ),
+            "The plan's own code also gets the environment variables in this file, such as `.env`, or in "
+            "these files. They are read at each submission.",
+        ),
+        "workdir": Key(
+            text(v.LOCAL_PATH_FORM, "write workdir: ."),
+            "The plan's own agents work in this folder, relative to the plan. With `.`, their relative "
+            "paths reach the project's real files.",
+        ),
+        "scratch_files": Key(
+            texts(v.LOCAL_PATH_FORM, "such as cache/*"),
+            "Agents may write these files in the copy of the code that they run from, such as `cache/*`. An "
+            "update of the code loses these files.",
+        ),
+        "outputs": Key(
+            _by_name(of_kind(object, "any value")),
+            "A run returns these values as its result. Expressions in `${{ … }}` may refer to `inputs`, "
+            "`run` and `tasks`.",
+        ),
+        "schedules": Key(
+            _schedules,
+            "A service runs these other plans at set times. The schedules are updated and ended with the "
+            "service.",
+        ),
+        "triggers": Key(
+            _triggers,
+            "These triggers send messages to a service's agents, at set times or when a signed webhook "
+            "arrives.",
+        ),
+    },
+    v.NOT_YET["plan"],
+)

@@ -1,17 +1,37 @@
-"""Reads typed values from the nodes of a plan. A wrong value is recorded as a problem with its place, and reading continues."""
+"""Declares the keys of a plan, and reads their values. A wrong value is recorded as a problem, and reading continues.
+
+A key is declared once, as a `Key` with its type, description and default, in the table of the map that it belongs to:
+
+    LIMITS = map_of({"dynamic_tasks": Key(integer(0, 100), "Agents may add this many tasks to a run.", default=0)})
+
+    limits = reader.section(node, LIMITS, "limits")  # Reports the keys that the table does not have.
+    limits.read("dynamic_tasks")                     # Checks the type and range, or returns the default.
+
+Each table is at the end of the module that reads it, and `plan_file.PLAN` is the root. `plan_schema.py` derives the JSON Schema
+for editors and the reference page from these tables.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from decimal import Decimal
+from functools import partial
 from typing import Any
 
-from ...base.formats.amounts import DURATION_MAX_S, SIZE_BYTES_MAX, duration_s, size_bytes, usd_micro
+from ...base.formats.amounts import (
+    AMOUNT_MAX,
+    DURATION_FORM,
+    DURATION_MAX_S,
+    SIZE_BYTES_MAX,
+    SIZE_FORM,
+    duration_s,
+    size_bytes,
+    usd_micro,
+)
 from ...base.formats.text_file import nearest, quoted_kind
 from ...storage.settings import Limits
-from ..budget import AMOUNT_MAX
 from ..expressions.cel import ExpressionInvalid
 from ..expressions.expression import Expression, Reference, Template, split
 from ..plan import Position
@@ -30,6 +50,45 @@ class LocatedReference:
 
 
 Place = Node | Position | LocatedReference | tuple[int, int]
+Schema = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ValueType:
+    """What a key accepts. The functions at the end of this module make the usual types."""
+
+    name: str  # The reference page shows this, such as "an integer from 1 to 100".
+    schema: Schema  # A JSON Schema, in which a `ValueType` or a `Key` may stand for a subschema.
+    # Takes the reader, the node and `what`. It returns the value, or else reports a problem and returns None.
+    read: Callable[..., Any]
+    keys: Mapping[str, Key] = field(default_factory=dict)  # The declared keys, if this is a map.
+    later: Iterable[str] = ()  # The keys that are reserved for a later version.
+    item: ValueType | None = None  # The type of the values, if this is a map whose keys the author chooses.
+    suffix: str = ""  # The unit that follows the key's name in an agent's configuration, as in `timeout_s`.
+
+    def having(self, **keywords: Any) -> ValueType:
+        """Return this type with further JSON Schema keywords, which the caller of `Section.read` must enforce."""
+        return replace(self, schema=self.schema | keywords)
+
+
+@dataclass(frozen=True, slots=True)
+class Key:
+    """The declaration of a plan key."""
+
+    # A function stands for a type that needs modules which short commands do not import.
+    declared: ValueType | Callable[[], ValueType]
+    description: str  # Editors and the reference page show these sentences, followed by the default.
+    default: Any = None
+    v1_default: Any = None  # The default of `aip/v1` plans, if it is another one.
+    # A text is the hint with which a missing key is reported. With True, the code that reads the map reports that itself.
+    required: str | bool = False
+
+    @property
+    def type(self) -> ValueType:
+        return self.declared if isinstance(self.declared, ValueType) else self.declared()
+
+    def default_in(self, *, is_explicit: bool) -> Any:
+        return self.default if is_explicit or self.v1_default is None else self.v1_default
 
 
 class Reader:
@@ -42,6 +101,7 @@ class Reader:
         self.file = file
         self.limits = limits
         self.problems: list[Problem] = []
+        self.is_explicit = False  # True once the plan is known to be of `aip/v2`, which selects the defaults.
         self._lines = text.removeprefix("\ufeff").split("\n")
 
     def problem(self, code: str, place: Place, message: str, suggestion: str = "") -> None:
@@ -54,23 +114,22 @@ class Reader:
     def position(self, place: tuple[int, int]) -> Position:
         return Position(self.file, *place)
 
-    def section(self, node: Node, name: str, what: str) -> Section:
-        """Read a map as the plan section `name`. Keys that the vocabulary does not list for it are reported as problems."""
-        if not self.is_kind(node, dict, what, "a map"):
-            return Section(self, node, what, {})
-        known = v.KNOWN[name]
-        if all(map(known.__contains__, node.value)):
-            return Section(self, node, what, node.value)
-        for key in node.value:
-            if key in known:
-                continue
-            place = node.keys[key]
-            if key in v.NOT_YET.get(name, ()):
-                self.not_yet(place, f"{quoted(key)} of {what}")
-            else:
+    def section(self, node: Node, declared: ValueType, what: str) -> Section:
+        """Read a map with the keys of `declared`. Report unknown keys, and missing ones that have a hint."""
+        known, entries = declared.keys, node.value if self.is_kind(node, dict, what, "a map") else {}
+        for key in entries:
+            if key in declared.later:
+                self.not_yet(node.keys[key], f"{quoted(key)} of {what}")
+            elif key not in known:
                 hint = nearest(key, known) or f"it can have {', '.join(known)}"
-                self.problem("plan.unknown_key", place, f"{what} has no {quoted(key)}", hint)
-        return Section(self, node, what, {key: value for key, value in node.value.items() if key in known})
+                self.problem("plan.unknown_key", node.keys[key], f"{what} has no {quoted(key)}", hint)
+        section = Section(
+            self, node, what, {key: value for key, value in entries.items() if key in known}, known
+        )
+        for key, declaration in known.items():
+            if isinstance(declaration.required, str):
+                section.require(key, declaration.required)
+        return section
 
     def not_yet(self, place: Place, what: str) -> None:
         message = f"{what} is part of plan.yaml, but this version of AIP does not support it"
@@ -107,7 +166,8 @@ class Reader:
             return None
         return value
 
-    def integer(self, node: Node, what: str, low: int, high: int) -> int | None:
+    def integer(self, node: Node, what: str, low: int, high: int | Callable[[Limits], int]) -> int | None:
+        high = high(self.limits) if callable(high) else high
         if not self.is_kind(node, int, what, "an integer") or not self._within(node, what, low, high):
             return None
         return int(node.value)
@@ -332,12 +392,13 @@ class Reader:
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """A map of the plan. Each method reads the value of one key, and returns None if the key is absent or its value is wrong."""
+    """A map of the plan. Its values are read as their keys are declared."""
 
     reader: Reader
     node: Node
     what: str
     entries: Mapping[str, Node]
+    keys: Mapping[str, Key]
 
     def __contains__(self, key: str) -> bool:
         return key in self.entries
@@ -357,29 +418,160 @@ class Section:
         if key not in self.entries and isinstance(self.node.value, dict):
             self.reader.missing(self.node, self.path(key), suggestion)
 
-    def section(self, key: str, name: str) -> Section | None:
-        return self.reader.section(self[key], name, self.path(key)) if key in self.entries else None
+    def written(self, key: str, **changes: Any) -> Any:
+        """Return the value of `key`, or None if it is absent or wrong. `changes` replace arguments of its type's `read`."""
+        if key not in self.entries:
+            return None
+        return self.keys[key].type.read(self.reader, self[key], **{"what": self.path(key), **changes})
 
-    def text(self, key: str, form: str = "", hint: str = "") -> str | None:
-        return self.reader.text(self[key], self.path(key), form, hint) if key in self.entries else None
+    def read(self, key: str, **changes: Any) -> Any:
+        """Return the value of `key`, or its default if it is absent or wrong."""
+        value = self.written(key, **changes)
+        return self.keys[key].default_in(is_explicit=self.reader.is_explicit) if value is None else value
 
-    def integer(self, key: str, low: int, high: int) -> int | None:
-        return self.reader.integer(self[key], self.path(key), low, high) if key in self.entries else None
+    def values(self, key: str, entries: Mapping[str, Node] | None) -> dict[str, Any]:
+        """Read the values of `entries`, which a key of the type `named` has returned. Leave out the wrong ones."""
+        item, what = self.keys[key].type.item, self.path(key)
+        read = {
+            name: item and item.read(self.reader, node, f"{what}.{name}")
+            for name, node in (entries or {}).items()
+        }
+        return {name: value for name, value in read.items() if value is not None}
 
-    def number(self, key: str, low: float, high: float) -> float | None:
-        return self.reader.number(self[key], self.path(key), low, high) if key in self.entries else None
+    def items(self, key: str) -> list[tuple[str, Node]]:
+        """Return the texts of a list with their nodes, for a caller that checks each of them itself."""
+        return self.reader.texts(self[key], self.path(key)) if key in self.entries else []
 
-    def duration_s(self, key: str, high_s: float = DURATION_MAX_S) -> float | None:
-        return self.reader.duration_s(self[key], self.path(key), high_s) if key in self.entries else None
 
-    def size_bytes(self, key: str, high: int = SIZE_BYTES_MAX) -> int | None:
-        return self.reader.size_bytes(self[key], self.path(key), high) if key in self.entries else None
+# The types of values. Each `hint` is the suggestion for a value or a name that does not match the `form`.
 
-    def choice(self, key: str, allowed: Iterable[str], later: Iterable[str] = ()) -> str | None:
-        return self.reader.choice(self[key], self.path(key), allowed, later) if key in self.entries else None
 
-    def texts(self, key: str, form: str = "", hint: str = "") -> list[tuple[str, Node]]:
-        return self.reader.texts(self[key], self.path(key), form, hint) if key in self.entries else []
+def text(form: str = "", hint: str = "") -> ValueType:
+    schema = {"type": "string"} | ({"pattern": form} if form else {})
+    return ValueType("a text", schema, partial(Reader.text, form=form, hint=hint))
 
-    def amounts(self, key: str) -> dict[str, int]:
-        return self.reader.amounts(self[key], self.path(key)) if key in self.entries else {}
+
+def choice(allowed: Iterable[str], later: Iterable[str] = ()) -> ValueType:
+    words = [str(word) for word in allowed]
+    name = " or ".join(f"`{word}`" for word in words).replace(" or ", ", ", len(words) - 2)
+    return ValueType(name, {"enum": words}, partial(Reader.choice, allowed=words, later=later))
+
+
+def integer(low: int, high: int | Callable[[Limits], int]) -> ValueType:
+    """Declare an integer. If `high` is a function of the platform's limits, the schema has no maximum."""
+    name, maximum = (
+        (f"an integer from {low}", {})
+        if callable(high)
+        else (f"an integer from {low} to {high:,}", {"maximum": high})
+    )
+    return ValueType(
+        name, {"type": "integer", "minimum": low, **maximum}, partial(Reader.integer, low=low, high=high)
+    )
+
+
+def number(low: float, high: float) -> ValueType:
+    schema = {"type": "number", "minimum": low, "maximum": high}
+    return ValueType(f"a number from {low:g} to {high:g}", schema, partial(Reader.number, low=low, high=high))
+
+
+def duration(high_s: float = DURATION_MAX_S) -> ValueType:
+    name = "a duration" + ("" if high_s == DURATION_MAX_S else f" of at most {high_s:g}s")
+    return ValueType(name, text(DURATION_FORM).schema, partial(Reader.duration_s, high_s=high_s), suffix="_s")
+
+
+def size(high: int | None = None) -> ValueType:
+    schema = {"anyOf": [text(SIZE_FORM), integer(1, high or (lambda _: SIZE_BYTES_MAX))]}
+    name = f"a size of at most {high >> 20}Mi" if high else "a size"
+    return ValueType(name, schema, partial(Reader.size_bytes, high=high or SIZE_BYTES_MAX))
+
+
+def usd(high: int) -> ValueType:
+    schema = {"anyOf": [number(0, high), text(v.MONEY_FORM)]}
+    return ValueType("an amount of USD", schema, partial(Reader.usd_micro, high_usd=high))
+
+
+def of_kind(kind: type | tuple[type, ...], name: str, **schema: Any) -> ValueType:
+    """Declare a value of which only the kind is checked. A list or a map is read as its nodes."""
+    return ValueType(
+        name,
+        schema,
+        lambda reader, node, what: node.value if reader.is_kind(node, kind, what, name) else None,
+    )
+
+
+def texts(form: str = "", hint: str = "") -> ValueType:
+    """Declare a list of texts that all differ."""
+    return ValueType(
+        "a list of texts",
+        {"type": "array", "uniqueItems": True, "items": text(form)},
+        lambda reader, node, what: [item for item, _ in reader.texts(node, what, form, hint)],
+    )
+
+
+def at_most(most: int, items: ValueType, counted: str, hint: str = "") -> ValueType:
+    """Limit the length of a list. `counted` says in the message what it has, as in "names {} models"."""
+
+    def read(reader: Reader, node: Node, what: str) -> Any:
+        if len(values := items.read(reader, node, what)) > most:
+            reader.problem(
+                "plan.value", node, f"{what} {counted.format(len(values))}; the limit is {most}", hint
+            )
+        return values
+
+    return ValueType(f"{items.name}, at most {most}", items.schema | {"maxItems": most}, read)
+
+
+def named(form: str, hint: str, item: ValueType, reserved: Iterable[str] = ()) -> ValueType:
+    """Declare a map whose keys the author chooses. It is read as its nodes, from which `Section.values` reads the values."""
+    schema = {"type": "object", "additionalProperties": item, "propertyNames": {"pattern": form}}
+    return ValueType(
+        "a map by name", schema, partial(Reader.entries, form=form, hint=hint, reserved=reserved), item=item
+    )
+
+
+def map_of(keys: Mapping[str, Key], later: Iterable[str] = ()) -> ValueType:
+    """Declare a map with these keys. It is read as a `Section`."""
+    required = [name for name, key in keys.items() if key.required]
+    declared: ValueType = ValueType(
+        "a map",
+        {"type": "object", "properties": keys, "additionalProperties": False}
+        | ({"required": required} if required else {}),
+        lambda reader, node, what: reader.section(node, declared, what),
+        keys,
+        later,
+    )
+    return declared
+
+
+def either(first: ValueType, second: ValueType, is_second: Callable[[Any], bool]) -> ValueType:
+    """Declare a value of one of two types. `is_second` gets the node's value, and chooses the type that reads it."""
+    return ValueType(
+        f"{first.name}, or {second.name}",
+        {"anyOf": [first, second]},
+        lambda reader, node, what: (second if is_second(node.value) else first).read(reader, node, what),
+        second.keys,
+    )
+
+
+TEXT, DURATION = text(), duration()
+BOOLEAN = of_kind(bool, "true or false", type="boolean")
+MAP = of_kind(dict, "a map", type="object")
+NAMES = texts()
+# A map that is read as plain data, and may contain no expression.
+CONSTANTS = replace(
+    MAP, read=lambda reader, node, what: reader.constant(node, what) if MAP.read(reader, node, what) else {}
+)
+SECRET = ValueType("`secret:NAME`", text(v.REFERENCE_FORM).schema, Reader.secret)
+AMOUNT = integer(0, AMOUNT_MAX)
+AMOUNTS = ValueType(
+    "amounts by unit",
+    named(v.UNIT_FORM, "", AMOUNT).schema | {"properties": {"usd": usd(v.USD_MAX)}},
+    Reader.amounts,
+)
+# The limits by period of a person or a trigger.
+PERIODS = map_of(
+    {
+        "per_day": Key(AMOUNTS, "These amounts may be spent on each day (UTC), such as `{usd: 2}`."),
+        "per_month": Key(AMOUNTS, "These amounts may be spent in each calendar month (UTC)."),
+    }
+)

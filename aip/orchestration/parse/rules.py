@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ..plan import RulesSpec
-from . import vocabulary as v
 from .document import Node
 from .reader import Section
+from .vocabulary import RULES_HINT
 
 # Error messages need the line numbers of inline rules. These are recorded down to this nesting depth, which reaches the keys
 # under a rule's `total:`.
 LEVELS = 4
-HINT = "write rules: rules.yaml, or a list of rules"
 
 Place = tuple[str | int, ...]
 
@@ -23,9 +22,11 @@ def rules(section: Section) -> RulesSpec:
         top: Place = ("rules",) if isinstance(node.value, list) else ()
         return RulesSpec(position, "", node.plain(), {(): node.line, **dict(_lines(node, top))})
     if not isinstance(node.value, str):
-        section.problem("rules", "plan.value", f"rules must be a file or rules, and is {node.kind}", HINT)
+        section.problem(
+            "rules", "plan.value", f"rules must be a file or rules, and is {node.kind}", RULES_HINT
+        )
         return RulesSpec(position, "", [], {})
-    return RulesSpec(position, section.text("rules", v.LOCAL_PATH_FORM, HINT) or "", None, {})
+    return RulesSpec(position, section.read("rules") or "", None, {})
 
 
 def _lines(node: Node, place: Place) -> Iterator[tuple[Place, int]]:

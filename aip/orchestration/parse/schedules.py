@@ -8,33 +8,65 @@ from typing import Any
 from ...errors import UsageError
 from ..schedules import CatchUp, Overlap, Schedule, checked
 from . import vocabulary as v
-from .reader import Section
+from .reader import CONSTANTS, TEXT, Key, Section, choice, map_of, named, text
 
 
 def schedules(plan: Section) -> Iterator[tuple[Schedule, Any]]:
     reader = plan.reader
     if "tasks" in plan:
         plan.problem("schedules", "plan.value", "only a service has schedules", "use `aip schedule create`")
-    entries = reader.entries(plan["schedules"], "schedules", v.PART_FORM, "use a-z, digits, - and _")
-    for name, node in entries.items():
-        section = reader.section(node, "schedule", f"schedules.{name}")
-        section.require("plan", "name a plan with tasks, such as report.yaml")
-        section.require("cron", 'such as "0 9 * * 1-5"')
-        has_inputs = "with" in section and reader.is_kind(
-            section["with"], dict, section.path("with"), "a map"
-        )
-        inputs = reader.constant(section["with"], section.path("with")) if has_inputs else {}
-        file = section.text("plan", v.BESIDE_FORM, "name a YAML file in the same folder") or ""
+    for name, node in plan.read("schedules", what="schedules").items():
+        section = reader.section(node, SCHEDULE, f"schedules.{name}")
+        inputs, file = section.read("with") or {}, section.read("plan") or ""
         declared = Schedule(
             name,
-            section.text("cron") or "",
+            section.read("cron") or "",
             0.0,
             plan=file,
-            timezone=section.text("timezone") or "UTC",
-            overlap=Overlap(section.choice("overlap", list(Overlap)) or Overlap.SKIP),
-            catch_up=CatchUp(section.choice("catch_up", list(CatchUp)) or CatchUp.ONE),
+            timezone=section.read("timezone") or _UNSET.timezone,
+            overlap=Overlap(section.read("overlap")),
+            catch_up=CatchUp(section.read("catch_up")),
         )
         try:
             yield checked(declared), inputs
         except UsageError as error:
             reader.problem("plan.value", node, f"schedules.{name}.{error.message}", error.hint)
+
+
+# Keys
+
+_UNSET = Schedule("", "", 0.0)  # This has the defaults of a schedule.
+
+SCHEDULE = map_of(
+    {
+        "plan": Key(
+            text(v.BESIDE_FORM, "name a YAML file in the same folder"),
+            "The schedule runs the plan in this file. That plan must have tasks, and be in the same folder "
+            "as this one.",
+            required="name a plan with tasks, such as report.yaml",
+        ),
+        "with": Key(CONSTANTS, "Each run gets these inputs."),
+        "cron": Key(
+            TEXT,
+            "A run starts at these times, written as minute, hour, day, month and weekday, such as "
+            "`0 9 * * 1-5`.",
+            required='such as "0 9 * * 1-5"',
+        ),
+        "timezone": Key(
+            TEXT, "The times of `cron` are in this time zone, such as `Europe/Zurich`.", _UNSET.timezone
+        ),
+        "overlap": Key(
+            choice(Overlap),
+            "If a run is due while an earlier one has not ended, the schedule leaves it out (`skip`), "
+            "starts it afterwards (`queue`), or starts it at once (`allow`).",
+            _UNSET.overlap,
+        ),
+        "catch_up": Key(
+            choice(CatchUp),
+            "Of the times that it missed while the platform was down, the schedule runs `none`, the latest "
+            "`one`, or `all` of the latest ten.",
+            _UNSET.catch_up,
+        ),
+    }
+)
+SCHEDULES = named(v.PART_FORM, "use a-z, digits, - and _", SCHEDULE)

@@ -1,7 +1,7 @@
 """Parses `tasks:`, `finally:` and `defaults:` of a plan, including each task's retries, gate, vote or auction.
 
 Each task is parsed into a `TaskDraft`. Its expressions may refer to other tasks, so `plan_file` resolves these references after
-all tasks are parsed.
+all tasks are parsed. The keys are declared at the end of this module.
 """
 
 from __future__ import annotations
@@ -9,7 +9,9 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
 
 from ...base.formats.text_file import nearest
 from ...base.ids import COUNCIL
@@ -35,9 +37,30 @@ from ..plan import (
 )
 from . import vocabulary as v
 from .document import Node
-from .inputs import value_schema
+from .inputs import RESULT_SCHEMA
 from .problem import quoted
-from .reader import LocatedReference, Reader, Section
+from .reader import (
+    AMOUNTS,
+    BOOLEAN,
+    DURATION,
+    NAMES,
+    TEXT,
+    Key,
+    LocatedReference,
+    Reader,
+    Section,
+    ValueType,
+    choice,
+    either,
+    integer,
+    map_of,
+    named,
+    number,
+    of_kind,
+    text,
+    texts,
+    usd,
+)
 
 GATE_FIELDS = frozenset({"gate", "needs", "if", "when", "rates"})
 CALL_FIELDS = frozenset({"agent", "capability", "assign", "heartbeat", "may"})
@@ -45,10 +68,6 @@ CALL_FIELDS = frozenset({"agent", "capability", "assign", "heartbeat", "may"})
 LAST_TIMEOUT_S = 300.0
 # The default time for a bid: long enough to assess the work, and short enough that a lost bidder causes little delay.
 BID_TIMEOUT_S = 5.0
-
-_WHENS = tuple(map(str, When))
-_CAPABILITY_HINT = "write a name or domain.name in lower case, or a tool as its server names it"
-_PLAN_FILE_HINT = "name a file beside this plan or in a folder below it, such as ./other.yaml"
 
 
 @dataclass(slots=True)
@@ -83,8 +102,9 @@ def task(
     role: Role = Role.WORK,
 ) -> TaskDraft:
     """Parse an entry of `tasks:`, or of `finally:` if `role` is CLOSE."""
-    section, what = ("task", f"tasks.{name}") if role is Role.WORK else ("closing_task", f"finally.{name}")
-    fields = reader.section(node, section, what)
+    declared, what = (TASK, f"tasks.{name}") if role is Role.WORK else (CLOSING_TASK, f"finally.{name}")
+    # The keys that a `finally` task cannot have are refused here, and then read as if they were left out.
+    fields = replace(reader.section(node, declared, what), keys=TASK.keys)
     references: list[LocatedReference] = []
     item_references: list[LocatedReference] = []
     late_references: list[LocatedReference] = []
@@ -94,19 +114,18 @@ def task(
         item_references.extend(refers)
         return parsed
 
-    def whole(key: str, also: type) -> Template | None:
-        read = reader.whole_expression(fields[key], fields.path(key), also) if key in fields else None
+    def whole(key: str) -> Template | None:
+        read = fields.read(key)
         references.extend(read[1] if read else [])
         return read[0] if read else None
 
-    if "with" in fields:
-        reader.is_kind(fields["with"], dict, fields.path("with"), "a map of arguments")
-    when = fields.choice("when", _WHENS)
+    fields.read("with")
+    when = When(fields.read("when"))
     agent = _known_agent(fields, agents)
     # A named agent may be an MCP server, so accept any valid MCP tool name as its capability. For other agents, `check` later
     # verifies that the capability exists.
-    capability = fields.text(
-        "capability", v.TOOL_FORM if "agent" in fields else v.CAPABILITY_FORM, _CAPABILITY_HINT
+    capability = (
+        fields.read("capability") if "agent" in fields else fields.read("capability", form=v.CAPABILITY_FORM)
     )
     if "gate" not in fields and "plan" not in fields:
         fields.require("capability", "name what the agent has to do, or add a gate instead")
@@ -117,32 +136,32 @@ def task(
         agent=agent,
         capability=capability,
         arguments=template("with") if "with" in fields else Template({}),
-        for_each=whole("for_each", list),
-        condition=whole("if", bool),
-        when=When(when) if when else When.ALL_OK,
+        for_each=whole("for_each"),
+        condition=whole("if"),
+        when=when,
         retry=retry(fields, base.retry),
-        timeout_s=fields.duration_s("timeout")
+        timeout_s=fields.read("timeout")
         if "timeout" in fields
         else base.timeout_s or (None if role is Role.WORK else LAST_TIMEOUT_S),
-        deadline_s=fields.duration_s("deadline"),
-        idempotency_key=template("idempotency_key") if fields.text("idempotency_key") is not None else None,
+        deadline_s=fields.read("deadline"),
+        idempotency_key=template("idempotency_key") if fields.read("idempotency_key") is not None else None,
         gate=_gate(fields, references),
         vote=assignment if isinstance(assignment, Vote) else None,
-        budget=fields.amounts("budget"),
+        budget=fields.read("budget") or {},
         position=reader.position(place),
         role=role,
-        priority=_priority(fields),
-        max_parallel=_max_parallel(fields),
+        priority=Priority[fields.read("priority").upper()],
+        max_parallel=_for_items(fields, "max_parallel"),
         allow_failures=_tolerance(fields),
         labels=_labels(fields),
         may=_may(fields),
-        heartbeat_s=fields.duration_s("heartbeat"),
+        heartbeat_s=fields.read("heartbeat"),
         output=_output(fields),
         compensate=_compensation(fields, agent, base, agents, late_references),
         market=assignment if isinstance(assignment, Market) else None,
-        plan=fields.text("plan", v.PLAN_FILE_FORM, _PLAN_FILE_HINT),
-        rates=fields.text("rates"),
-        needs=tuple(dict(needs := fields.texts("needs"))),
+        plan=fields.read("plan"),
+        rates=fields.read("rates"),
+        needs=tuple(dict(needs := fields.items("needs"))),
     )
     if spec.rates is not None:  # A task can be rated only after it has ended.
         needs.append((spec.rates, fields["rates"]))
@@ -162,7 +181,7 @@ def _refuse_mixed_kinds(found: Section) -> None:
 
 
 def _known_agent(found: Section, agents: Mapping[str, AgentSpec]) -> str | None:
-    name = found.text("agent")
+    name: str | None = found.read("agent")
     if name is not None and name not in agents:
         _refuse_unknown_agent(found.reader, found["agent"], name, agents)
         return None
@@ -178,19 +197,19 @@ def _refuse_unknown_agent(reader: Reader, node: Node, name: str, agents: Mapping
 # Defaults and retries
 
 
-def defaults(reader: Reader, node: Node) -> Defaults:
-    section = reader.section(node, "defaults", "defaults")
-    return Defaults(section.duration_s("timeout"), retry(section, Retry()))
+def defaults(plan: Section) -> Defaults:
+    section = plan.read("defaults", what="defaults")
+    return Defaults(section.read("timeout"), retry(section, Retry())) if section else Defaults()
 
 
 def retry(section: Section, base: Retry) -> Retry:
     """Parse the section's `retry`, taking unset values from `base`."""
-    settings = section.section("retry", "retry")
+    settings = section.read("retry")
     if settings is None:
         return base
     on = base.on
     if "on" in settings:
-        families = settings.texts("on")
+        families = settings.items("on")
         for name, item in families:
             if name not in v.RETRY_ON:
                 hint = nearest(name, v.RETRY_ON) or f"one of {', '.join(v.RETRY_ON)}"
@@ -198,23 +217,18 @@ def retry(section: Section, base: Retry) -> Retry:
                     "plan.value", item, f"{settings.path('on')} cannot be {quoted(name)}", hint
                 )
         on = frozenset(name for name, _ in families)
-    return Retry(
-        settings.integer("attempts", 1, v.ATTEMPTS_MAX) or base.attempts, _backoff(settings, base.backoff), on
-    )
+    return Retry(settings.written("attempts") or base.attempts, _backoff(settings, base.backoff), on)
 
 
 def _backoff(section: Section, base: Backoff) -> Backoff:
-    settings = section.section("backoff", "backoff")
+    settings = section.read("backoff")
     if settings is None:
         return base
-    initial_s, max_s = settings.duration_s("initial"), settings.duration_s("max")
-    factor, jitter = settings.number("factor", 1, 100), settings.number("jitter", 0, 1)
-    backoff = Backoff(
-        base.initial_s if initial_s is None else initial_s,
-        base.factor if factor is None else factor,
-        base.max_s if max_s is None else max_s,
-        base.jitter if jitter is None else jitter,
-    )
+    written = {
+        key + BACKOFF.keys[key].type.suffix: settings.written(key)
+        for key in ("initial", "max", "factor", "jitter")
+    }
+    backoff = replace(base, **{name: value for name, value in written.items() if value is not None})
     if backoff.initial_s > backoff.max_s:
         message = f"{settings.what}: initial ({backoff.initial_s:g}s) is longer than max ({backoff.max_s:g}s)"
         settings.reader.problem("plan.value", settings.node, message, "raise max, or lower initial")
@@ -224,77 +238,61 @@ def _backoff(section: Section, base: Backoff) -> Backoff:
 # Single keys
 
 
-def _priority(found: Section) -> Priority:
-    chosen = found.choice("priority", v.PRIORITIES)
-    return Priority[chosen.upper()] if chosen else Priority.NORMAL
-
-
 def _may(found: Section) -> tuple[str, ...]:
     """Parse `may`, the capabilities that a task's work may call. An empty list is an error: it could mean "no limit"."""
     if "may" not in found:
         return ()
-    # Imported late because few plans need it.
-    from ...runtime.guard.credential import CAPABILITIES_FORM, PATTERNS_MAX
-
-    reader, node, what = found.reader, found["may"], found.path("may")
-    names = found.texts("may")
+    reader, node, what, declared = (
+        found.reader,
+        found["may"],
+        found.path("may"),
+        found.keys["may"].type.schema,
+    )
+    names = found.items("may")
     for name, item in names:
-        if not re.match(CAPABILITIES_FORM, name):
+        if not re.match(declared["items"].schema["pattern"], name):
             hint = "write AGENT.CAPABILITY, such as tools.git.git_log, or AGENT.* for everything of one agent"
             reader.problem("plan.value", item, f"{what} cannot be {quoted(name)}", hint)
     if node.value == []:
         reader.problem("plan.value", node, f"{what} is empty", "remove it to set no limit")
-    elif len(names) > PATTERNS_MAX:
-        reader.problem("plan.value", node, f"{what} has {len(names)} names; the limit is {PATTERNS_MAX}")
+    elif len(names) > (most := declared["maxItems"]):
+        reader.problem("plan.value", node, f"{what} has {len(names)} names; the limit is {most}")
     return tuple(name for name, _ in names)
 
 
-def _max_parallel(found: Section) -> int | None:
-    _require_for_each(found, "max_parallel")
-    return found.integer("max_parallel", 1, v.CONCURRENCY_MAX)
+def _for_items(found: Section, key: str) -> Any:
+    """Read a key that only a task with `for_each` may have."""
+    if key in found and "for_each" not in found:
+        message = f"{found.path(key)} is for tasks with for_each only"
+        found.reader.problem("plan.value", found[key], message, f"remove {key}, or add for_each")
+    return found.read(key)
 
 
 def _tolerance(found: Section) -> Tolerance | None:
     """Parse `allow_failures`, which is a number of items or a percentage of them."""
-    _require_for_each(found, "allow_failures")
-    if "allow_failures" in found and isinstance(found["allow_failures"].value, str):
-        text = found.text(
-            "allow_failures", v.PERCENT_FORM, "write a number of items, or a percentage such as 20%"
-        )
-        return None if text is None else Tolerance(percent=float(text.rstrip("%")))
-    count = found.integer("allow_failures", 0, found.reader.limits.fan_out_max)
-    return None if count is None else Tolerance(count)
-
-
-def _require_for_each(found: Section, key: str) -> None:
-    if key in found and "for_each" not in found:
-        message = f"{found.path(key)} is for tasks with for_each only"
-        found.reader.problem("plan.value", found[key], message, f"remove {key}, or add for_each")
+    if isinstance(allowed := _for_items(found, "allow_failures"), str):
+        return Tolerance(percent=float(allowed.rstrip("%")))
+    return None if allowed is None else Tolerance(allowed)
 
 
 def _labels(found: Section) -> dict[str, str]:
-    if "labels" not in found:
-        return {}
-    reader, what = found.reader, found.path("labels")
-    entries = reader.entries(found["labels"], what, v.LABEL_FORM, v.LABEL_HINT, v.RESERVED_LABELS)
-    if len(entries) > v.LABELS_MAX:
+    if len(entries := found.read("labels") or {}) > v.LABELS_MAX:
         message = f"{found.what} has {len(entries)} labels; the limit is {v.LABELS_MAX}"
-        reader.problem("plan.value", found["labels"], message)
-    read = {key: reader.text(value, f"{what}.{key}", v.LABEL_VALUE_FORM) for key, value in entries.items()}
-    return {key: value for key, value in read.items() if value is not None}
+        found.reader.problem("plan.value", found["labels"], message)
+    return found.values("labels", entries)
 
 
 def _output(found: Section) -> OutputRule | None:
-    rule = found.section("output", "output")
+    rule = found.read("output")
     if rule is None:
         return None
     if not rule.entries:
         rule.require("schema", "add a schema for the result, a ttl, or the field that has files")
     return OutputRule(
-        value_schema(rule.reader, rule["schema"], rule.path("schema")) if "schema" in rule else None,
-        rule.duration_s("ttl"),
+        rule.read("schema"),
+        rule.read("ttl"),
         rule.reader.position((rule.node.line, rule.node.column)),
-        rule.text("files", v.NAME_FORM, "name a field of the result") or "",
+        rule.read("files") or "",
     )
 
 
@@ -305,7 +303,7 @@ def _compensation(
     agents: Mapping[str, AgentSpec],
     references: list[LocatedReference],
 ) -> Compensation | None:
-    section = found.section("compensate", "compensate")
+    section = found.read("compensate")
     if section is None:
         return None
     reader = section.reader
@@ -313,47 +311,38 @@ def _compensation(
         agent = _known_agent(section, agents)
     section.require("capability", "name the capability that undoes the task")
     arguments = Template({})
-    if "with" in section and reader.is_kind(
-        section["with"], dict, section.path("with"), "a map of arguments"
-    ):
+    if section.read("with") is not None:
         arguments, refers = reader.template(section["with"], section.path("with"))
         references.extend(refers)
     return Compensation(
         agent,
-        section.text("capability", v.TOOL_FORM, _CAPABILITY_HINT) or "",
+        section.read("capability") or "",
         arguments,
         retry(section, base.retry),
-        section.duration_s("timeout") or base.timeout_s or LAST_TIMEOUT_S,
+        section.read("timeout") or base.timeout_s or LAST_TIMEOUT_S,
         reader.position((section.node.line, section.node.column)),
     )
 
 
 def _gate(found: Section, references: list[LocatedReference]) -> Gate | None:
-    gate = found.section("gate", "gate")
+    gate = found.read("gate")
     if gate is None:
         return None
-    gate.require("question", "write the question that a person has to answer")
     question = Template("")
-    if gate.text("question") is not None:
+    if gate.read("question") is not None:
         question, refers = gate.reader.template(gate["question"], gate.path("question"))
         references.extend(refers)
-    default = gate.choice("default", v.DECISIONS)
-    key = "exclude_requester"
-    excludes = (
-        key in gate
-        and gate.reader.is_kind(gate[key], bool, gate.path(key), "true or false")
-        and gate[key].value
-    )
+    default, excludes = gate.read("default"), gate.read(key := "exclude_requester")
     approvers = _approvers(gate)
     if excludes and any(name.startswith("council:") for name in approvers):
         gate.problem(key, "plan.value", f"{gate.path(key)} does not go with a council", "leave it out")
-    return Gate(question, approvers, gate.duration_s("expires"), default or "deny", None, excludes is True)
+    return Gate(question, approvers, gate.read("expires"), default, None, excludes)
 
 
 def _approvers(gate: Section) -> tuple[str, ...]:
     """Parse a gate's approvers: users and roles, or a single council. An empty list is an error: it could mean "anybody"."""
     what = gate.path("approvers")
-    names = gate.texts("approvers")
+    names = gate.items("approvers")
     for name, item in names:
         if not re.match(v.APPROVER_FORM, name):
             message = f"{what} cannot be {quoted(name)}"
@@ -372,11 +361,10 @@ def _approvers(gate: Section) -> tuple[str, ...]:
 
 def _assign(section: Section, who: _Candidates) -> Vote | Market | None:
     """Parse `assign` into a vote or an auction. Return None if a single agent does the task."""
-    assign = section.section("assign", "assign")
+    assign = section.read("assign")
     if assign is None:
         return None
-    assign.require("mode", f"one of {', '.join(v.ASSIGN_MODES)}")
-    mode = assign.choice("mode", v.ASSIGN_MODES, v.NOT_YET_VALUES["mode"]) if "mode" in assign else "direct"
+    mode = assign.read("mode") if "mode" in assign else "direct"
     if mode is None:
         return None
     for key in assign.entries:
@@ -396,15 +384,15 @@ def _vote(found: Section, who: _Candidates) -> Vote | None:
         return None
     voters = _voters(found, who)
     majority = len(voters) // 2 + 1
-    threshold = found.number("threshold", 0.5, math.nextafter(1, 0))
+    threshold = found.read("threshold")
     return Vote(
         voters,
-        (found.integer("quorum", 1, len(voters)) if voters else None) or majority,
-        0.5 if threshold is None else threshold,
+        (found.read("quorum", high=len(voters)) if voters else None) or majority,
+        threshold,
         _method(found),
         _weights(found, voters),
-        found.choice("weight", v.WEIGHTS) is not None,
-        found.duration_s("deadline"),
+        found.read("weight") is not None,
+        found.read("deadline"),
     )
 
 
@@ -414,18 +402,18 @@ def _voters(found: Section, who: _Candidates) -> tuple[str, ...]:
         if who.node is not None:
             reader.problem("plan.value", who.node, f"{what} names the agents already", "remove `agent`")
         return _agents(found, "voters", who)
-    number = found.integer("voters", 1, v.VOTERS_MAX)
-    if number is None:
+    count: int | None = found.read("voters")
+    if count is None:
         return ()
     if who.node is None:
         message = f"{what} is a number of replicas, but the task names no agent"
         reader.problem("plan.missing", node, message, "add `agent` to the task, or list the voters by name")
         return ()
-    if who.name is not None and who.agents[who.name].replicas_max < number:
+    if who.name is not None and who.agents[who.name].replicas_max < count:
         replicas = who.agents[who.name].replicas_max
-        message = f"{number} voters need as many replicas, but {quoted(who.name)} has at most {replicas}"
-        reader.problem("plan.voters", node, message, f"set agents.{who.name}.replicas to {number}")
-    return (who.name or "",) * number
+        message = f"{count} voters need as many replicas, but {quoted(who.name)} has at most {replicas}"
+        reader.problem("plan.voters", node, message, f"set agents.{who.name}.replicas to {count}")
+    return (who.name or "",) * count
 
 
 def _method(found: Section) -> Method:
@@ -434,7 +422,7 @@ def _method(found: Section) -> Method:
     if len(weight_keys) > 1:
         message = f"{found.what} has both weights and weight"
         found.reader.problem("plan.value", found["weight"], message, "keep one of them")
-    chosen = found.choice("method", v.VOTE_METHODS, v.NOT_YET_VALUES["method"])
+    chosen = found.read("method")
     method = Method(chosen) if chosen else Method.WEIGHTED if weight_keys else Method.MAJORITY
     if method is Method.WEIGHTED and not weight_keys:
         message = f"{found.path('method')} is weighted, but the votes have no weights"
@@ -450,16 +438,15 @@ def _method(found: Section) -> Method:
 
 
 def _weights(found: Section, voters: tuple[str, ...]) -> dict[str, int] | None:
-    if "weights" not in found:
+    if (entries := found.read("weights")) is None:
         return None
-    reader, node, what = found.reader, found["weights"], found.path("weights")
-    entries = reader.entries(node, what, v.AGENT_FORM, "write the names of voters")
     for name in entries:
         if name not in voters and voters:
             hint = nearest(name, voters) or f"the voters are {', '.join(dict.fromkeys(voters))}"
-            reader.problem("plan.voters", node.keys[name], f"{quoted(name)} is not among the voters", hint)
-    read = {name: reader.integer(entry, f"{what}.{name}", 0, v.WEIGHT_MAX) for name, entry in entries.items()}
-    return {name: weight for name, weight in read.items() if weight is not None}
+            found.reader.problem(
+                "plan.voters", found["weights"].keys[name], f"{quoted(name)} is not among the voters", hint
+            )
+    return found.values("weights", entries)
 
 
 def _market(found: Section, who: _Candidates) -> Market:
@@ -467,7 +454,7 @@ def _market(found: Section, who: _Candidates) -> Market:
     if who.node is not None:
         message = f"{found.what} chooses the agent by auction"
         found.reader.problem("plan.value", who.node, message, "remove `agent`, or name the bidders")
-    found.choice("auction", v.AUCTIONS)
+    found.read("auction")
     found.require(
         "max_price", "write the most that one item of the work may cost: 10 credits, or {usd: 0.01}"
     )
@@ -480,24 +467,23 @@ def _market(found: Section, who: _Candidates) -> Market:
     in_dollars = "max_price" in found and isinstance(found["max_price"].value, dict)
     return Market(
         bidders[: v.VOTERS_MAX],
-        (_dollars(found) if in_dollars else found.integer("max_price", 1, v.PRICE_MAX)) or 0,
-        found.duration_s("bid_timeout") or BID_TIMEOUT_S,
-        found.choice("weight", v.WEIGHTS) is not None,
+        found.read("max_price") or 0,
+        found.read("bid_timeout"),
+        found.read("weight") is not None,
         USD_MICRO if in_dollars else CREDITS,
     )
 
 
-def _dollars(found: Section) -> int | None:
+def _dollars(reader: Reader, node: Node, what: str) -> Any:
     """Parse a `max_price` of the form `{usd: 0.01}` into micro-dollars."""
-    node, what = found["max_price"], found.path("max_price")
     if list(node.value) != ["usd"]:
-        found.reader.problem("plan.value", node, f"{what} has other keys than usd", "write {usd: 0.01}")
+        reader.problem("plan.value", node, f"{what} has other keys than usd", "write {usd: 0.01}")
         return None
-    return found.reader.usd_micro(node.value["usd"], f"{what}.usd", v.USD_MAX)
+    return _USD.read(reader, node.value["usd"], f"{what}.usd")
 
 
 def _agents(found: Section, key: str, who: _Candidates) -> tuple[str, ...]:
-    names = found.texts(key)
+    names = found.items(key)
     for name, item in names:
         if name not in who.agents:
             _refuse_unknown_agent(found.reader, item, name, who.agents)
@@ -506,3 +492,338 @@ def _agents(found: Section, key: str, who: _Candidates) -> tuple[str, ...]:
             "plan.value", found[key], f"{found.path(key)} must name 1 to {v.VOTERS_MAX} agents"
         )
     return tuple(name for name, _ in names)
+
+
+# Keys
+
+
+def _capability_patterns() -> ValueType:
+    from ...runtime.guard.credential import CAPABILITIES_FORM, PATTERNS_MAX
+
+    return replace(
+        NAMES,
+        schema={"type": "array", "items": text(CAPABILITIES_FORM), "minItems": 1, "maxItems": PATTERNS_MAX},
+    )
+
+
+def _expression_or(kind: type, name: str, json_type: str) -> ValueType:
+    schema = {"anyOf": [text(r"^\s*\$\{\{"), {"type": json_type}]}
+    return ValueType(f"an expression, or {name}", schema, partial(Reader.whole_expression, also=kind))
+
+
+_USD = usd(v.USD_MAX)
+_ARGUMENTS = of_kind(dict, "a map of arguments", type="object")
+_CAPABILITY = text(v.TOOL_FORM, "write a name or domain.name in lower case, or a tool as its server names it")
+_AGENT_NAMES = replace(NAMES, schema={"$ref": "#/$defs/names", "minItems": 1, "maxItems": v.VOTERS_MAX})
+
+BACKOFF = map_of(
+    {
+        "initial": Key(
+            DURATION, "The task waits this long after its first failed attempt.", Backoff().initial_s
+        ),
+        "factor": Key(
+            number(1, 100),
+            "Each further wait is this many times as long as the one before.",
+            Backoff().factor,
+        ),
+        "max": Key(DURATION, "The waits stop growing at this length.", Backoff().max_s),
+        "jitter": Key(
+            number(0, 1),
+            "Each wait is made longer or shorter at random, by up to this share of it.",
+            Backoff().jitter,
+        ),
+    }
+)
+RETRY = map_of(
+    {
+        "attempts": Key(
+            integer(1, v.ATTEMPTS_MAX),
+            "A task gets at most this many attempts, including the first.",
+            Retry().attempts,
+        ),
+        "backoff": Key(BACKOFF, "These settings decide how long a task waits between its attempts."),
+        "on": Key(
+            NAMES.having(items=choice(v.RETRY_ON)),
+            "Only these kinds of failure are retried: `transient` errors, a `timeout`, the loss of the "
+            "agent (`agent_lost`), or `any` failure.",
+            sorted(Retry().on),
+        ),
+    }
+)
+DEFAULTS = map_of(
+    {
+        "timeout": Key(
+            DURATION,
+            "One attempt of a task may take this long, such as `5m`. Without this key, it has no time limit.",
+        ),
+        "retry": Key(
+            RETRY, "These settings decide when and how often a failed attempt of a task is repeated."
+        ),
+    }
+)
+GATE = map_of(
+    {
+        "question": Key(
+            TEXT,
+            "The approvers are asked this question. It may contain expressions.",
+            required="write the question that a person has to answer",
+        ),
+        "approvers": Key(
+            texts(v.APPROVER_FORM).having(minItems=1),
+            "One of these may decide: persons as `user:NAME` or `role:NAME`, or a single `council:NAME`. "
+            "Without this key, everybody who may approve runs can decide.",
+        ),
+        "expires": Key(
+            DURATION,
+            "The gate waits this long for a decision, such as `24h`. Without this key, it waits "
+            "indefinitely.",
+        ),
+        "default": Key(choice(("approve", "deny")), "This decision applies if the gate expires.", "deny"),
+        "exclude_requester": Key(
+            BOOLEAN, "With `true`, the person who submitted the run may not decide.", False
+        ),
+    }
+)
+ASSIGN = map_of(
+    {
+        "mode": Key(
+            choice(v.ASSIGN_FIELDS, v.NOT_YET_VALUES["mode"]),
+            "With `direct`, one agent does the task. With `vote`, several agents answer, and their votes "
+            "are counted. With `market`, agents bid for the task.",
+            required=f"one of {', '.join(v.ASSIGN_FIELDS)}",
+        ),
+        "voters": Key(
+            either(integer(1, v.VOTERS_MAX), _AGENT_NAMES, lambda value: isinstance(value, list)),
+            "A vote asks this many replicas of the task's `agent`, or the agents that are listed here.",
+        ),
+        "quorum": Key(
+            integer(1, v.VOTERS_MAX),
+            "A vote needs at least this many valid votes. Without this key, more than half of the voters "
+            "must vote.",
+        ),
+        "method": Key(
+            choice((Method.MAJORITY, Method.WEIGHTED, Method.RANKED), v.NOT_YET_VALUES["method"]),
+            "With `majority`, all votes count the same, and with `weighted` they count by `weights` or "
+            "`weight`. With `ranked`, each vote lists answers, the best first. Without this key, a vote is "
+            "weighted if it has weights.",
+        ),
+        "weights": Key(
+            named(v.AGENT_FORM, "write the names of voters", integer(0, v.WEIGHT_MAX)),
+            "Each voter's vote counts as often as the number beside its name. A voter that is not named "
+            "counts once.",
+        ),
+        "weight": Key(
+            choice(["reputation"]),
+            "With `reputation`, each vote counts by its voter's reputation. In an auction, the bid with the "
+            "lowest ratio of price to reputation wins.",
+        ),
+        "deadline": Key(
+            DURATION,
+            "A vote ends this long after its first voter has started, and later answers do not count.",
+        ),
+        "auction": Key(
+            choice(["vickrey"]),
+            "In a `vickrey` auction, the bids are sealed and the lowest wins. The winner earns the "
+            "second-lowest price in credits, or its own price in dollars.",
+        ),
+        "max_price": Key(
+            either(
+                integer(1, v.PRICE_MAX),
+                ValueType(
+                    "`{usd: AMOUNT}`",
+                    {
+                        "type": "object",
+                        "properties": {"usd": _USD},
+                        "required": ["usd"],
+                        "additionalProperties": False,
+                    },
+                    _dollars,
+                ),
+                lambda value: isinstance(value, dict),
+            ),
+            "In an auction, one item of the work may cost at most this many credits, or this many dollars, "
+            "as in `{usd: 0.01}`.",
+        ),
+        "bid_timeout": Key(DURATION, "In an auction, each bidder has this long to answer.", BID_TIMEOUT_S),
+        "bidders": Key(
+            _AGENT_NAMES,
+            "These agents are asked to bid in an auction. Without this key, all under `agents` are asked.",
+        ),
+        "threshold": Key(
+            replace(
+                number(0.5, math.nextafter(1, 0)),
+                name="a number from 0.5 to less than 1",
+                schema={"type": "number", "minimum": 0.5, "exclusiveMaximum": 1},
+            ),
+            "An answer wins a vote only if it gets more than this share of the votes.",
+            Vote((), 0).threshold,
+        ),
+    }
+)
+OUTPUT = map_of(
+    {
+        "schema": Key(RESULT_SCHEMA, "A result that does not match this JSON Schema fails the attempt."),
+        "ttl": Key(
+            DURATION,
+            "A large result is kept this long after the last task that needs it has ended, such as `7d`.",
+        ),
+        "files": Key(
+            text(v.NAME_FORM, "name a field of the result"),
+            "This field of the result holds files, as texts by file name. `aip run files` saves them.",
+        ),
+    }
+).having(minProperties=1)
+COMPENSATE = map_of(
+    {
+        "agent": Key(TEXT, "This agent undoes the task. Without this key, the task's own agent does."),
+        "capability": Key(
+            _CAPABILITY,
+            "This capability undoes the task. It may be called more than once, so it must be idempotent.",
+            required=True,
+        ),
+        "with": Key(
+            _ARGUMENTS,
+            "The capability gets these arguments. They are evaluated after all work has ended, so they may "
+            "refer to any task, to `run.state` and to `run.error`.",
+        ),
+        "retry": Key(
+            RETRY, "These settings replace those of `defaults.retry` for the call that undoes the task."
+        ),
+        "timeout": Key(
+            DURATION,
+            f"One attempt to undo the task may take this long. Without this key, `defaults.timeout` applies, or else "
+            f"{LAST_TIMEOUT_S:g} seconds.",
+        ),
+    }
+)
+TASK = map_of(
+    {
+        "agent": Key(
+            TEXT,
+            "This agent of the plan does the task: a name under `agents`, `models.NAME` or `tools.NAME`. "
+            "Without this key, the registry chooses an agent that has the capability.",
+        ),
+        "capability": Key(
+            _CAPABILITY,
+            "The task calls this capability of the agent, such as a method with `@aip.capability`.",
+        ),
+        "with": Key(
+            _ARGUMENTS,
+            "The capability gets these arguments. Expressions in `${{ … }}` may refer to `inputs`, `tasks` "
+            "and `run`, and under `for_each` also to `item` and `index`.",
+        ),
+        "needs": Key(
+            NAMES,
+            "The task waits until these tasks have ended. It also waits for the tasks that its expressions "
+            "refer to.",
+        ),
+        "for_each": Key(
+            _expression_or(list, "a list", "array"),
+            "The task runs once for each item of this list. Its arguments can refer to the item as `item`, "
+            "and to its position as `index`.",
+        ),
+        "if": Key(
+            _expression_or(bool, "true or false", "boolean"),
+            "The task is skipped if this condition is false. The condition is evaluated once, before "
+            "`for_each`.",
+        ),
+        "when": Key(
+            choice(When),
+            "The task starts only if the tasks that it waits for have ended like this: all have succeeded "
+            "(`all_ok`), none has failed (`none_failed`), at least one has succeeded (`any_ok`), or in any "
+            "way (`always`).",
+            When.ALL_OK,
+        ),
+        "retry": Key(
+            RETRY, "These settings replace those of `defaults.retry` for this task. The others still apply."
+        ),
+        "timeout": Key(
+            DURATION,
+            "One attempt of the task may take this long. Without this key, `defaults.timeout` applies.",
+        ),
+        "deadline": Key(
+            DURATION, "All attempts of the task together may take this long, from the start of the first."
+        ),
+        "idempotency_key": Key(
+            TEXT,
+            "This text identifies the work, so that a repeated attempt does not repeat its effects. It may "
+            "contain expressions. Without this key, the run, the task and the item identify the work.",
+        ),
+        "gate": Key(GATE, "The task calls no agent, and waits instead until a person approves or denies."),
+        "assign": Key(
+            ASSIGN,
+            "These settings let several agents vote on the task's result, or bid for the task in an auction.",
+        ),
+        "budget": Key(
+            AMOUNTS, "The task may spend these amounts of the run's budget, such as `{tokens: 50000}`."
+        ),
+        "priority": Key(
+            choice(priority.name.lower() for priority in Priority),
+            "Of two tasks that are ready, the one with the higher priority starts first.",
+            Priority.NORMAL.name.lower(),
+        ),
+        "max_parallel": Key(
+            integer(1, v.CONCURRENCY_MAX),
+            "At most this many items of `for_each` run at the same time. `limits.concurrency` applies as "
+            "well.",
+        ),
+        "allow_failures": Key(
+            either(
+                integer(0, lambda limits: limits.fan_out_max),
+                text(v.PERCENT_FORM, "write a number of items, or a percentage such as 20%"),
+                lambda value: isinstance(value, str),
+            ),
+            "The task still succeeds if this many items of `for_each` fail, or this share of them, such as "
+            "`20%`. The outputs of those items are null. Without this key, no item may fail.",
+        ),
+        "labels": Key(
+            named(
+                v.LABEL_FORM,
+                "use lower case letters, digits and - _ .; task, attempt and approved are set by AIP",
+                text(v.LABEL_VALUE_FORM),
+                v.RESERVED_LABELS,
+            ),
+            "The task's messages carry these labels, which policies and `limits.concurrency_by_label` can "
+            "use.",
+        ),
+        "may": Key(
+            _capability_patterns,
+            "While agents work on the task, they may call only these capabilities, written as "
+            "`AGENT.CAPABILITY` or `AGENT.*`. Without this key, they may call all that the policy allows.",
+        ),
+        "heartbeat": Key(
+            DURATION,
+            "An attempt that does not call `ctx.progress` for this long counts as lost, and is retried.",
+        ),
+        "rates": Key(
+            TEXT,
+            "The result of this task grades the agents of the earlier task that is named here, which "
+            "changes their reputation. The result must have `quality` (0 to 1), `honest` (true or false) or "
+            "both.",
+        ),
+        "output": Key(
+            OUTPUT,
+            "These settings say what the task's result must look like, how long it is kept, and where its "
+            "files are.",
+        ),
+        "plan": Key(
+            text(
+                v.PLAN_FILE_FORM, "name a file beside this plan or in a folder below it, such as ./other.yaml"
+            ),
+            "The task runs the plan in this file, instead of calling an agent. `with` gives that plan its "
+            "inputs, and its outputs are the task's result.",
+        ),
+        "compensate": Key(
+            COMPENSATE,
+            "This call undoes the task if the run fails or is cancelled after the task has succeeded.",
+        ),
+    },
+    v.NOT_YET["task"],
+)
+CLOSING_TASK = map_of(
+    {
+        name: key
+        for name, key in TASK.keys.items()
+        if name not in ("gate", "budget", "compensate", "plan", "rates")
+    }
+)

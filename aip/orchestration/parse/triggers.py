@@ -13,20 +13,50 @@ from ...errors import AIPError, UsageError
 from ..event_names import parts_of
 from ..plan import Plan, Retry
 from ..schedules import checked
-from ..triggers import KINDS, Trigger, WebhookTrigger, kind_of
+from ..triggers import KINDS, CronTrigger, Trigger, WebhookTrigger, kind_of
 from ..webhook_senders import SENDERS
 from . import vocabulary as v
 from .agents import refuse_unpriced
 from .problem import Problem, quoted
-from .reader import Section
+from .reader import (
+    CONSTANTS,
+    DURATION,
+    MAP,
+    NAMES,
+    PERIODS,
+    SECRET,
+    TEXT,
+    Key,
+    Section,
+    choice,
+    integer,
+    map_of,
+    named,
+    text,
+)
 
 _OF_WORK = ("agent", "capability", "prompt", "with", "key", "attempts", "deadline", "budget")
 # Maps each sender-specific key to the senders that support it.
 _SENDERS = {
     key: [name for name, sender in SENDERS.items() if sender.setting == key] for key in ("follow_ups", "mode")
 }
-# Maps each trigger setting to (its default in `aip/v1` plans, its default in `aip/v2` plans).
-_DEFAULTS = {"role": ("operator", "user"), "follow_ups": ("take", "drop"), "mode": ("both", "live")}
+# The order of a trigger's settings in its stored form. The keys that are not listed follow in the order of their declaration.
+_STORED_FIRST = (
+    "webhook",
+    "secret",
+    "events",
+    "follow_ups",
+    "mode",
+    "with",
+    "key",
+    "attempts",
+    "role",
+    "deadline",
+)
+_FIELDS = {
+    "with": "arguments",
+    "deadline": "within_s",
+}  # The keys whose fields in `Trigger` have other names.
 
 
 def with_triggers(plan: Plan, written: Section) -> Plan:
@@ -62,7 +92,11 @@ def unwritten_defaults(trigger: Trigger, *, is_explicit: bool) -> dict[str, str]
         "" if trigger.delivers else "role",
         trigger.sender.setting if isinstance(trigger, WebhookTrigger) else "",
     )
-    return {key: _DEFAULTS[key][is_explicit] for key in keys if key and key not in trigger.stored}
+    return {
+        key: TRIGGER.keys[key].default_in(is_explicit=is_explicit)
+        for key in keys
+        if key and key not in trigger.stored
+    }
 
 
 def dead_filters(plan: Plan, *, refused: bool) -> Iterator[Problem]:
@@ -108,7 +142,7 @@ def _problem(plan: Plan, trigger: Trigger, message: str, hint: str) -> Problem:
 
 def _budget(trigger: Section, name: str) -> dict[str, int]:
     reader, what, limits = trigger.reader, trigger.path("budget"), {}
-    for period, node in reader.section(trigger["budget"], "per_person", what).entries.items():
+    for period, node in trigger.read("budget").entries.items():
         for unit, limit in reader.amounts(node, f"{what}.{period}").items():
             limits[f"{OF_TRIGGER}{name}.{period}.{unit}"] = limit
             if unit in ("messages", "credits"):
@@ -124,9 +158,8 @@ def _triggers(plan: Section, agents: Collection[str], base: Retry) -> Iterator[t
     if "tasks" in plan:
         plan.problem("triggers", "plan.value", "only a service has triggers", "use `aip schedule create`")
         return
-    entries = reader.entries(plan["triggers"], "triggers", v.PART_FORM, "use a-z, digits, - and _")
-    for name, node in entries.items():
-        section = reader.section(node, "trigger", f"triggers.{name}")
+    for name, node in plan.read("triggers", what="triggers").items():
+        section = reader.section(node, TRIGGER, f"triggers.{name}")
         if "delivers" in section:
             _check_delivers(section)
         else:
@@ -143,26 +176,16 @@ def _triggers(plan: Section, agents: Collection[str], base: Retry) -> Iterator[t
                 section.problem(key, "plan.value", message, "leave it out")
         if "webhook" in section:
             section.require("secret", "write secret:NAME, and store it: aip secret set NAME")
-        has_arguments = "with" in section and reader.is_kind(
-            section["with"], dict, section.path("with"), "a map"
-        )
-        fields: dict[str, Any] = {
-            # The stored form of a trigger requires an agent. A trigger with `delivers` calls no agent, so store the plan's
-            # first agent as a placeholder.
-            "agent": next(iter(agents), "") if "delivers" in section else section.choice("agent", agents),
-            "webhook": section.choice("webhook", SENDERS),
-            "secret": "secret" in section and reader.secret(section["secret"], section.path("secret")),
-            "events": [text for text, _ in section.texts("events")],
-            "follow_ups": section.choice("follow_ups", v.FOLLOW_UPS),
-            "mode": section.choice("mode", v.EVENT_MODES),
-            "arguments": has_arguments and reader.constant(section["with"], section.path("with")),
-            "key": section.text("key", v.PART_FORM, "use a-z, digits, - and _"),
-            "attempts": section.integer("attempts", 1, v.ATTEMPTS_MAX)
-            or (_has_attempts(plan) and base.attempts),
-            "role": section.choice("role", v.TRIGGER_ROLES),
-            "within_s": section.duration_s("deadline"),
-            **{key: section.text(key) for key in ("capability", "prompt", "cron", "timezone", "delivers")},
+        is_map = "with" in section and MAP.read(reader, section["with"], section.path("with")) is not None
+        # The stored form of a trigger requires an agent. A trigger with `delivers` calls no agent, so store the plan's first
+        # agent as a placeholder.
+        agent = next(iter(agents), "") if "delivers" in section else section.written("agent", allowed=agents)
+        fields = {"agent": agent} | {
+            _FIELDS.get(key, key): section.written(key)
+            for key in dict.fromkeys((*_STORED_FIRST, *TRIGGER.keys))
+            if key not in ("agent", "budget") and (is_map or key != "with")
         }
+        fields["attempts"] = fields["attempts"] or (_has_attempts(plan) and base.attempts)
         trigger = kind.of({"name": name, **{key: value for key, value in fields.items() if value}})
         try:
             if times := trigger.schedule():
@@ -175,10 +198,10 @@ def _triggers(plan: Section, agents: Collection[str], base: Retry) -> Iterator[t
 def _check_delivers(trigger: Section) -> None:
     for key in filter(trigger.__contains__, _OF_WORK):
         trigger.problem(key, "plan.value", f"{trigger.path(key)} does not go with `delivers`", "leave it out")
-    if not isinstance(text := trigger["delivers"].value, str):
+    if not isinstance(template := trigger["delivers"].value, str):
         return
     try:
-        event_queue("".join(part if isinstance(part, str) else "x" for part in parts_of(text)))
+        event_queue("".join(part if isinstance(part, str) else "x" for part in parts_of(template)))
     except AIPError as error:
         trigger.problem("delivers", "plan.value", f"{trigger.path('delivers')}: {error.message}", error.hint)
 
@@ -191,3 +214,102 @@ def _has_attempts(plan: Section) -> bool:
             return False
         value = value[key].value
     return True
+
+
+# Keys
+
+_UNSET = WebhookTrigger("", {})  # This has the defaults of `aip/v1`.
+
+TRIGGER = map_of(
+    {
+        "agent": Key(
+            replace(choice(()), name=TEXT.name, schema=TEXT.schema),
+            "This agent of the service gets a message for each event. A trigger needs either `agent` or "
+            "`delivers`.",
+        ),
+        "capability": Key(
+            TEXT,
+            "Each event calls this capability of the agent. Without this key, it calls the agent's only "
+            "capability, or `ask` if the agent has several. If the capability has a parameter `event`, that "
+            "parameter gets the event.",
+        ),
+        "prompt": Key(
+            TEXT,
+            "The agent gets this text with each event. A webhook's event follows the text as JSON, unless "
+            "the capability has a parameter `event`.",
+        ),
+        "with": Key(CONSTANTS, "The capability gets these further arguments with each event."),
+        "key": Key(
+            text(v.PART_FORM, "use a-z, digits, - and _"),
+            "All events go in order to the one instance of the agent that has this key. Without a key, each "
+            "event gets a new instance.",
+        ),
+        "cron": Key(
+            TEXT,
+            "The trigger fires at these times, written as minute, hour, day, month and weekday, such as "
+            "`0 9 * * 1-5`.",
+        ),
+        "timezone": Key(
+            TEXT,
+            "The times of `cron` are in this time zone, such as `Europe/Zurich`.",
+            CronTrigger("", {}).timezone,
+        ),
+        "webhook": Key(
+            choice(SENDERS),
+            "The trigger fires for the signed webhooks of this sender. `standard` is any sender of Standard "
+            "Webhooks.",
+        ),
+        "secret": Key(
+            replace(SECRET, schema=TEXT.schema),
+            "The sender signs its webhooks with this secret. Store it with `aip secret set NAME`, and write "
+            "`secret:NAME` here.",
+        ),
+        "events": Key(
+            replace(NAMES, schema={"type": "array", "items": TEXT}),
+            "The trigger handles only the webhook events with these names, such as `issues.opened` or "
+            "`invoice.*`. Without this key, it handles events of all types.",
+        ),
+        "follow_ups": Key(
+            choice(("drop", "take")),
+            "A follow-up is a later event about a post, such as a new label on an issue. With `drop`, the "
+            "trigger ignores the"
+            f"follow-ups that `events` does not name. Only a webhook of {' or '.join(_SENDERS['follow_ups'])} has this key.",
+            "drop",
+            _UNSET.follow_ups,
+        ),
+        "mode": Key(
+            choice(("live", "test", "both")),
+            "The trigger handles the events of the sender's `live` mode, of its `test` mode, or of `both`. "
+            f"Only a webhook of {' or '.join(_SENDERS['mode'])} has this key.",
+            "live",
+            _UNSET.mode,
+        ),
+        "delivers": Key(
+            TEXT,
+            "The webhook calls no agent, and wakes the work that waits for the outside event of this name "
+            "instead. The name may contain expressions, as in `paid:${{ event.data.order }}`.",
+        ),
+        "attempts": Key(
+            integer(1, v.ATTEMPTS_MAX),
+            "An event is given up after this many failed attempts, whatever their cause. Without this key, "
+            "the plan's `defaults.retry.attempts` applies if it is written; otherwise an event waits until "
+            "an outage ends.",
+        ),
+        "deadline": Key(
+            DURATION,
+            "No further attempt begins once this much time has passed since the event arrived, such as `1h`.",
+        ),
+        "role": Key(
+            choice(("user", "viewer", "operator")),
+            "Rules and policies treat the trigger's work like that of a person with this role.",
+            "user",
+            _UNSET.role,
+        ),
+        "budget": Key(
+            PERIODS,
+            "The trigger's work may spend this much, such as `{per_day: {usd: 2}}`. For other units, and "
+            "without this key, `limits.budget.per_person` applies to it.",
+        ),
+    }
+)
+TRIGGERS = named(v.PART_FORM, "use a-z, digits, - and _", TRIGGER)

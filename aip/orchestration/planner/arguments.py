@@ -33,7 +33,8 @@ from ...base.formats.json_schema import (
     members_of,
     with_definitions,
 )
-from ..parse.vocabulary import INPUT_TYPES, KNOWN
+from ..parse.inputs import INPUT
+from ..parse.vocabulary import INPUT_TYPES
 from .capabilities import Capability
 from .draft import Draft, Result
 from .goal_text import PREPOSITIONS, STEM_CHARS_MIN, STOP_WORDS, Piece, PieceKind, stem, words
@@ -272,6 +273,6 @@ def as_input(schema: Any) -> dict[str, Any] | None:
         elif key == "properties":
             below_each = {name: as_input(member) for name, member in value.items()}
             result[key] = {name: member for name, member in below_each.items() if member is not None}
-        elif key in KNOWN["input"]:
+        elif key in INPUT.keys:
             result[key] = value
     return result

@@ -40,7 +40,8 @@ from ..parse.document import Node
 from ..parse.document import read as read_yaml
 from ..parse.problem import invalid, quoted
 from ..parse.reader import Reader
-from ..parse.vocabulary import API_VERSIONS, CAPABILITY_FORM, KNOWN, NAME_FORM
+from ..parse.tasks import TASK
+from ..parse.vocabulary import API_VERSIONS, CAPABILITY_FORM, NAME_FORM
 from .goal_text import STOP_WORDS, stem, stems
 
 GOAL_CHARS_MAX = 2_000
@@ -231,7 +232,7 @@ STEP_KEYS = {
     "gives": "A schema that the result must match.",
 }
 # Other keys of a task in plan.yaml. Their values are checked when the plan is parsed.
-TASK_KEYS = tuple(key for key in KNOWN["task"] if key not in ("agent", "capability", "gate"))
+TASK_KEYS = tuple(key for key in TASK.keys if key not in ("agent", "capability", "gate"))
 
 
 class MethodsInvalid(PlanInvalid):

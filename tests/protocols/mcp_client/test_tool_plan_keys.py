@@ -19,6 +19,7 @@ from test_tool_server_web import server as friendly
 from aip.errors import EffectInDoubt, InvalidPayload, NotFound
 from aip.orchestration.parse import parse
 from aip.orchestration.parse import vocabulary as v
+from aip.orchestration.parse.agents import TOOL
 from aip.orchestration.plan import Plan
 from aip.protocols.mcp import transport
 from aip.protocols.mcp.config import ServerConfig
@@ -178,7 +179,7 @@ async def test_the_short_form_under_agents_is_a_running_server_too() -> None:
             "start_timeout": st.sampled_from(["1ms", f"{v.TOOL_START_S_MAX:g}s"]),
             "result_bytes_max": st.sampled_from([1, v.TOOL_RESULT_BYTES_MAX, "8Mi"]),
             "concurrency": st.sampled_from([1, v.TOOL_CALLS_MAX]),
-            "protocol": st.sampled_from(v.PROTOCOLS),
+            "protocol": st.sampled_from(TOOL.keys["protocol"].type.schema["enum"]),
             "effects": st.sampled_from([["a"], ["*"], ["a", "b"]]),
             "env": st.sampled_from([{"A": "secret:B"}, {"A": "Any secret:B", "C": "secret: d"}]),
         },
