@@ -11,11 +11,12 @@ client works with both. A process changes its interpreter, such as by capturing 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from collections.abc import Coroutine, Mapping
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
+    import asyncio
+
     from aip.runtime.ports import Clock
     from aip.runtime.supervision.runner import ChildProcesses
     from aip.runtime.turns.agent_type import AgentType
@@ -25,6 +26,18 @@ if TYPE_CHECKING:
     from ..records.run_spec import RunSpec
 
 SLOTS = "agent_slots"  # Ray's resource for agents.
+# At Python's default threshold of 700, a process with thousands of calls in flight spends a fifth of its time in GC.
+GC_THRESHOLDS = 20_000, 2, 10
+
+
+class HostedProcess(Protocol):
+    """The part of a `Process` that its host and its log use."""
+
+    name: str
+    generation: int
+    site: NodePaths
+
+    def task(self, work: Coroutine[Any, Any, Any], /) -> asyncio.Task[Any]: ...
 
 
 class ProcessHost(ABC):
@@ -48,7 +61,7 @@ class ProcessHost(ABC):
     def clock(self, site: NodePaths) -> Clock: ...
 
     @abstractmethod
-    def opening(self, process: Any) -> None:
+    def opening(self, process: HostedProcess) -> None:
         """Prepare the interpreter for a `Process` that is starting."""
 
     @abstractmethod
@@ -106,14 +119,6 @@ class ProcessHost(ABC):
 
 
 EMBEDDED: dict[str, ProcessHost] = {}  # The hosts in this interpreter, by the ids of their platforms.
-
-
-def host_for(site: NodePaths) -> ProcessHost:
-    if site.is_embedded:
-        return EMBEDDED[site.platform_id]
-    # Imported late, so that an application that embeds AIP never imports Ray.
-    host: ProcessHost = import_module(".ray_host", __package__).RAY
-    return host
 
 
 def on_node(ray_node: str, **how: Any) -> Mapping[str, Any]:

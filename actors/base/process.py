@@ -13,11 +13,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-import json
-import logging
 import os
 import random
-import sys
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
@@ -33,7 +30,6 @@ from aip.governance.audit import Batch
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.kill import Fence, KillCheck
 from aip.governance.session_labels import Fact, SessionLabels
-from aip.runtime.agent_error import FAILURES
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import (
     PEER,
@@ -47,7 +43,6 @@ from aip.runtime.delivery.peer_identity import (
 from aip.runtime.journal.replicated import Replicas, use_replicas, within_patience
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.tick import next_tick
-from aip.runtime.turns.turn import CURRENT
 from aip.storage import stores
 from aip.telemetry.metrics import Measure
 
@@ -57,18 +52,16 @@ from ..clients.orchestrator import OrchestratorClient
 from ..ipc.label_sync import LabelSync
 from ..ipc.link import Endpoint, Handler
 from ..ipc.paths import NodePaths
-from ..ipc.peers import RUN, NotOpen, Peers, Position
+from ..ipc.peers import NotOpen, Peers, Position
 from ..ipc.platform_keys import credentials_of, is_admitted, link_key, write_client_key
 from ..ipc.request import Client, handlers_of, handles
 from ..records.frozen import Patience, end_frozen, keep_watching, succeed
 from ..records.health import BEAT_S, HealthPage, Pulse, read_pulses
-from .host import host_for
+from .host import EMBEDDED, ProcessHost
 from .metrics import MetricsReporter
 
 # How long to wait for the node agent, since a process may start on a new node before that agent does.
 ADMITTED_WITHIN_S = 120.0
-# At Python's default threshold of 700, a process with thousands of calls in flight spends a fifth of its time in GC.
-GC_THRESHOLDS = 20_000, 2, 10
 # While a kill order is in force, an unresponsive node agent counts as frozen after this time at the latest.
 ENFORCER_FROZEN_S = 10.0
 # Unauthenticated requests are audited at most this often, so that they cannot fill the log.
@@ -99,6 +92,14 @@ def _keep_unwrapped(cls: type[P]) -> type[P]:
         if is_inner and not name.endswith("__") and inspect.isfunction(method):
             vars(method)["__ray_tracing_wrapped__"] = True
     return cls
+
+
+def host_for(site: NodePaths) -> ProcessHost:
+    if site.is_embedded:
+        return EMBEDDED[site.platform_id]
+    from .ray_host import RAY  # Imported late, so that an application that embeds AIP never imports Ray.
+
+    return RAY
 
 
 @_keep_unwrapped
@@ -371,64 +372,6 @@ def _limit_waiting(handler: Handler, payload: bytes) -> Awaitable[bytes]:
 
 
 # The maximum length of a log message or of a traceback's tail. Log collectors cut longer lines arbitrarily.
-TEXT_CHARS_MAX = 8_000
-
-
-class JsonLogHandler(logging.Handler):
-    """Writes warnings and errors to stderr as JSON lines. Log collectors read them from Ray's log of the worker.
-
-        {"at": 1797487473.8, "level": "ERROR", "logger": "asyncio", "text": "…", "process": "cell-2b50-0", "generation": 3,
-         "node": "node-0", "run": "r-…", "task": "draft", "agent": "writer@…/r-….critic.0", "error": "Traceback …"}
-
-    `run`, `task` and `agent` describe the current turn, and are empty outside a turn. Lower log levels go to the run's log
-    (`run_log.py`), and actions of the platform go to the audit log. Output of a sandboxed agent goes only to its run's log,
-    since Ray's log has no size limit and untrusted code could fill the disk.
-    """
-
-    def __init__(self, process: Process) -> None:
-        super().__init__(logging.WARNING)
-        self._process = process
-        self._trace = logging.Formatter()
-
-    def emit(self, record: logging.LogRecord) -> None:
-        turn = CURRENT.get()
-        if record.name == FAILURES or (getattr(record, "sandboxed", False) and turn is not None and turn.run):
-            return
-        try:
-            line = json.dumps(self._entry(record), ensure_ascii=False)
-        except Exception:  # noqa: BLE001 - logging itself reports a message that does not fit its arguments
-            self.handleError(record)
-            return
-        print(line, file=sys.__stderr__, flush=True)
-
-    def _entry(self, record: logging.LogRecord) -> dict[str, Any]:
-        process, turn = self._process, CURRENT.get()
-        own_run = process.name.removeprefix(RUN) if process.name.startswith(RUN) else ""
-        entry = {
-            "at": round(record.created, 3),
-            "level": record.levelname,
-            "logger": record.name,
-            "text": record.getMessage()[:TEXT_CHARS_MAX],
-            "process": process.name,
-            "generation": process.generation,
-            "node": process.site.node,
-            "run": own_run if turn is None else turn.run,
-            "task": "" if turn is None else turn.labels.get("task", ""),
-            "agent": "" if turn is None else turn.agent,
-        }
-        if record.exc_info:
-            entry["error"] = self._trace.formatException(record.exc_info)[-TEXT_CHARS_MAX:]
-        return entry
-
-
-def log_as_json(process: Process) -> None:
-    """Log this process's warnings and errors as JSON from now on."""
-    root = logging.getLogger()
-    for handler in [existing for existing in root.handlers if isinstance(existing, JsonLogHandler)]:
-        root.removeHandler(handler)
-    root.addHandler(JsonLogHandler(process))
-
-
 def only_clients(what: str, besides: str | None = None) -> None:
     """Raise `SenderNotAllowed` if the request comes from a platform process, such as a cell, other than `besides`."""
     peer = PEER.get()

@@ -30,15 +30,15 @@ from ..ipc.peers import NAMESPACE
 from ..records.pool import PoolSpec
 from ..records.run_spec import RunSpec
 from .clock import clock_of
-from .host import SLOTS, ProcessHost
-from .process import GC_THRESHOLDS, Process, log_as_json
+from .host import GC_THRESHOLDS, SLOTS, HostedProcess, ProcessHost
+from .json_log import log_as_json
 from .run_log import capture
 from .supervisor import Child
 
 COLLECT_EVERY_S = 30.0
 COLLECT_SHARE_MAX = 0.002  # The largest share of time spent in periodic garbage collection.
 # Remote classes are cached, since Ray pickles and analyses each new one and sends it to every worker.
-_REMOTE: dict[type[Process], Any] = {}
+_REMOTE: dict[type[HostedProcess], Any] = {}
 ADOPT_TIMEOUT_S = 10.0
 NAME_FREE_PAUSE_S = 0.02
 
@@ -55,7 +55,7 @@ class RayHost(ProcessHost):
     def clock(self, site: NodePaths) -> Clock:
         return clock_of(site)
 
-    def opening(self, process: Process) -> None:
+    def opening(self, process: HostedProcess) -> None:
         log_as_json(process)
         gc.set_threshold(*GC_THRESHOLDS)
         process.task(_keep_collecting())
@@ -119,7 +119,7 @@ RAY = RayHost()
 
 
 def spawn(
-    kind: type[Process], site: NodePaths, name: str, generation: int, *arguments: Any, **options: Any
+    kind: type[HostedProcess], site: NodePaths, name: str, generation: int, *arguments: Any, **options: Any
 ) -> Any:
     """Start an actor, on the control node unless `options` name another.
 

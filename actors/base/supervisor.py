@@ -14,15 +14,13 @@ from typing import Any
 from aip.runtime.supervision.runner import SupervisorRunner
 from aip.runtime.supervision.supervisor import ChildSpec
 
-from .process import Process
-
 
 @dataclass(frozen=True, slots=True)
 class Child:
     """A supervised child: its OTP-style child specification, and how to create its actor."""
 
     spec: ChildSpec
-    kind: type[Process]
+    kind: type[Any]  # A subclass of `Process`. Hosts import this module, and `process.py` imports the hosts.
     arguments: tuple[Any, ...] = ()
     options: Mapping[str, Any] = field(default_factory=dict)
     welcome: Callable[[Any], Awaitable[None]] | None = None  # Called with a new actor before it opens.

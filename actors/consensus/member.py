@@ -33,7 +33,8 @@ from aip.errors import AIPError, ErrorRecord, PlatformUnavailable, from_record, 
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.ports import CellLost, NotSent
 
-from ..base.process import Process, log_as_json
+from ..base.json_log import log_as_json
+from ..base.process import Process
 from ..clients.consensus import MemberClient
 from ..ipc.link import Endpoint
 from ..ipc.paths import NodePaths

@@ -19,7 +19,6 @@ from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, ENDED
 from aip.orchestration.stored_runs import last_view
 from aip.runtime.journal.disk_space import is_no_room, with_room
 
-from ..base.host import host_for
 from ..base.process import Process
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.run import RunClient
@@ -66,7 +65,7 @@ class Runs:
         self.slot_markets = SlotMarkets(
             home, self._start, self._slots, self.money, note, is_unpaid=self.is_unpaid
         )
-        self.queue = RunQueue(home, self.slot_markets.begin, host_for(self.process.site).slots)
+        self.queue = RunQueue(home, self.slot_markets.begin, self.process.host.slots)
         # One lock per idempotency key, so that a second submission waits for the outcome of the first.
         self.accepting: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._home, self._active = home, self.declarations.active
@@ -150,7 +149,7 @@ class Runs:
         return run.run
 
     async def refuse_unplaceable(self, run: RunSpec) -> None:
-        host_for(self.process.site).check_run(run)
+        self.process.host.check_run(run)
         density = self.process.site.limits.density
         if any(slot_requests(run, density)):
             nodes = (await self.pools.cluster.now()).values()

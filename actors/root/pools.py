@@ -23,7 +23,7 @@ from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.supervision.runner import RunningChild
 from aip.runtime.supervision.supervisor import CHILDREN_MAX, ChildSpec, Strategy
 
-from ..base.host import host_for, on_node
+from ..base.host import on_node
 from ..base.process import Process, check_sender
 from ..base.supervisor import Branch, Child
 from ..cell.process import CellProcess
@@ -96,7 +96,7 @@ class Pools:
         manifests: Mapping[str, Any],
         predecessors: Mapping[str, Sequence[str]] | None = None,
     ) -> None:
-        host_for(self.process.site).check_pool(spec)
+        self.process.host.check_pool(spec)
         async with self.naming:
             for pool in self.by_name.values():
                 if pool.spec.run:

@@ -25,7 +25,6 @@ from aip.runtime.supervision.runner import OnChange, RunningChild
 from aip.runtime.supervision.supervisor import ChildSpec, Restart, SupervisorSpec
 from aip.storage.settings import Home
 
-from ..base.host import host_for
 from ..base.process import Process
 from ..base.supervisor import Branch, Child
 from ..clients.run import run_process
@@ -189,7 +188,7 @@ class _Supervised:
         self._is_stopped = False
         self._may_be_hosted = not needs_own_process(spec, 0)
         self._is_nested = spec.submitted_by.startswith("run/")
-        self._actors = host_for(process.site).children(process.site)
+        self._actors = process.host.children(process.site)
         self._client = RunHostClient(process.peers, self.host)
         self.branch = Branch(
             "runs",

@@ -169,7 +169,7 @@ def _in_ray(home: Home, *words: str) -> bytes:
 
 def build() -> Any:
     """Build the app of a replica from its environment. Serve calls this in the replica."""
-    from ..base.process import GC_THRESHOLDS
+    from ..base.host import GC_THRESHOLDS
 
     gc.set_threshold(*GC_THRESHOLDS)
     data = json.loads(os.environ[DEPLOYMENT])

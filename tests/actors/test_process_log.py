@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from aip.actors.base.process import log_as_json
+from aip.actors.base.json_log import log_as_json
 from aip.runtime.turns.caller_log import send_to_callers
 from aip.runtime.turns.turn import CURRENT
 

@@ -31,7 +31,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from ...agent import Context, turn_of
 from ...errors import InvalidPayload, UsageError
-from ...runtime.durable.api_versions import WatchCall, inference
+from ...runtime.durable.api_versions import WatchCall
 from ...runtime.durable.declarations import KEPT, SERVICE, declared
 from ...runtime.transcripts import record_fit
 from ...runtime.transcripts.transcript import StepsDiverged
@@ -120,7 +120,7 @@ class DeclaredContexts:
         before = state.get("before" if state.get("turn") == turn else "after") or {}
         if "changes" in before and names:  # Convert state saved under `apiVersion: aip/v1`.
             changes = [change for change in before["changes"] if change["shown"].partition(".")[0] in names]
-            inference().contexts(self._ctx).resume(
+            turn_of(self._ctx).keys.inference().contexts(self._ctx).resume(
                 context, {"turn": turn, "before": {**before, "changes": changes}}, turn
             )
         for name in before.get("kept", {}).keys() & names:

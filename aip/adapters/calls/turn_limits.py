@@ -57,7 +57,8 @@ from ...models.input.model_tools import KEPT_CHARS_MAX, RESULT_CHARS_MAX, Pictur
 from ...models.input.reading_tools import Library
 from ...models.input.tool_list import ends_the_ask
 from ...runtime.agent_error import mark_acted, may_have_acted
-from ...runtime.durable.api_versions import ContextRules, inference
+from ...runtime.current_turn import current_turn
+from ...runtime.durable.api_versions import ContextRules
 from ...runtime.durable.branches import GROUP
 from ...runtime.durable.recorder import ENDS_THE_ATTEMPT, StepsDiverged
 from ...runtime.durable.step_request import BY_HAND, CALLBACK, LIKE
@@ -65,7 +66,6 @@ from ...runtime.durable.turn_keys import Scope
 from ...runtime.durable.unrecorded_calls import handed_name
 from ...runtime.guard.correction import Correction, in_force, note_for_model
 from ...runtime.terms import Approval, Function
-from ...runtime.turns.frameworks import current_turn
 from ..errors import cannot_wait, no_workspace
 from .configurable import ConfigurableChanges, objects_of
 from .declared_context import DeclaredContexts
@@ -262,7 +262,7 @@ class TurnLimits:
         self.loop = TurnLoop(self.keys.task.get_loop())
         self._budget = dict(budget or {})
         self.contexts: ContextRules = (
-            DeclaredContexts(ctx) if self.keys.is_explicit else inference().contexts(ctx)
+            DeclaredContexts(ctx) if self.keys.is_explicit else self.keys.inference().contexts(ctx)
         )
         self._raised = RaisedTools(
             getattr(turn, "repeated_tools", None) if self.keys.is_explicit else None,

@@ -18,9 +18,9 @@ from types import ModuleType
 from typing import Any
 
 from ...errors import UsageError
+from ...runtime.current_turn import current_turn
 from ...runtime.durable.introspection import is_caught
 from ...runtime.turns.backstop import PLACEHOLDERS
-from ...runtime.turns.frameworks import current_turn
 from ...runtime.turns.ungoverned import UNSERVED, cure
 
 PLACEHOLDER = "no-key-is-set-and-no-model-of-the-plan-serves-this"

@@ -162,7 +162,7 @@ def _recorded(home: Home, plan: str) -> Iterator[list[Guess]]:
 
     from ...orchestration.stored_runs.transcript_reader import LISTED_MAX
     from ...orchestration.stored_runs.transcripts import transcript_reader
-    from ...runtime.durable.api_versions import inference
+    from ...runtime.inference import guesses_in
     from ...runtime.transcripts.transcript import Transcript, decode_entry
 
     @cache
@@ -183,7 +183,7 @@ def _recorded(home: Home, plan: str) -> Iterator[list[Guess]]:
                     f"{row['agent']}.{row['capability']}",
                 )
                 if transcript.attempts and not transcript.attempts[0].is_explicit:
-                    yield list(inference().guesses_in(transcript, log.work.idempotency_key, work))
+                    yield list(guesses_in(transcript, log.work.idempotency_key, work))
         before = page["next"]
 
 

@@ -46,6 +46,7 @@ from ...runtime import codec
 from ...runtime.agent_error import FAILURES, agent_error, log_exception
 from ...runtime.current_turn import TURNS
 from ...runtime.delivery.calls import receipt_check
+from ...runtime.durable.api_versions import Inference
 from ...runtime.durable.blocked_io import BLOCKED_HINT, Watch, watch_process
 from ...runtime.durable.branches import Branches
 from ...runtime.durable.state_marks import declare, restored
@@ -541,6 +542,12 @@ class _Settled:
         yield
 
 
+def _inference() -> Inference:
+    from ...runtime import inference  # Imported lazily: only work under `aip/v1` needs it.
+
+    return inference
+
+
 class GuestTurn:
     """Implements the `Turn` of `aip.agent` inside a sandbox."""
 
@@ -563,7 +570,7 @@ class GuestTurn:
         self.sender = about.sender
         self.run = about.run
         self.idempotency_key = about.idempotency_key
-        self.keys = keys or TurnKeys(about.idempotency_key, None, about.is_explicit)
+        self.keys = keys or TurnKeys(about.idempotency_key, None, about.is_explicit, _inference)
         self.is_explicit, self.for_model, self.work = about.is_explicit, about.for_model, about.work
         self.is_durable, self.is_older = about.is_durable, about.is_older
         self.ran_methods_in_place = about.ran_methods_in_place

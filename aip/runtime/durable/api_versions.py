@@ -5,7 +5,8 @@
     `StateRules`    which attribute values a replay sees  none (see `declarations.py`)     `state_view.py`
     `ContextRules`  what a framework's call has changed   `declared_context.py` (adapters) `inferred_contexts.py`
 
-No module imports `runtime/inference` directly. Work under `aip/v1` loads that package by calling `inference()`.
+`runtime/inference` is built on this package. So the cell or sandbox that runs a turn gives it a function that loads the
+inference (`TurnKeys.inference`), which work under `aip/v1` calls.
 """
 
 from __future__ import annotations
@@ -13,12 +14,11 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from importlib import import_module
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, cast
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 if TYPE_CHECKING:
-    from ..transcripts.transcript import Origin, StateRecords, StepsDiverged, Transcript, Values
+    from ..transcripts.transcript import Origin, StateRecords, StepsDiverged, Values
 
 WHERE_CHARS_MAX = 120  # The length limit of the `file.py:12` location that is recorded with a step.
 
@@ -177,11 +177,6 @@ class Inference(Protocol):
         stopped: Callable[[], Stop],
     ) -> StateRules: ...
     def contexts(self, ctx: Any) -> ContextRules: ...
-    def guesses_in(self, transcript: Transcript, work_key: str, work: str) -> Iterable[Guess]: ...
-
-
-def inference() -> Inference:
-    return cast(Inference, import_module("aip.runtime.inference"))
 
 
 def where(lines: Sequence[Line]) -> str:

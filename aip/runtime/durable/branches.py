@@ -28,7 +28,7 @@ from .. import codec
 from ..transcripts import typed_values
 from ..transcripts.transcript import BRANCH_DEPTH_MAX, Origin, StateRecords, StepsDiverged
 from . import guesses, introspection
-from .api_versions import Action, Line, StateRules, Stop, inference
+from .api_versions import Action, Line, StateRules, Stop
 from .declarations import checkpoint_refusal, guard_attributes
 from .introspection import frames_of, is_authors, module_of
 from .turn_keys import Progress, Send, TurnKeys
@@ -136,7 +136,7 @@ class Branches:
             self._declares_state = True
             guard_attributes(type(self._agent), _is_declaring)
         else:
-            self._state = inference().state(self._agent, records, write, _own_state, stopped)
+            self._state = self.keys.inference().state(self._agent, records, write, _own_state, stopped)
 
     def close(self, error: BaseException | None = None) -> None:
         """Hand the remaining tasks and timers back to the event loop. `error` is the exception that ended the capability."""

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from ...errors import AIPError, EventTimeout, UsageError
 from .api_versions import Action as Action
-from .api_versions import Line, Perform, StepRules, inference
+from .api_versions import Inference, Line, Perform, StepRules
 
 if TYPE_CHECKING:
     from ..transcripts.transcript import Origin, StepBegun
@@ -184,6 +184,7 @@ class TurnKeys:
         "functions",
         "has_begun_tools",
         "history",
+        "inference",
         "is_explicit",
         "key",
         "made",
@@ -196,12 +197,17 @@ class TurnKeys:
     )
 
     def __init__(
-        self, idempotency_key: str, task: asyncio.Task[Any] | None = None, is_explicit: bool = False
+        self,
+        idempotency_key: str,
+        task: asyncio.Task[Any] | None,
+        is_explicit: bool,
+        inference: Callable[[], Inference],
     ) -> None:
         self.key = idempotency_key
         # True under the rules of `aip/v2`. The recorder overrides it for durable work, which keeps the rules that it began
         # with.
         self.is_explicit = is_explicit
+        self.inference = inference  # This function loads the rules of `aip/v1`.
         self._rules: StepRules | None = None
         # An optional callback that is awaited after the durable capability returns, to save the agent's state again.
         self.at_end: Callable[[], Awaitable[None]] | None = None
@@ -236,7 +242,7 @@ class TurnKeys:
             # Imported lazily, since most turns have no step or effect.
             from .explicit_steps import ExplicitSteps
 
-            self._rules = ExplicitSteps(self) if self.is_explicit else inference().steps(self)
+            self._rules = ExplicitSteps(self) if self.is_explicit else self.inference().steps(self)
         return self._rules
 
     def broken(self, error: AIPError) -> AIPError:

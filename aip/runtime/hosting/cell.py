@@ -93,7 +93,7 @@ from .host import Host
 
 if TYPE_CHECKING:
     from ...agent import Context
-    from ..durable.api_versions import WatchCall
+    from ..durable.api_versions import Inference, WatchCall
     from ..durable.playback import Player
     from ..terms import Approval, Function
     from ..transcripts.transcript import Steps
@@ -200,6 +200,11 @@ class Cell:
         from ..turns.handling import context_of  # Imported lazily: a client's cell runs no turns.
 
         return context_of
+
+    def inference(self) -> Inference:
+        from .. import inference  # Imported lazily: only work under `aip/v1` needs it.
+
+        return inference
 
     def new_id(self) -> str:
         self._count += 1

@@ -18,7 +18,7 @@ from types import ModuleType
 from typing import Any
 
 from ...errors import UsageError
-from ..current_turn import current_turn as current_turn
+from ..current_turn import current_turn
 from . import backstop, private_names
 
 # For each module to hook, the installer in `aip.adapters`. The installer's module must not import any framework.

@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from ...storage.settings import Limits
     from ..delivery.live_text import LiveText
     from ..delivery.router import Router
+    from ..durable.api_versions import Inference
     from ..durable.playback import Player
     from ..durable.recorder import Recorder, References
     from ..executor import Tasks, Threads
@@ -123,6 +124,7 @@ class CellPort(Protocol):
     player_of: Callable[[Envelope], Player | None] | None
 
     def new_id(self) -> str: ...
+    def inference(self) -> Inference: ...
     @property
     def context_of(self) -> Callable[[CellTurn], Context]: ...
     async def follow(self, envelope: Envelope) -> bytes | None: ...
@@ -205,7 +207,7 @@ class CellTurn:
     @property
     def keys(self) -> TurnKeys:
         if self._keys is None:
-            self._keys = TurnKeys(self.idempotency_key, self.task, self.is_explicit)
+            self._keys = TurnKeys(self.idempotency_key, self.task, self.is_explicit, self.cell.inference)
         return self._keys
 
     @property

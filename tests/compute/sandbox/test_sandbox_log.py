@@ -14,7 +14,7 @@ import pytest
 from sandbox_kit import stranger
 
 import aip.testing
-from aip.actors.base.process import log_as_json
+from aip.actors.base.json_log import log_as_json
 from aip.actors.base.run_log import RunLogHandler, RunLogs, RunLogStream, log_path
 from aip.compute.sandbox import wire
 
