@@ -25,7 +25,7 @@ from aip.messaging.approvals import waits_of
 from aip.messaging.chat_branches import Place
 from aip.messaging.chat_log import OPEN, WAITS, Chat, Turn
 from aip.messaging.chat_output import NAME_CHARS_MAX
-from aip.messaging.messages import KEPT_S, RETRY_AFTER_S
+from aip.messaging.message_limits import KEPT_S, RETRY_AFTER_S
 from aip.messaging.states import Progress
 from aip.messaging.turn_log import Cursor
 from aip.models.input.chat_history import Exchange, exchanges

@@ -18,7 +18,7 @@ from itertools import islice
 from aip.base.ids import EVENTS, event_queue
 from aip.errors import AIPError, Denied
 from aip.messaging import State
-from aip.messaging.messages import Written
+from aip.messaging.message_limits import Written
 from aip.messaging.outside_events import unclaimed
 from aip.runtime.envelope import Envelope, work_ids
 from aip.runtime.ports import CellLost, NotSent

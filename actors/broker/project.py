@@ -9,24 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 from operator import attrgetter
 
 from aip.base.ids import EVENTS
-from aip.errors import (
-    AIPError,
-    NotFound,
-)
+from aip.errors import AIPError, NotFound
 from aip.governance.projects import DEFAULT
-from aip.messaging import (
-    Ahead,
-    Delivery,
-    Message,
-    Messages,
-    Updates,
-    restored,
-    timers,
-    views,
-)
+from aip.messaging import Ahead, Delivery, Message, Messages, Updates, restored, timers, views
 from aip.messaging.delivery import PartlyRead
-from aip.messaging.messages import FORM, Written, folder, progress_then
-from aip.messaging.states import Line, State
+from aip.messaging.message_limits import Written
+from aip.messaging.messages import FORM, folder
+from aip.messaging.states import Line, State, progress_then
 from aip.messaging.wait_index import WaitIndex
 from aip.messaging.webhooks import Webhooks
 from aip.orchestration.stored_runs import last_view

@@ -12,18 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from aip.base.ids import sender_of
-from aip.errors import (
-    AIPError,
-    ErrorRecord,
-    NotFound,
-    to_record,
-)
+from aip.errors import AIPError, ErrorRecord, NotFound, to_record
 from aip.governance.audit.feed import ROWS_MAX
 from aip.governance.projects import DEFAULT
-from aip.messaging import (
-    Message,
-    NewMessage,
-)
+from aip.messaging import Message, NewMessage
 from aip.messaging.messages import folder
 from aip.messaging.states import Line
 from aip.runtime.delivery.frame_auth import BROKER as CLIENT
@@ -82,7 +74,7 @@ class MessageStore:
         )
         project.messages.may_be_durable = self.types.may_be_durable
         project.messages.addresses = lambda: self.guard.placement.addresses
-        project.messages.on_trail = self._has_trail.set
+        project.messages.trail.on_row = self._has_trail.set
         # A crash may have lost the audit entries for the most recently ended messages, so have them written at startup.
         self._has_trail.set()
         return project
@@ -147,7 +139,7 @@ class MessageStore:
         A restored backup is reconciled with these entries.
         """
         for name, project in self.projects.items():
-            rows = project.messages.take_trail()
+            rows = project.messages.trail.take()
             for start in range(0, len(rows), ROWS_MAX):
                 self._broker.feed.note("message.states", name, {"rows": rows[start : start + ROWS_MAX]})
 

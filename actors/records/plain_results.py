@@ -72,7 +72,7 @@ def _specs(runs: list[Path]) -> Iterator[_Spec]:
 
 
 def _is_old(shard: Path) -> bool:
-    from aip.runtime.state.checkpoint import FORM
+    from aip.runtime.state.checkpoint_records import FORM
 
     try:
         open_copy(shard, Form(FORM.lifts[: SHARD_VERSION - 1]))

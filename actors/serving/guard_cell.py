@@ -47,7 +47,7 @@ from aip.runtime.delivery.placement import CellRecord, Membership, Placement
 from aip.runtime.guard.checks import Check, Guard, Permit
 from aip.runtime.guard.credential import CALL, OWNER_ROLE, Claims, condition, end_after
 from aip.runtime.hosting.cell import Cell
-from aip.runtime.state.checkpoint import MemoryCheckpoints
+from aip.runtime.state.memory_checkpoints import MemoryCheckpoints
 from aip.runtime.turns.agent_type import AgentType
 from aip.storage import stores
 from aip.storage.settings import Home, Limits

@@ -18,7 +18,8 @@ from typing import Any
 import msgspec
 
 from aip.errors import ErrorRecord
-from aip.runtime.durable.recorder import STEP_BYTES_MAX, STEPS_MAX
+from aip.runtime.durable.recorder import STEP_BYTES_MAX
+from aip.runtime.durable.step_numbering import STEPS_MAX
 from aip.runtime.transcripts.transcript import (
     EMBED,
     Attempt,

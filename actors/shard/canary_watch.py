@@ -27,7 +27,8 @@ from aip.results.registry import TrialView, Turns
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.canary import CRASH, LOOKS, Tally, Verdict, judge, total
-from aip.runtime.state.checkpoint import CheckpointTable, Record, WatchRecord
+from aip.runtime.state.checkpoint import CheckpointTable
+from aip.runtime.state.checkpoint_records import Record, WatchRecord
 from aip.runtime.state.version_routing import ALL, Counts, Upgrade
 from aip.runtime.tick import next_tick
 

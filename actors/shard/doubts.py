@@ -32,7 +32,8 @@ from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.guard.approval import COMMENT_CHARS_MAX
 from aip.runtime.ports import CellLost, NotSent
-from aip.runtime.state.checkpoint import MADE, CheckpointTable, Record
+from aip.runtime.state.checkpoint import MADE, CheckpointTable
+from aip.runtime.state.checkpoint_records import Record
 from aip.runtime.state.doubt import SAYS_CHARS_MAX, Doubt, doubt_id
 
 from ..base.process import Process, only_clients

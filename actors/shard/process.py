@@ -31,7 +31,8 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import with_room
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.ports import Act, Activated, Attempted, CellLost, NotSent
-from aip.runtime.state.checkpoint import FORM, Record, ShardState, encode_record
+from aip.runtime.state.checkpoint import ShardState
+from aip.runtime.state.checkpoint_records import FORM, Record, encode_record
 from aip.runtime.state.twins import decide_heir, may_have_twins
 from aip.runtime.state.version_routing import ALL, Upgrade
 from aip.storage import stores

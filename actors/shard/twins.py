@@ -11,7 +11,8 @@ from aip.runtime.delivery.peer_identity import VISITOR
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.ports import Activated, CellLost, NotSent
 from aip.runtime.state import twins
-from aip.runtime.state.checkpoint import CheckpointTable, Record, TakeOverRecord
+from aip.runtime.state.checkpoint import CheckpointTable
+from aip.runtime.state.checkpoint_records import Record, TakeOverRecord
 
 from ..base.process import Process, check_sender
 from ..clients.shard import ShardClient

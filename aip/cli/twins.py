@@ -10,7 +10,8 @@ from ..runtime.addresses import AddressBook
 from ..runtime.delivery.placement import Membership
 from ..runtime.journal.log import open_copy
 from ..runtime.journal.state_journal import replay
-from ..runtime.state.checkpoint import FORM, ShardState
+from ..runtime.state.checkpoint import ShardState
+from ..runtime.state.checkpoint_records import FORM
 from ..runtime.state.twins import Conflict, conflicts
 from ..storage import stores
 from ..storage.settings import Home

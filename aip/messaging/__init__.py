@@ -7,7 +7,8 @@ Begin with `states.py`, which defines their states. `messages.py` stores them, `
 from ..runtime.new_message import NewMessage
 from .content import addressed, joined
 from .delivery import Delivery
-from .messages import Ahead, Messages, QueueFull
+from .message_limits import Ahead, QueueFull
+from .messages import Messages
 from .states import ENDED, NEXT, Message, State
 from .updates import Updates
 from .webhooks import Webhook

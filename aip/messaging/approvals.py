@@ -20,20 +20,14 @@ from typing import Any
 
 import msgspec
 
-from ..errors import (
-    AIPError,
-    Denied,
-    ErrorRecord,
-    InputNeeded,
-    from_record,
-    to_record,
-)
+from ..errors import AIPError, Denied, ErrorRecord, InputNeeded, from_record, to_record
 from ..runtime.guard import approval, transitions
 from ..runtime.guard.approval import COMMENT_CHARS_MAX, CORRECTED, denial_in
 from ..runtime.guard.question import decode_answers, encode_answers
 from ..runtime.guard.transitions import TRANSITIONS, Decider, Decision, Ending, Next, Verdict
 from ..runtime.waits import ApprovalWait, DoubtWait, records, wait_in
-from .messages import KEPT_S, RETRY_AFTER_S, Messages, QueueFull, Written
+from .message_limits import KEPT_S, RETRY_AFTER_S, QueueFull, Written
+from .messages import Messages
 from .states import Decided, Message, Progress, State, Wait, age_from, unanswered, with_decided
 from .timers import AHEAD_S_MAX, wakes_at
 

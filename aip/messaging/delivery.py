@@ -15,7 +15,8 @@ from ..errors import AIPError, Cancelled, DeadlineExceeded, PlatformUnavailable,
 from ..runtime.backoff import asked_in
 from ..runtime.journal.records import Record
 from . import approvals, retries, timers, views
-from .messages import Messages, Written
+from .message_limits import Written
+from .messages import Messages
 from .poison_messages import PoolLock, Suspects
 from .states import ENDED, Line, Message, Progress, State
 

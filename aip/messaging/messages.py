@@ -26,7 +26,7 @@ import random
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from itertools import chain, groupby, islice, repeat
+from itertools import chain, islice, repeat
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -34,34 +34,35 @@ from typing import Any
 import msgspec
 
 from ..base.ids import EVENTS, new_id
-from ..errors import (
-    AIPError,
-    ApprovalDenied,
-    ApprovalNeeded,
-    ErrorRecord,
-    InputNeeded,
-    Refused,
-    Sleeping,
-    UsageError,
-    to_record,
-)
+from ..errors import AIPError, ApprovalNeeded, InputNeeded, Refused, UsageError, to_record
 from ..runtime.addresses import AddressBook
-from ..runtime.guard.approval import denial_in
-from ..runtime.guard.correction import corrections
 from ..runtime.guard.question import decode_answers
 from ..runtime.guard.transitions import check_in_time
 from ..runtime.journal.pages import Pages
 from ..runtime.journal.records import Form, Lift, Record
 from ..runtime.outages import outside_cause
-from ..runtime.waits import OF_DURABLE_WORK, approval_in
 from ..storage import stores
 from ..storage.settings import Home
 from . import topics, webhooks
 from .addresses import unversioned
-from .chat_log import Chat, Decision, Turn, call_of
+from .audit_trail import AuditTrail
+from .chat_log import Chat
 from .chats import CHAT, Chats, Stored
 from .event_ids import EventIds
 from .failures import FAILED_KEPT_S, Groups, group_of, needs_person
+from .message_limits import (
+    ANSWERED_BYTES_MAX,
+    KEPT_EFFECTS_MAX,
+    KEPT_S,
+    RETRY_AFTER_S,
+    SIZE_BYTES_MAX,
+    WAITING_MAX,
+    Ahead,
+    QueueFull,
+    Written,
+    size_of,
+)
+from .message_waits import decisions_between, is_of_durable_work, is_timed
 from .retries import FAILURES_MAX as FAILURES_MAX
 from .retries import Stalls, cause_of, counted, keeps_place, retry_after
 from .states import (
@@ -78,27 +79,14 @@ from .states import (
     State,
     age_from,
     answered,
+    series,
     unanswered,
     unheld,
     with_decided,
+    without_answer,
 )
 from .topics import Subscription, Topics
 from .webhooks import Webhooks
-
-# The maximum number of queued messages per recipient. A longer queue means that the recipient is too slow.
-WAITING_MAX = 10_000
-# The maximum number of queued effects per connector: one every six seconds for a week.
-KEPT_EFFECTS_MAX = 100_000
-SIZE_BYTES_MAX = 256 * 2**20  # The maximum total size of a project's messages, which are all in memory.
-OVERHEAD_BYTES = 1_000  # The memory that a message takes in addition to its content.
-# The maximum total size of the messages kept for answered chat turns. Their conversations store the same content, so the oldest
-# messages can be deleted.
-ANSWERED_BYTES_MAX = 16 * 2**20
-KEPT_S = 7 * 86_400.0  # How long a message may stay unfinished, and how long it is kept after it has ended.
-RETRY_AFTER_S = 5.0  # The retry delay that `QueueFull` suggests to the sender.
-# A crashed broker may not have written its last state changes to the audit log. So after a restart, the changes from this many
-# final seconds are logged again.
-TRAIL_AGAIN_S = 60.0
 
 # The journal format, now at version 10. The versions added: (2) webhooks, subscriptions and conversations; (3) approvals and
 # timers; (4) chats; (5) several waits per message; (6) paged conversations with branches; (7) clean-up messages; (8) outside
@@ -106,16 +94,7 @@ TRAIL_AGAIN_S = 60.0
 # waiting turns; (10) holding and releasing messages restored from a backup; (11) the idempotency keys that senders have chosen.
 FORM = Form((Lift(),) * 10)
 
-Written = tuple[int, bytes]
 _MESSAGE, _PROGRESS, _FORGOTTEN, _SAID, _CLEAN_UP, _RELEASED = 1, 2, 3, 4, 5, 6
-
-
-class QueueFull(Refused):
-    """Too many messages wait for this recipient, or in this project. Nothing was accepted."""
-
-    code = "refused.queue_full"
-    retryable = True
-    default_hint = "send again later; `aip messages list` shows what waits"
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -124,23 +103,7 @@ _progress = msgspec.msgpack.Decoder(tuple[str, Progress])
 _stop = msgspec.msgpack.Decoder(tuple[str, Progress, str])
 _released = msgspec.msgpack.Decoder(tuple[str, Progress, float])
 _said = msgspec.msgpack.Decoder(tuple[str, tuple[bytes, ...]])
-_state = msgspec.msgpack.Decoder(Progress).decode
 _id, _key = attrgetter("id"), attrgetter("key")
-
-
-class Ahead:
-    """A batch of new messages for one journal write. Limits and duplicate checks take the batch so far into account."""
-
-    __slots__ = ("accepted", "by_key", "forgotten", "size_bytes", "waiting", "written")
-
-    def __init__(self) -> None:
-        self.written: list[Written] = []
-        # The accepted messages, in runs with the same sender, recipient and time.
-        self.accepted: list[list[Message]] = []
-        self.waiting: dict[str, int] = {}  # The number of accepted messages, by recipient.
-        self.by_key: dict[str, Message] = {}
-        self.forgotten: dict[str, None] = {}  # Ended messages that are evicted to make room for the batch.
-        self.size_bytes = 0  # The bytes that the batch adds, minus those freed by evicting old messages.
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -155,11 +118,6 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 _snapshot = msgspec.msgpack.Decoder(Snapshot)
-
-
-def series(messages: Iterable[Message]) -> Iterator[list[Message]]:
-    """Group consecutive messages that have the same sender, recipient and time of acceptance."""
-    return (list(alike) for _, alike in groupby(messages, attrgetter("sender", "recipient", "accepted_at")))
 
 
 def folder(home: Home, tenant: str, partition: int = 0) -> Path:
@@ -219,40 +177,11 @@ class Messages:
         self.may_be_durable: Callable[[Message], bool] | None = None  # If None, no clean-ups are created.
         # Returns the current resolver, which knows the twins of a service's agents. If None, no agent has a twin.
         self.addresses: Callable[[], AddressBook] | None = None
-        self._trail: dict[str, list[Any]] | None = None  # None until `begin_trail` is called.
-        # Called when the first audit row is collected after `take_trail` has emptied the buffer.
-        self.on_trail: Callable[[], None] = lambda: None
+        self.trail = AuditTrail()
 
     def begin_trail(self) -> None:
-        """Start collecting the audit log rows that `take_trail` returns.
-
-        A row is collected when a message ends. A row is also collected for a message that names its origin in `Message.causes`.
-
-        A crash may have kept the latest changes from being logged. So the journal's last `TRAIL_AGAIN_S` seconds of changes are
-        collected again.
-        """
-        self._trail = {}
-        since = max((progress.at for progress in self._progress.values()), default=0.0) - TRAIL_AGAIN_S
-        for id, progress in self._progress.items():
-            if progress.at >= since:
-                self._add_to_trail(self._messages[id], progress)
-
-    def take_trail(self) -> list[list[Any]]:
-        """Return and clear the rows collected for the audit log.
-
-        A row is [message id, state], followed by the message's direct cause and its acceptance time if it has a cause.
-        """
-        rows = list((self._trail or {}).values())
-        if rows:
-            self._trail = {}
-        return rows
-
-    def _add_to_trail(self, message: Message, progress: Progress, *, is_changed: bool = False) -> None:
-        if self._trail is not None and (is_changed or message.causes or progress.state in ENDED):
-            if not self._trail:
-                self.on_trail()
-            cause = (message.causes[0], message.accepted_at) if message.causes else ()
-            self._trail[message.id] = [message.id, progress.state.value, *cause]
+        """Start collecting the rows of `trail` for the audit log."""
+        self.trail.begin(self._messages, self._progress)
 
     def __len__(self) -> int:
         return len(self._messages)
@@ -280,7 +209,7 @@ class Messages:
         if self.may_be_durable is None or message.cancels or message.keep_s or not message.line[0]:
             return False
         errors = [wait.error for wait in progress.waits] or list(filter(None, [progress.error]))
-        if progress.state in WAITING and any(map(_is_of_durable_work, errors)):
+        if progress.state in WAITING and any(map(is_of_durable_work, errors)):
             return True
         has_waited = progress.since is not None or bool(progress.answers)
         if progress.state is State.HELD:
@@ -328,7 +257,7 @@ class Messages:
         """Return the due time and id of the waiting message that is due first."""
         while self._due:
             due_at, id = first = self._due[0]
-            if (progress := self._progress.get(id)) and _is_timed(progress) and progress.due_at == due_at:
+            if (progress := self._progress.get(id)) and is_timed(progress) and progress.due_at == due_at:
                 return first
             heapq.heappop(self._due)
         return None
@@ -432,14 +361,14 @@ class Messages:
                 retry_after_s=RETRY_AFTER_S,
             )
         room_bytes = SIZE_BYTES_MAX + self.pending_bytes - self.events.size_bytes
-        excess = self.size_bytes + ahead.size_bytes + sum(map(_size, alike)) - room_bytes
+        excess = self.size_bytes + ahead.size_bytes + sum(map(size_of, alike)) - room_bytes
         if excess > 0:
             forgotten = []
             # Skip the messages that this batch already evicts.
             for id in islice(self._ended, len(ahead.forgotten), None):
                 if excess <= 0:
                     break
-                excess -= _size(self._messages[id], self._progress[id])
+                excess -= size_of(self._messages[id], self._progress[id])
                 forgotten.append(id)
             # A failed message (dead letter) cannot be evicted until it is retried. So accept such retries even above the size
             # limit, since they free space.
@@ -662,7 +591,7 @@ class Messages:
         if record.kind == _MESSAGE:
             message = _message.decode(record.payload)
             self._enter([message])
-            self.size_bytes += _size(message)
+            self.size_bytes += size_of(message)
         elif record.kind == _PROGRESS:
             self._change(*_progress.decode(record.payload))
         elif record.kind == _RELEASED:
@@ -708,7 +637,7 @@ class Messages:
         self.events = EventIds(parts.events)
         for message, progress in parts.kept:
             self._add([message], progress)
-            self.size_bytes += _size(message, progress)
+            self.size_bytes += size_of(message, progress)
         for id in parts.order:
             self._place(self._messages[id], self._progress[id])
         for message, progress in parts.kept:
@@ -764,7 +693,7 @@ class Messages:
             self._progress[id] = progress
             sent[id] = None
             if message.causes:
-                self._add_to_trail(message, progress)
+                self.trail.add(message, progress)
             if message.key:
                 self._by_key[message.key] = id
             if message.event:
@@ -789,7 +718,7 @@ class Messages:
         progress = Progress(State.ACCEPTED, now, answers=ended.answers, approved=ended.approved, since=now)
         self._add([clean_up], progress)
         self._join([clean_up])
-        self.size_bytes += _size(clean_up, progress)
+        self.size_bytes += size_of(clean_up, progress)
         line = self._lines[message.line]
         if cancels.is_turn or id in line:
             *others, _ = line
@@ -803,11 +732,11 @@ class Messages:
 
     def _change(self, id: str, progress: Progress) -> None:
         message, before = self.get(id)
-        self.size_bytes += _size(message, progress) - _size(message, before)
+        self.size_bytes += size_of(message, progress) - size_of(message, before)
         self._progress[id] = progress
         self._place(message, progress)
         if progress.state in ENDED or before.state in ENDED:
-            self._add_to_trail(message, progress, is_changed=True)
+            self.trail.add(message, progress, is_changed=True)
         # An ended message changes in only two cases. A person may dismiss a failed message. Or the message is an event, and the
         # work that consumed it returns it to its queue.
         if before.state in ENDED:
@@ -817,7 +746,7 @@ class Messages:
         if message.cancels is not None and progress.state in ENDED:
             self.on_clean_up(message, progress)
         if id in self.chats:
-            decisions = list(_decisions(self.chats.turn(id)[1], before, progress))
+            decisions = list(decisions_between(self.chats.turn(id)[1], before, progress))
             self.chats.changed(id, progress.state.value, progress.error, decisions, progress.waits)
         if before.waits and before.state is progress.state:
             return  # A decision arrived during an attempt, and the state is unchanged.
@@ -865,14 +794,14 @@ class Messages:
         if progress.lease and progress.state is State.DONE and message.recipient.startswith(EVENTS):
             self.claims[message.recipient, progress.lease] = id
         if progress.state is State.DONE and id in self.chats:
-            self._answered[id] = _size(message, progress)
+            self._answered[id] = size_of(message, progress)
             self._answered_bytes += self._answered[id]
 
     def _place_pending(self, message: Message, progress: Progress) -> None:
         id = message.id
         self.pending_bytes -= self.pending.pop(id, 0)
         if progress.waits or progress.state in (State.HELD, State.ASKING):
-            self.pending[id] = _size(message, progress)
+            self.pending[id] = size_of(message, progress)
             self.pending_bytes += self.pending[id]
         for kind, ids in self.by_wait.items():
             if any(wait.kind == kind for wait in progress.waits):
@@ -911,7 +840,7 @@ class Messages:
             self._due = sorted(
                 (self._progress[other].due_at, other) for other in chain(self.pending, self.scheduled)
             )
-        elif _is_timed(progress):
+        elif is_timed(progress):
             heapq.heappush(self._due, (progress.due_at, id))
 
     def _join(self, alike: list[Message]) -> None:
@@ -921,7 +850,7 @@ class Messages:
 
     def _forget(self, id: str) -> None:
         message, progress = self._messages.pop(id), self._progress.pop(id)
-        self.size_bytes -= _size(message, progress)
+        self.size_bytes -= size_of(message, progress)
         self._ended.pop(id, None)
         self.dead_letters.discard(id)
         if (event := message.event_key) and self._by_key.get(event) == id:
@@ -944,75 +873,5 @@ class Messages:
             del self._clean_ups[message.cancels.id]
 
 
-def _is_of_durable_work(wait: ErrorRecord) -> bool:
-    """Return whether the error `wait` shows that a message's work is durable. Only durable work can wait in some ways.
-
-    The agent's manifest also says whether the agent is durable. It is not consulted, because an upgrade may have changed it.
-    """
-    if OF_DURABLE_WORK in wait.details:
-        return True
-    if asked := approval_in(wait):
-        return asked.goes_on
-    return wait.code == Sleeping.code and "order" not in wait.details
-
-
-def _decisions(turn: Turn, before: Progress, after: Progress) -> Iterator[Decision]:
-    """Yield a `Decision` for each approval of `turn` that was open in `before` and is no longer open in `after`."""
-    for wait in () if after.before else unheld(before).waits:
-        if any(left.name == wait.name for left in after.waits) or (asked := wait.approval) is None:
-            continue
-        arguments = None
-        with suppress(msgspec.DecodeError):
-            arguments = msgspec.json.decode("".join(asked.pieces))
-        about = after.at, asked.capability, call_of(asked.capability, arguments, turn.output.events)
-        has_ended = after.error is not None and after.error.code == ApprovalDenied.code
-        denial = after.error if has_ended else denial_in(decode_answers(after.answers), wait.name)
-        if grant := next((given for given in after.approved if given.digest == wait.name), None):
-            yield Decision("approved", next(corrections([grant]), grant).by, *about)
-        elif denial:
-            by = str(denial.details.get("by") or "")
-            yield Decision("denied" if by else "expired", by, *about)
-        else:
-            yield Decision("withdrawn", "", *about)
-
-
-def _is_timed(progress: Progress) -> bool:
-    """Return whether a message waits outside its delivery queue until `due_at`."""
-    if progress.before:
-        return False
-    return progress.state in WAITING and (progress.state is not State.ASKING or bool(progress.waits))
-
-
 def _timer_key(message: Message) -> tuple[str, str]:
     return unversioned(message.sender), message.timer.key if message.timer else ""
-
-
-def without_answer(progress: Progress) -> bytes:
-    """Encode `progress` for a webhook notification, omitting the answer, which may be large and is stored with the message."""
-    return _encode(msgspec.structs.replace(progress, answer=b"", left_out=()))
-
-
-def progress_then(state: bytes, now: Progress) -> Progress:
-    """Decode `state`, an earlier progress that `without_answer` encoded.
-
-    If it is `done`, its omitted answer is copied from `now`, the message's current progress.
-    """
-    then = _state(state)
-    return (
-        msgspec.structs.replace(then, answer=now.answer, left_out=now.left_out)
-        if then.state is State.DONE
-        else then
-    )
-
-
-def _size(message: Message, progress: Progress | None = None) -> int:
-    size_bytes = OVERHEAD_BYTES + len(message.payload) + len(message.credential)
-    if message.said:
-        size_bytes += sum(map(len, message.said))
-    if progress and (progress.waits or progress.state is State.HELD or progress.state in UNANSWERED):
-        size_bytes += len(_encode((progress.error, progress.waits))) + len(progress.before)
-    if progress and progress.left_out:
-        size_bytes += sum(map(len, progress.left_out))
-    if progress and progress.decided:
-        size_bytes += len(_encode(progress.decided))
-    return size_bytes + len(progress.answer) + len(progress.answers) if progress else size_bytes

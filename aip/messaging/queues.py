@@ -14,7 +14,8 @@ from __future__ import annotations
 import random
 
 from ..errors import AIPError, Refused
-from .messages import Messages, Written
+from .message_limits import Written
+from .messages import Messages
 from .states import State
 
 LEASE_S, LEASE_S_MAX = 60.0, 43_200.0

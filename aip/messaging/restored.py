@@ -17,7 +17,8 @@ import msgspec
 from ..errors import Cancelled, to_record
 from ..runtime.guard.restore_record import Restore
 from ..runtime.waits import RESTORED
-from .messages import Messages, Written
+from .message_limits import Written
+from .messages import Messages
 from .states import ENDED, State, Wait, unheld
 
 

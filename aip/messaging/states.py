@@ -33,18 +33,17 @@ When a service ends, each open message to it becomes `refused` if the message's 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
 from functools import lru_cache
+from itertools import groupby
+from operator import attrgetter
 from typing import Any, Literal
 
 import msgspec
 
 from ..base.ids import QUEUE
-from ..errors import (
-    ErrorRecord,
-    from_record,
-)
+from ..errors import ErrorRecord, from_record
 from ..runtime import codec
 from ..runtime.envelope import CAUSES_MAX
 from ..runtime.guard.approval import ARGUMENTS_CHARS_MAX, Grant
@@ -297,3 +296,29 @@ def unanswered(wait: Wait, answers: Mapping[str, Any]) -> Wait | None:
     details = {**wait.error.details, "questions": msgspec.to_builtins(left)}
     error = msgspec.structs.replace(wait.error, details=details)
     return msgspec.structs.replace(wait, error=error) if left else None
+
+
+_decode_progress = msgspec.msgpack.Decoder(Progress).decode
+
+
+def without_answer(progress: Progress) -> bytes:
+    """Encode `progress` for a webhook notification, omitting the answer, which may be large and is stored with the message."""
+    return msgspec.msgpack.encode(msgspec.structs.replace(progress, answer=b"", left_out=()))
+
+
+def progress_then(state: bytes, now: Progress) -> Progress:
+    """Decode `state`, an earlier progress that `without_answer` encoded.
+
+    If it is `done`, its omitted answer is copied from `now`, the message's current progress.
+    """
+    then = _decode_progress(state)
+    return (
+        msgspec.structs.replace(then, answer=now.answer, left_out=now.left_out)
+        if then.state is State.DONE
+        else then
+    )
+
+
+def series(messages: Iterable[Message]) -> Iterator[list[Message]]:
+    """Group consecutive messages that have the same sender, recipient and time of acceptance."""
+    return (list(alike) for _, alike in groupby(messages, attrgetter("sender", "recipient", "accepted_at")))

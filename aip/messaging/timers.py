@@ -21,7 +21,8 @@ from ..base.formats.cron import check_cron
 from ..base.ids import new_id, unversioned
 from ..errors import ErrorRecord, Sleeping, UsageError
 from ..runtime.new_message import Timer
-from .messages import RETRY_AFTER_S, Messages, QueueFull, Written
+from .message_limits import RETRY_AFTER_S, QueueFull, Written
+from .messages import Messages
 from .states import ENDED, Message, Progress, State
 
 # The maximum number of timers per agent. Timers also count towards the project's `SIZE_BYTES_MAX`.

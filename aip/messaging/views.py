@@ -32,7 +32,8 @@ from ..runtime.guard.waiting import shown as shown_of
 from ..runtime.waits import ApprovalWait, ExternalEventWait, QuestionWait, combined
 from .approvals import waits_of
 from .failures import FAILED_KEPT_S, STALLED_AFTER_S, is_chosen
-from .messages import KEPT_S, Messages
+from .message_limits import KEPT_S
+from .messages import Messages
 from .states import ENDED, Message, Progress, State, Wait, age_from, unheld
 from .topics import Subscription
 from .wait_index import asks, open_waits

@@ -42,7 +42,8 @@ from .errors import (
 if TYPE_CHECKING:
     from .agent import ChatAnswer, ModelAgent
     from .config import ModelConfig, Prices
-    from .llm_agent import LLMAgent, LLMConfig
+    from .llm_agent import LLMAgent
+    from .llm_settings import LLMConfig
 
 __all__ = [
     "AskFailed",

@@ -53,15 +53,12 @@ import functools
 import inspect
 import json
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing, nullcontext
 from typing import Any, ClassVar, Literal, NamedTuple
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
-
 from ..agent import Agent, Context, add_functions, capability, turn_of
 from ..agent.files import attached, report_left_out
-from ..agent.folders import FOLDER, HAS_WORKSPACE
 from ..base.ids import WORKSPACE, levels_below, name_in_plan, plain_type
 from ..errors import AIPError, NotFound, UsageError
 from ..file import File
@@ -71,7 +68,6 @@ from ..runtime.guard.conversations import conversation_owner
 from ..runtime.guard.correction import note_for_model
 from . import chat, structured_output
 from .ask_limits import CALLS_AT_ONCE_MAX as CALLS_AT_ONCE_MAX
-from .ask_limits import REPEATS, STEPS_MAX
 from .ask_limits import AskLimits as AskLimits
 from .ask_limits import CheckedCall as CheckedCall
 from .chat import ToolCall, object_in
@@ -108,72 +104,21 @@ from .input.reading_tools import Library, is_reading_tool
 from .input.tool_list import ToolList
 from .input.window import MARK_CHARS, READ, READ_TOOL, WINDOW_BYTES_MAX, Window, room_bytes, size_bytes
 from .input.workspace_tools import attach, without_undone
+from .llm_settings import (
+    BYTES_MAX,
+    CLASS_SETTINGS,
+    NOT_SETTINGS,
+    LLMConfig,
+    attributes_of,
+    settings_of,
+    warn_of_attribute,
+)
 from .summary import INCOMPLETE, summarised
-from .team import CHILDREN_MAX, DEPTH_MAX, TEAM, AskBudget, Children, Members, Team
+from .team import TEAM, AskBudget, Children, Team
 
 CALL_S_MAX = 86_400.0  # The time limit of a model call, unless its turn ends earlier.
-TURNS_MAX = 1_000
-# The size limit of the stored conversation. Every checkpoint carries it, so anything larger belongs in a memory store.
-BYTES_MAX = 1 * 2**20
-# The maximum number of recalled memories. They are sent again with every model call for the same prompt.
-RECALLED_MAX = 50
 REMEMBERED_BYTES_MAX = 16 * 2**10  # The longest text that a memory store accepts.
 QUESTION_CHARS_MAX = 4_000  # The longest query that a memory store accepts.
-CLASS_SETTINGS = (
-    "steps_max",
-    "repeats_max",
-    "max_output_tokens",
-    "temperature",
-    "budget",
-    "memory",
-    "team",
-    "depth_max",
-    "children_max",
-)
-NOT_SETTINGS = {  # Maps other frameworks' names for settings to AIP's names.
-    "max_tokens": "max_output_tokens",
-    "max_steps": "steps_max",
-    "max_turns": "steps_max",
-    "system_prompt": "instructions",
-    "output_type": "output",
-}
-
-
-class Memory(BaseModel):
-    """The agent's memory, off by default: an agent that works for many tasks must not tell one what another said."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
-
-    turns_max: int = Field(default=0, ge=0, le=TURNS_MAX)
-    bytes_max: int = Field(default=16_384, ge=256, le=BYTES_MAX)
-    # How many items to recall from `ctx.memory` before each answer. If set, each prompt and answer is also stored there.
-    recall: int = Field(default=0, ge=0, le=RECALLED_MAX)
-    name: str | None = None  # The memory to use instead of the agent's own.
-    summary: bool = False  # Whether the model summarises the turns and results dropped from its window.
-
-
-class LLMConfig(BaseModel):
-    """The settings of an `LLMAgent` in a plan. An omitted setting is taken from the class attribute of the same name."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
-
-    instructions: str | None = Field(default=None, max_length=200_000)
-    model: str | None = None
-    tools: list[str] | None = None
-    knowledge: str | None = Field(default=None, min_length=1, json_schema_extra=FOLDER)
-    skills: str | None = Field(default=None, min_length=1, json_schema_extra=FOLDER)
-    workspace: bool = Field(default=False, strict=True, json_schema_extra=HAS_WORKSPACE)
-    output: dict[str, Any] | None = None  # The JSON Schema of the answer. Without it, the answer is text.
-    steps_max: int = Field(default=8, ge=1, le=STEPS_MAX)  # The maximum number of model calls per prompt.
-    # The maximum number of times that a tool call may be repeated without progress.
-    repeats_max: int = Field(default=REPEATS, ge=2, le=STEPS_MAX)
-    max_output_tokens: int | None = Field(default=None, ge=1)
-    temperature: float | None = Field(default=None, ge=0, le=2)
-    budget: AskBudget = AskBudget()
-    memory: Memory = Memory()
-    team: Members = {}
-    depth_max: int = Field(default=2, ge=1, le=DEPTH_MAX)  # Levels of children below this agent.
-    children_max: int = Field(default=8, ge=1, le=CHILDREN_MAX)  # The most child agents started per prompt.
 
 
 class LLMAgent(Agent):
@@ -213,12 +158,12 @@ class LLMAgent(Agent):
     async def on_start(self, ctx: Context) -> None:
         kind = type(self)
         configured = self.config.model_fields_set
-        of_class = _settings_of(kind, [name for name in CLASS_SETTINGS if name not in configured], ctx)
+        of_class = settings_of(kind, [name for name in CLASS_SETTINGS if name not in configured], ctx)
         self._has_team_of_class = "team" in of_class
         config = self.config = self.config.model_copy(update=of_class)
         # `NOT_SETTINGS` lists the names of other frameworks' settings. Such an attribute causes a warning and not an error,
         # since the subclass may use it for its own purposes.
-        for name in _attributes(kind, NOT_SETTINGS):
+        for name in attributes_of(kind, NOT_SETTINGS):
             ctx.log.warning(
                 "%s.%s is not a setting of an LLMAgent: write %s", kind.__name__, name, NOT_SETTINGS[name]
             )
@@ -681,7 +626,7 @@ class LLMAgent(Agent):
                 is_foreign = isinstance(error, NotFound) or not ctx.run
                 if not (self._has_team_of_class and is_foreign) or self._team.capabilities:
                     raise
-                _warn_of_attribute(ctx, type(self), "team", error.message)
+                warn_of_attribute(ctx, type(self), "team", error.message)
                 self._team.members, self._members = {}, []
         return offered([*self._own_tools, *listed, *self._members])
 
@@ -833,36 +778,6 @@ async def _shortened(ctx: Context, window: Window, error: AIPError) -> bool:
     if left:
         ctx.log.info("the model's window is full, so this leaves it: %s", left)
     return bool(left)
-
-
-def _attributes(kind: type[LLMAgent], names: Iterable[str]) -> dict[str, Any]:
-    """Return the class attributes with these names, excluding methods and properties."""
-    values = {name: getattr(kind, name, None) for name in names}
-    return {
-        name: value
-        for name, value in values.items()
-        if value is not None and not callable(value) and not hasattr(value, "__get__")
-    }
-
-
-def _settings_of(kind: type[LLMAgent], names: Iterable[str], ctx: Context) -> dict[str, Any]:
-    """Return the attributes in `names` that the class `kind` sets to a valid value, by name.
-
-    An invalid value causes only a warning, since the subclass may use that attribute for its own purposes.
-    """
-    settings = {}
-    for name, value in _attributes(kind, names).items():
-        try:
-            settings[name] = getattr(LLMConfig.model_validate({name: value}), name)
-        except ValidationError as error:
-            problem = error.errors(include_url=False)[0]
-            _warn_of_attribute(ctx, kind, ".".join(map(str, problem["loc"])), problem["msg"])
-    return settings
-
-
-def _warn_of_attribute(ctx: Context, kind: type[LLMAgent], place: str, why: str) -> None:
-    hint = "write it as in a plan's `config`, or give your attribute another name"
-    ctx.log.warning("%s.%s is not used as a setting: %s; %s", kind.__name__, place, why, hint)
 
 
 def with_remembered(prompt: str, hits: Sequence[Mapping[str, Any]]) -> str:

@@ -33,7 +33,7 @@ from ..runtime.guard.credential import Claims, Credentials, end_after
 from ..runtime.guard.question import encode_answers
 from ..runtime.hosting.cell import Cell
 from ..runtime.spending import MODEL_CALLS
-from ..runtime.state.checkpoint import MemoryCheckpoints
+from ..runtime.state.memory_checkpoints import MemoryCheckpoints
 from ..runtime.transcripts.step_log import MemorySteps
 from ..runtime.turns.agent_type import AgentType
 from ..runtime.turns.context_propagation import inherit

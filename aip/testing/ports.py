@@ -33,8 +33,8 @@ from ..runtime.hosting.cell import Cell
 from ..runtime.new_message import NewMessage
 from ..runtime.ports import CellLost, EffectGrant, NotSent, Workspaces
 from ..runtime.spending import Charge
-from ..runtime.state.checkpoint import MemoryCheckpoints
 from ..runtime.state.doubt import Doubt
+from ..runtime.state.memory_checkpoints import MemoryCheckpoints
 from ..runtime.turns.agent_type import AgentType
 
 if TYPE_CHECKING:

@@ -14,7 +14,8 @@ from aip.errors import AgentFailed
 from aip.runtime.delivery.placement import CellRecord, Membership
 from aip.runtime.ports import NotSent
 from aip.runtime.state.canary import Tally
-from aip.runtime.state.checkpoint import CheckpointTable, Record, WatchRecord
+from aip.runtime.state.checkpoint import CheckpointTable
+from aip.runtime.state.checkpoint_records import Record, WatchRecord
 from aip.runtime.state.version_routing import Watch
 
 OLD, NEW = "book@aaaaaaaaaaaa", "book@bbbbbbbbbbbb"

@@ -29,7 +29,7 @@ from aip.orchestration.views.run_view import view
 from aip.runtime import codec
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
-from aip.runtime.state.checkpoint import ActivationRecord, EffectRecord, StateRecord, encode_record
+from aip.runtime.state.checkpoint_records import ActivationRecord, EffectRecord, StateRecord, encode_record
 from aip.storage.settings import DEFAULT_LIMITS, Home
 
 RUN = "r-01m827981bz8swk3eh"

@@ -25,7 +25,7 @@ from aip.errors import Denied, NotFound
 from aip.memory import folder_index
 from aip.memory.folder_index import FolderIndex
 from aip.memory.skills import skills_in
-from aip.models.llm_agent import LLMConfig
+from aip.models.llm_settings import LLMConfig
 from aip.orchestration.parse import parse
 from aip.testing import ScriptedModel, configured, platform, tool_call
 from tests.document_files import docx, pdf, xlsx

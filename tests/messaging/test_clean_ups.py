@@ -8,7 +8,7 @@ from test_waiting_messages import world as world
 
 from aip.errors import AgentLost, AIPError, Cancelled, InputNeeded, Sleeping, UsageError
 from aip.messaging import Message, Messages, State, views
-from aip.messaging.messages import KEPT_S
+from aip.messaging.message_limits import KEPT_S
 
 ENDS = Cancelled("the work was cancelled")
 

@@ -12,7 +12,7 @@ from aip.errors import ApprovalDenied, BudgetExceeded, Denied, InvalidPayload
 from aip.messaging import Message, Messages, QueueFull, messages, views
 from aip.messaging.event_ids import EventIds
 from aip.messaging.failures import FAILED_KEPT_S, STALLED_AFTER_S
-from aip.messaging.messages import KEPT_S
+from aip.messaging.message_limits import KEPT_S
 from aip.models.errors import Rejected, Unreachable
 from aip.runtime.failure_selection import Selection
 from aip.runtime.guard.conversations import conversation_key

@@ -10,7 +10,8 @@ import pytest
 from aip.base.ids import event_queue, new_id
 from aip.errors import UsageError
 from aip.messaging import ENDED, Message, Messages, State, queues, topics
-from aip.messaging.messages import FAILURES_MAX, KEPT_S
+from aip.messaging.message_limits import KEPT_S
+from aip.messaging.messages import FAILURES_MAX
 from aip.messaging.outside_events import unclaimed
 from aip.messaging.queues import LeaseEnded
 from aip.messaging.topics import Subscription, Topics

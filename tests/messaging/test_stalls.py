@@ -24,7 +24,7 @@ from aip.errors import (
 )
 from aip.governance.projects import QuotaExceeded
 from aip.messaging import Delivery, Message, Messages, State, retries
-from aip.messaging.messages import KEPT_S
+from aip.messaging.message_limits import KEPT_S
 from aip.models.errors import CutOff, QuotaExhausted, RateLimited, Rejected, Unreachable
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.journal.records import Record

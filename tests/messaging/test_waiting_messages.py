@@ -13,7 +13,7 @@ import pytest
 
 from aip.errors import AgentFailed, AIPError, ApprovalNeeded, EffectInDoubt, InputNeeded, Sleeping, UsageError
 from aip.messaging import Delivery, Message, Messages, State, approvals, timers, views
-from aip.messaging.messages import KEPT_S
+from aip.messaging.message_limits import KEPT_S
 from aip.runtime.guard.question import decode_answers, encode_answers
 from aip.runtime.guard.transitions import Decider, Decision
 from aip.runtime.journal.records import Record

@@ -17,7 +17,7 @@ from aip.models import LLMAgent
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.machine import run_messages as inp
 from aip.runtime import codec
-from aip.runtime.state.checkpoint import Record, encode_record
+from aip.runtime.state.checkpoint_records import Record, encode_record
 from aip.storage.settings import DEFAULT_LIMITS
 from aip.testing import configured, platform
 

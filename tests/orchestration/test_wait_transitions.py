@@ -13,7 +13,7 @@ from run_kit import ONCE, World, plan, task
 from aip.client import approvals as client
 from aip.errors import AIPError, ApprovalNeeded, EffectInDoubt, Sleeping, from_record, to_record
 from aip.messaging import Message, Messages, State, approvals, timers, views
-from aip.messaging.messages import KEPT_S
+from aip.messaging.message_limits import KEPT_S
 from aip.messaging.wait_index import asks, open_waits
 from aip.orchestration.machine import run_messages as msg
 from aip.runtime.guard.approval import DIGEST_CHARS, Grants

@@ -19,7 +19,8 @@ from aip.runtime import codec
 from aip.runtime.durable.state_marks import split
 from aip.runtime.ports import Act, Attempted
 from aip.runtime.state import act_log
-from aip.runtime.state.checkpoint import CheckpointTable, MemoryCheckpoints
+from aip.runtime.state.checkpoint import CheckpointTable
+from aip.runtime.state.memory_checkpoints import MemoryCheckpoints
 from aip.runtime.transcripts.transcript import StepsDiverged, Superseded, TooManySteps
 from aip.runtime.turns import acts
 from aip.testing import ScriptedModel, configured, platform, tool_call

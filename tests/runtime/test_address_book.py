@@ -7,7 +7,8 @@ from aip.runtime.addresses import AddressBook, AmbiguousAddress, Service
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.ports import Activated
 from aip.runtime.state import twins
-from aip.runtime.state.checkpoint import CheckpointTable, TakeOverRecord, decode_record, encode_record
+from aip.runtime.state.checkpoint import CheckpointTable
+from aip.runtime.state.checkpoint_records import TakeOverRecord, decode_record, encode_record
 from aip.runtime.state.doubt import Doubt
 
 RUN, OTHER_RUN = "r-" + "1" * 18, "r-" + "2" * 18

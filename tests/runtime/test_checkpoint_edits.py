@@ -7,13 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aip.errors import Corrupt
-from aip.runtime.state.checkpoint import (
-    CheckpointTable,
-    EditRecord,
-    StateRecord,
-    decode_record,
-    encode_record,
-)
+from aip.runtime.state.checkpoint import CheckpointTable
+from aip.runtime.state.checkpoint_records import EditRecord, StateRecord, decode_record, encode_record
 
 AGENT = "worker/a"
 PIECES = st.lists(st.sampled_from([b"a" * 200, b"b" * 150, b"ab" * 90, b"", b"c"]), max_size=6).map(b"".join)

@@ -20,7 +20,7 @@ from aip.runtime.journal.pages import Pages
 from aip.runtime.journal.records import Form
 from aip.runtime.journal.simulated_disk import Crash, SimulatedDisk
 from aip.runtime.state import checkpoint, effect_archive
-from aip.runtime.state.checkpoint import FORM, EffectRecord, encode_record
+from aip.runtime.state.checkpoint_records import FORM, EffectRecord, encode_record
 from aip.runtime.state.doubt import Doubt
 from aip.runtime.state.effect_archive import DAY_S, GENERATION_DAYS, KEPT_DAYS
 from aip.testing import platform

@@ -19,7 +19,8 @@ from aip.errors import AgentLost, AIPError, Fenced, PlatformUnavailable
 from aip.runtime.delivery.placement import CellRecord, Membership
 from aip.runtime.hosting.host import HAND_OVER_WAIT_S
 from aip.runtime.ports import Activated
-from aip.runtime.state.checkpoint import FORM, CheckpointTable, decode_record, encode_record
+from aip.runtime.state.checkpoint import CheckpointTable
+from aip.runtime.state.checkpoint_records import FORM, decode_record, encode_record
 
 STARTS: list[tuple[float, str]] = []
 

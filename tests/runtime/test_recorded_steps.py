@@ -10,7 +10,7 @@ import pytest
 
 import aip
 from aip.errors import AgentFailed, AgentLost, EffectInDoubt, InputNeeded, Killed, UsageError
-from aip.runtime.durable import recorder
+from aip.runtime.durable import step_numbering
 from aip.runtime.durable.recorder import StepsDiverged, TooManySteps
 from aip.runtime.journal.log import DiskFull
 from aip.runtime.transcripts.step_log import Superseded
@@ -259,7 +259,7 @@ async def test_a_full_disk_fails_a_step_before_it_acts(p, monkeypatch: pytest.Mo
 
 
 async def test_steps_have_a_limit(p, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recorder, "STEPS_MAX", 5)
+    monkeypatch.setattr(step_numbering, "STEPS_MAX", 5)
     with pytest.raises(TooManySteps, match="5 steps"):
         await answered(p, "endless")
 

@@ -23,7 +23,8 @@ from aip.runtime.journal.simulated_disk import Crash, SimulatedDisk
 from aip.runtime.journal.state_journal import StateJournal, replay
 from aip.runtime.ports import Activated
 from aip.runtime.state import agent_store, passivated_agents, twins
-from aip.runtime.state.checkpoint import FORM, CheckpointTable, Record, ShardState, encode_record
+from aip.runtime.state.checkpoint import CheckpointTable, ShardState
+from aip.runtime.state.checkpoint_records import FORM, Record, encode_record
 from aip.storage.at_rest.conversion import open_files, seal_home
 from aip.storage.settings import Home
 

@@ -12,7 +12,8 @@ import aip
 import aip.testing
 from aip.errors import Fenced, Upgraded
 from aip.runtime.ports import Activated
-from aip.runtime.state.checkpoint import CheckpointTable, decode_record, encode_record
+from aip.runtime.state.checkpoint import CheckpointTable
+from aip.runtime.state.checkpoint_records import decode_record, encode_record
 
 OLD, NEW, NEWER = "book@aaaaaaaaaaaa", "book@bbbbbbbbbbbb", "book@cccccccccccc"
 RUN = "r-01jd5x0000abcdefgh"

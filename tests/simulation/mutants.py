@@ -24,7 +24,8 @@ from aip.runtime.guard.checks import Guard
 from aip.runtime.hosting.host import Host
 from aip.runtime.journal.log import GroupCommit
 from aip.runtime.ports import Activated, EffectGrant
-from aip.runtime.state.checkpoint import ActivationRecord, CheckpointTable, EffectRecord
+from aip.runtime.state.checkpoint import CheckpointTable
+from aip.runtime.state.checkpoint_records import ActivationRecord, EffectRecord
 from aip.runtime.turns.activation import Activation
 
 Mutant = Callable[[pytest.MonkeyPatch], None]

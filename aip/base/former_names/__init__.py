@@ -320,6 +320,8 @@ SPLIT = {
         "aip.orchestration.rehearsals.reporting": "DEFAULT_MAXIMA FALSE_ALARM GROWTHS KINDS NOISY_SHARE_MAX growth"
     },
     "aip.runtime.durable.recorder": {
+        "aip.runtime.durable.attempt_bounds": "SERVER_LOST",
+        "aip.runtime.durable.step_numbering": "STEPS_MAX",
         "aip.runtime.durable.entry_writer": "WORK_BYTES_MAX",
         "aip.runtime.durable.step_request": "Asked=StepRequest",
     },
@@ -354,6 +356,16 @@ SPLIT = {
         "LocalKillOrders LocalLabels LocalResolver Outside STAMP_KEY effect_gateway gateway=effect_gateway",
     },
     "aip.identity.threshold.groups": {"aip.identity.threshold.records": "group_named"},
+    "aip.runtime.state.checkpoint": {
+        "aip.runtime.state.checkpoint_records": "encode_record FORM",
+        "aip.runtime.state.memory_checkpoints": "MemoryCheckpoints",
+    },
+    "aip.models.llm_agent": {"aip.models.llm_settings": "TURNS_MAX RECALLED_MAX Memory"},
+    "aip.messaging.messages": {
+        "aip.messaging.states": "progress_then",
+        "aip.messaging.audit_trail": "TRAIL_AGAIN_S",
+        "aip.messaging.message_limits": "OVERHEAD_BYTES",
+    },
 }
 # Renamed members (`Class.FORMER=CURRENT`) and keyword arguments (`function:FORMER=CURRENT`), by current module.
 RENAMED = {

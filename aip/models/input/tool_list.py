@@ -18,8 +18,9 @@ from ...agent import Agent, Context, turn_of
 from ...agent.folders import agent_name, folders_of, workspace_of
 from ...base.ids import WORKSPACE
 from ...errors import AIPError, CircuitOpen, DeadlineExceeded, NotFound, UnknownCapability, UsageError
+from ...runtime.durable.attempt_bounds import SERVER_LOST
 from ...runtime.durable.playback import NotReplayed
-from ...runtime.durable.recorder import ENDS_THE_ATTEMPT, SERVER_LOST
+from ...runtime.durable.recorder import ENDS_THE_ATTEMPT
 from ...runtime.transcripts.transcript import REHEARSAL
 from .model_tools import Found, Reference, chosen
 

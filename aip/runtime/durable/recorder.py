@@ -30,38 +30,30 @@ from typing import Any, NoReturn, cast
 
 import msgspec
 
-from ...base.ids import plain_type
 from ...errors import (
     AgentLost,
     AIPError,
-    ApprovalNeeded,
     BudgetExceeded,
     Cancelled,
     DeadlineExceeded,
     EffectInDoubt,
-    Killed,
     Sleeping,
-    Undelivered,
     from_record,
     to_record,
 )
 from .. import codec
-from ..guard.conversations import conversation_owner
 from ..guard.credential import Claims
 from ..outages import outside_cause
 from ..ports import Clock
-from ..transcripts import trace_context, typed_values
+from ..transcripts import typed_values
 from ..transcripts.transcript import (
     ACTS,
     CANCELLED,
     EMBED,
-    PARTED,
     Attempt,
-    Origin,
     Outcome,
     PlatformSteps,
     Request,
-    State,
     StateNoted,
     StateRecords,
     Step,
@@ -70,62 +62,47 @@ from ..transcripts.transcript import (
     StepEnded,
     Steps,
     StepSeen,
-    StepsLost,
     TimerFired,
     Transcript,
     Ungoverned,
-    Work,
     decode_entry,
     encode_entry,
     id_of_work,
-    party,
 )
 from ..transcripts.transcript import CUT_OFF as CUT_OFF
 from ..transcripts.transcript import ENDS_THE_ATTEMPT as ENDS_THE_ATTEMPT
 from ..transcripts.transcript import StepsDiverged as StepsDiverged
 from ..transcripts.transcript import TooManySteps as TooManySteps
 from ..waits import WAITS as WAITS
-from ..waits import approval_in
+from .attempt_bounds import ends_attempt, is_handled, state_after, work_of
 from .attempt_trace import AttemptTrace
 from .call_groups import CallGroups
+from .cancelled_calls import OpenCalls, has_callee_unwound
 from .divergence import Divergence
 from .entry_writer import STEP_BYTES_MAX as STEP_BYTES_MAX
 from .entry_writer import EntryWriter
 from .entry_writer import References as References
 from .event_claims import EventClaims, EventWait, Release
-from .keyless import KeylessKeys, equal_effect
-from .open_calls import CancelledCall, OpenCall
+from .keyless import equal_effect
+from .lanes import Lanes, is_in_framework, note_act
+from .open_calls import CancelledCall
 from .record_order import has_accepted_edit
-from .replay import Event, forgettable, lanes_of, state_records
+from .replay import Event, lanes_of, runs_each_time, state_records
 from .sequencer import Lane, RecordedTurn, Sequencer, Slot
+from .step_numbering import StepNumbering
 from .step_request import MODEL_CAPABILITIES as MODEL_CAPABILITIES
-from .step_request import NODE, PATCHED, QUESTION, identity_of
+from .step_request import PATCHED, QUESTION, identity_of
 from .step_request import StepRequest as StepRequest
 from .step_request import kind_of as kind_of
 from .stream_parts import Parts, decode_parts
 from .time_outs import lasting_deadlines, restore_deadline
-from .turn_keys import Code, StepKeys, Unsettled
+from .turn_keys import Code
 from .unrecorded_calls import UnrecordedCalls
 
-# The maximum number of steps in a piece of work, since each attempt reads them all. It leaves room for an `LLMAgent` that makes
-# 2,000 model requests with 16 tool calls each.
-STEPS_MAX = 50_000
 # An agent's model-and-tool loop moves to a new attempt when less time than this is left.
 RENEWED_BEFORE_S = 600.0
 # Asyncio sleeps beyond this number are not recorded, since they indicate a polling loop.
 SLEEPS_MAX = 100_000
-
-
-# The error code for an MCP server that is down. The error's class is in `ENDS_THE_ATTEMPT`, but this code is exempt, so the
-# attempt continues. It remains unknown whether the call to the server had an effect.
-SERVER_LOST = "tool.server_lost"
-
-
-def state_after(error: BaseException) -> State:
-    if isinstance(error, WAITS):
-        return "waiting"
-    is_cut_off = isinstance(error, Undelivered | Killed | StepsLost)
-    return "interrupted" if is_cut_off or not isinstance(error, Exception) else "failed"
 
 
 class Recorder:
@@ -133,6 +110,8 @@ class Recorder:
 
     takes_messages = True  # `ctx.send` and questions to people are recorded as steps.
     trace: AttemptTrace
+    _lanes: Lanes
+    _numbering: StepNumbering
 
     def __init__(
         self,
@@ -149,30 +128,19 @@ class Recorder:
         self._steps = steps
         self._clock = clock
         self._writer = EntryWriter(steps, id, attempt, entries)
-        self._number = 0  # The number of the latest step.
         self._timers = 0
         self._records = lanes_of(Transcript(), "")
         self._divergence = Divergence(turn, id, self._records)
-        self._lanes: dict[str, Lane] = {}
-        self._parents: dict[int, Slot] = {}  # The steps that run a function, by serial.
         self._unrecorded = UnrecordedCalls(Transcript())
-        # The step number of each graph node's first run.
-        self._first_runs: dict[tuple[object, ...], int] = {}
-        self._patches: dict[
-            str, bytes
-        ] = {}  # The encoded answer of each `ctx.patched`, by its step's family.
-        self._keys = StepKeys()
-        self._keyless = KeylessKeys(turn.idempotency_key)
+        # The encoded answer of each `ctx.patched`, by its step's family.
+        self._patches: dict[str, bytes] = {}
         self._groups = CallGroups()
         self._event_claims = EventClaims(release_events)
         # The steps that are waiting for an outside event, each with its request and its asyncio task.
         self._event_waits: dict[Slot, tuple[StepRequest, asyncio.Task[Any] | None]] = {}
-        # The calls of other capabilities that have no outcome yet, and those that the code has cancelled, by name and key.
-        self._open_calls: set[Slot] = set()
-        self._cancelled_calls: dict[tuple[str, str], CancelledCall] = {}
+        self._calls = OpenCalls(turn.agent)
         self._sequencer = Sequencer(turn, lasting_deadlines)
         self._catching_up = asyncio.Lock()
-        self._is_effect = False
         self._has_succeeded = False
         # True once a step has begun with at least `RENEWED_BEFORE_S` seconds of the attempt's time limit left.
         self._had_time = False
@@ -212,25 +180,11 @@ class Recorder:
         work is continued.
         """
         envelope, person = turn.envelope, claims.person
-        labels = dict(envelope.labels)
-        name = labels.get("attempt", "")
+        name = dict(envelope.labels).get("attempt", "")
         id = id_of_work(envelope, person, turn.run, turn.agent, sent or envelope.payload)
         if as_twin:
             id = await cast(PlatformSteps, steps).first_begun([id, *as_twin]) or id
-        work = Work(
-            id=id,
-            agent=turn.agent,
-            capability=envelope.capability,
-            idempotency_key=turn.idempotency_key,
-            run=turn.run,
-            tenant=envelope.tenant,
-            person=person,
-            roles=claims.roles,
-            attributes=dict(claims.attributes),
-            labels={**labels, trace_context.LABEL: envelope.trace} if envelope.trace else labels,
-            is_private=any(map(conversation_owner, (turn.agent, envelope.sender, *envelope.chain))),
-            is_nested=bool(turn.run) and any(f"/{turn.run}." in caller for caller in envelope.chain),
-        )
+        work = work_of(id, turn, claims)
         arguments = refs.arguments if refs else envelope.payload
         begun = Attempt(
             clock(), turn.agent, envelope.id, name, arguments, False, True, True, True, True, turn.keys.is_explicit, True
@@ -257,21 +211,19 @@ class Recorder:
         before.apply(begun)
         turn.keys.is_explicit = before.attempts[0].is_explicit
         recorder._event_claims.recover(before)
-        recorder._number, recorder._timers = max(before.steps, default=0), len(before.timers)
+        recorder._timers = len(before.timers)
         # The check of an update runs the new code at the old address, and so sets `version`.
         version = vars(steps).get("version") or turn.agent.partition("/")[0]
         recorder._records = lanes_of(before, version)
+        recorder._lanes = Lanes(recorder._records, is_effect)
+        recorder._numbering = StepNumbering(turn, id, clock, recorder._lanes, before)
         is_accepted = has_accepted_edit(before, version)
         recorder._divergence = Divergence(turn, id, recorder._records, keeps_order=not is_accepted)
-        recorder._is_effect, recorder.is_older = is_effect, not before.attempts[0].has_frameworks
+        recorder.is_older = not before.attempts[0].has_frameworks
         recorder.ran_methods_in_place = not before.attempts[0].has_method_calls
         for step in before.steps.values():
             if step.begun.family.startswith(f"step {PATCHED}") and step.ended and step.ended.result:
                 recorder._patches[step.begun.family] = step.ended.result
-            if step.begun.lane is not None and not step.is_dropped:
-                recorder._keys.reserve(step.begun.capability, step.begun.key)
-                if step.cancelled_s is None and not (step.ended and step.ended.error and step.ended.replays):
-                    recorder._keyless.keep(step.begun.key)
         if not has_begun:
             recorder._writer.write(begun)
         recorder.words = frozenset(word for step in before.steps.values() for word in step.begun.name.split())
@@ -320,7 +272,7 @@ class Recorder:
 
     def check_complete(self) -> None:
         """Raise `StepsDiverged` if the capability returned without reaching a side effect that an earlier attempt made."""
-        self._divergence.check_complete(self._lanes.values())
+        self._divergence.check_complete(self._lanes)
 
     def note_ungoverned(self, entry: Ungoverned) -> None:
         """Add a transcript entry for a request that the agent's code made without passing through the guard."""
@@ -336,26 +288,26 @@ class Recorder:
 
     async def cancel_open_calls(self) -> None:
         """Cancel the calls that still wait after the capability has returned, since nothing will continue them."""
-        if self._open_calls:
+        if self._calls.open:
             await self._code.settle()  # The code may have cancelled them without waiting for that.
-        if self._cancelled_calls or any(slot.state == "parked" for slot in self._open_calls):
+        if self._calls.cancelled or any(slot.state == "parked" for slot in self._calls.open):
             self._sequencer.close(goes_on=True)
             await self._code.settle()
 
     def take_cancelled_calls(self, has_returned: bool) -> list[CancelledCall]:
         """Return the calls whose clean-ups are due. Work that has not returned may still repeat a call that has timed out."""
-        calls, self._cancelled_calls = self._cancelled_calls, {}
+        calls, self._calls.cancelled = self._calls.cancelled, {}
         return [call for call in calls.values() if has_returned or not call.has_timed_out]
 
     @property
     def has_cancelled_calls(self) -> bool:
-        return bool(self._cancelled_calls)
+        return bool(self._calls.cancelled)
 
     def abandon(self) -> None:
         """End all waits, and record nothing more."""
         self._writer.is_closed = True
         self._sequencer.close(goes_on=self._has_succeeded)
-        for lane in self._lanes.values():
+        for lane in self._lanes:
             lane.events.clear()
         self._records.clear()
 
@@ -367,7 +319,9 @@ class Recorder:
         """
         state = "succeeded" if error is None else state_after(error)
         record = to_record(error) if isinstance(error, Exception) else None
-        again = self._again(error) if isinstance(error, AIPError) else ()
+        again = (
+            self._lanes.discardable(error, error is self._turn.stopped) if isinstance(error, AIPError) else ()
+        )
         has_unwound = self.is_cancelled and (state == "failed" or isinstance(error, Cancelled))
         if error is None or has_unwound:
             self._cancel_event_waits()
@@ -406,37 +360,6 @@ class Recorder:
                     _, written = self._writer.write_in(slot.lane, StepCancelled(slot.begun.number, 0))
             self._event_claims.abandon(EventWait(asked.event, (slot.begun or asked).key), written)
 
-    def _again(self, error: AIPError) -> tuple[float, ...]:
-        """Return the journal positions of the step outcomes that a retry may discard.
-
-        These outcomes may have caused `error`, which the capability raised.
-        """
-        places: list[float] = []
-        for lane in self._lanes.values():
-            failed = [(event, event.error) for event in lane.events if event.error is not None]
-            raised = lane.parent and lane.parent.error if error is self._turn.stopped else error
-            if isinstance(raised, ENDS_THE_ATTEMPT):
-                # Discard the step error that the code re-raised, or a retry would replay that error and fail again.
-                places += [
-                    event.place
-                    for event, failure in failed
-                    if (failure.code, failure.message) == (raised.code, raised.message)
-                ]
-            if error is self._turn.stopped:
-                continue
-            causes = [
-                event
-                for event, failure in failed
-                if failure.code == error.code and error.message.startswith(failure.message)
-            ]
-            # This attempt may not have reached a side effect that an earlier attempt recorded. That side effect may depend on
-            # any outcome before it, so a retry must keep those outcomes.
-            after = lane.records.last_act_place
-            places += [
-                place for place in forgettable(lane.events, causes[-1] if causes else None) if place > after
-            ]
-        return tuple(places)
-
     # Steps ----------------------------------------------------------------------------------------------------------
 
     async def step(
@@ -465,7 +388,7 @@ class Recorder:
             try:
                 begun, ended = await self._begin(slot, asked, check)
                 asked.number, asked.repeat = begun.number, self._unrecorded.repeat(asked, slot.record)
-                if ended is None and (unsettled := self._unsettled(slot)) is not None:
+                if ended is None and (unsettled := self._numbering.unsettled(slot)) is not None:
                     unsettled.keys.pop(begun.key, None)
                     asked.unsettled = unsettled
                 if ended is not None:
@@ -474,7 +397,7 @@ class Recorder:
                     await self._code.settle()  # Let the other tasks replay their state changes first.
                     self._has_settled = True
                 was_cut_off = slot.record is not None and not slot.place
-                if self.has_records and (asked.is_of_framework or (was_cut_off and _is_in_framework(slot))):
+                if self.has_records and (asked.is_of_framework or (was_cut_off and is_in_framework(slot))):
                     await self._catch_up(slot)
                 if asked.has_code:
                     self._code.performs()
@@ -484,7 +407,7 @@ class Recorder:
                 try:
                     result = await make(begun.target, begun.key)
                 except Exception as error:
-                    if asked.cancels and _has_unwound(error, slot.record):
+                    if asked.cancels and has_callee_unwound(error, slot.record):
                         await self._sequencer.doom(slot)
                     if refusal := self._unrecorded.cannot_wait(asked, error):
                         await self._end(slot, asked, error=refusal)
@@ -520,7 +443,7 @@ class Recorder:
 
     def is_patched(self, asked: StepRequest) -> bool:
         """Answer a `ctx.patched` that has no record: as before in this work, or else whether no earlier attempt got further."""
-        family, lanes = identity_of(asked).family, (self._records[""], self._lane(asked).records)
+        family, lanes = identity_of(asked).family, (self._records[""], self._lanes.of(asked).records)
         is_new = not any(records.is_behind or any(records.all_ahead()) for records in lanes)
         return bool(codec.decode(self._patches.setdefault(family, codec.encode(is_new))))
 
@@ -533,7 +456,7 @@ class Recorder:
         def is_behind(other: Slot) -> bool:
             if not other.has_code or other.begun is None or other.state in ("replayed", "parked", "ready"):
                 return False
-            records = self._records.get(self._inner_name(other))
+            records = self._records.get(self._lanes.inner_name(other))
             return records is not None and records.is_behind
 
         def is_awaited() -> bool:
@@ -548,14 +471,6 @@ class Recorder:
             async with contextlib.nullcontext() if slot.place else self._catching_up:
                 await self._sequencer.outlast_replays(is_behind, is_awaited)
         self._code.behind = self._records[""].functions_behind
-
-    def _inner_name(self, slot: Slot) -> str:
-        """Return the name under which the steps nested in this step's function are grouped.
-
-        A graph node can resume after an interrupt. It then reuses the name from its first run.
-        """
-        assert slot.begun is not None
-        return f"#{self._first_runs.get(_node(slot), slot.begun.number)}"
 
     async def stream(
         self,
@@ -634,7 +549,7 @@ class Recorder:
                     raise sleeping
                 else:
                     await sequencer.park(slot, sleeping, due_s - self._clock())
-                if slot.timer == "wake" and self.has_records and _is_in_framework(slot):
+                if slot.timer == "wake" and self.has_records and is_in_framework(slot):
                     sequencer.move(slot, "running")
                     await self._catch_up(slot)
                 await sequencer.let_earlier_waits_end(slot, slot.due_s)
@@ -682,14 +597,14 @@ class Recorder:
             raise Cancelled("the attempt has ended") if self._is_remote else asyncio.CancelledError
         identity = identity_of(asked, self._turn.keys.is_explicit)
         slot = Slot(
-            self._lane(asked), identity, Event(identity), has_code=asked.has_code, is_older=self.is_older
+            self._lanes.of(asked), identity, Event(identity), has_code=asked.has_code, is_older=self.is_older
         )
         if asked.has_code:
-            self._parents[asked.origin.serial], slot.is_of_framework = slot, asked.is_of_framework
+            self._lanes.parents[asked.origin.serial], slot.is_of_framework = slot, asked.is_of_framework
         if asked.event:
             self._event_waits[slot] = asked, asyncio.current_task()
         if asked.kind == "call" and not asked.has_code and self._turn.keys.is_explicit:
-            self._open_calls.add(slot)
+            self._calls.open.add(slot)
         self._sequencer.enter(slot)
         try:
             yield slot
@@ -706,7 +621,7 @@ class Recorder:
             self._sequencer.leave(slot)
             self._groups.leave(slot)
             self._event_waits.pop(slot, None)
-            self._open_calls.discard(slot)
+            self._calls.open.discard(slot)
             if slot.given and not self._writer.is_closed:
                 self._code.gives(asked.origin, slot.given)
                 self.trace.advance(asked.origin.parent, slot.given)
@@ -720,27 +635,6 @@ class Recorder:
     def _is_remote(self) -> bool:
         code = self._turn.keys.code
         return code is not None and code.is_remote
-
-    def _lane(self, asked: StepRequest) -> Lane:
-        parent = self._parents.get(asked.origin.parent)
-        if parent is None or parent.begun is None:
-            parent, name = None, "" if asked.scope.single else asked.scope.name and f"/{asked.scope.name}"
-        else:
-            name = self._inner_name(parent)
-            if (
-                name in self._lanes
-                and self._lanes[name].parent is not parent
-                and _node(parent) in self._first_runs
-            ):
-                self._lanes[name].parent, parent.inner = parent, self._lanes[name]
-        if name not in self._lanes:
-            is_in_effect = (
-                parent.lane.is_in_effect or parent.asked.kind == "effect" if parent else self._is_effect
-            )
-            self._lanes[name] = Lane(name, self._records[name], parent, is_in_effect)
-            if parent is not None:
-                parent.inner = self._lanes[name]
-        return self._lanes[name]
 
     async def _begin(
         self, slot: Slot, asked: StepRequest, check: Callable[[], None]
@@ -756,21 +650,23 @@ class Recorder:
             await sequencer.hold(slot)
             record = slot.record
         if record is not None:
-            self._adopt(slot, asked, record)
-            self._cancelled_calls.pop((slot.asked.family, record.begun.key), None)
+            self._numbering.adopt(slot, asked, record)
+            if asked.kind in ACTS or record.may_have_acted:
+                note_act(slot)
+            self._calls.cancelled.pop((slot.asked.family, record.begun.key), None)
             if record.place:
                 slot.place, slot.cancelled_s = record.place, record.cancelled_s
                 await sequencer.replay(slot)
                 lane.records.due.pop(slot.place, None)
                 slot.cancelled_s = None
-            elif not _runs_each_time(record):
+            elif not runs_each_time(record):
                 await sequencer.hold(slot)
         if asked.origin.group and asked.is_of_framework and not (record and record.is_replayed):
             await self._take_turn(slot)
         try:
             if self._writer.failure is not None:
                 raise self._writer.failure
-            if record is not None and (record.place or not _runs_each_time(record)):
+            if record is not None and (record.place or not runs_each_time(record)):
                 self._divergence.arrive(slot, asked, record)
             if record is not None and record.is_replayed and record.ended is not None:
                 check()
@@ -778,15 +674,15 @@ class Recorder:
                 return record.begun, record.ended
             lane.records.is_cut_off = False
             self._divergence.admit(slot, asked)
-            if record is None and asked.kind == "effect" and self._keyless.is_taken(asked.key):
+            if record is None and asked.kind == "effect" and self._numbering.keyless.is_taken(asked.key):
                 raise equal_effect(asked.capability, asked.origin.values.where if asked.origin.values else "")
             await self._unless_cancelled(slot, asked)
             self._renew(slot, asked)
             sequencer.move(slot, "running")
-            begun = self._numbered(slot, asked)
-            self._cancelled_calls.pop((slot.asked.family, begun.key), None)
+            begun = self._numbering.begin(slot, asked)
+            self._calls.cancelled.pop((slot.asked.family, begun.key), None)
             if asked.kind in ACTS and not self._writer.is_closed:
-                _note_act(slot)
+                note_act(slot)
                 await asyncio.shield(self._writer.write_begun(slot, asked))
             elif slot.asked.family == "step aip.checkpoint" and self._noted is not None:
                 # Before a checkpoint saves the agent's state, the records of the state changes must be in the journal.
@@ -838,16 +734,6 @@ class Recorder:
                 f"{turn.agent} is nearly out of time, and continues in a new attempt", until_s=self._clock()
             )
 
-    def _adopt(self, slot: Slot, asked: StepRequest, found: Step) -> None:
-        slot.begun, slot.is_written = found.begun, True
-        if slot.asked.family.startswith(f"step {NODE}"):
-            self._first_runs.setdefault(_node(slot), found.begun.number)
-        if asked.origin.is_numbered:
-            self._keys.recorded(asked.capability, asked.key, found.begun.key)
-        self._keys.cut_off.pop(_call(slot), None)
-        if asked.kind in ACTS or found.may_have_acted:
-            _note_act(slot)
-
     async def _replay(self, slot: Slot, asked: StepRequest, found: Step, ended: StepEnded) -> None:
         lane = slot.lane
         if asked.kind == "model" and asked.capability != EMBED:
@@ -880,53 +766,6 @@ class Recorder:
             raise error from raised
         raise raised
 
-    def _numbered(self, slot: Slot, asked: StepRequest) -> StepBegun:
-        """Give a step its number, its recipient and its idempotency key."""
-        before = slot.begun
-        if before is None:
-            if self._number >= STEPS_MAX:
-                raise TooManySteps(f"this piece of work has made {STEPS_MAX} steps, which is the limit")
-            self._number += 1
-        number = self._number if before is None else before.number
-        is_keyless = self._keyless.covers(asked.key)
-        if (
-            before is None
-            and asked.kind == "call"
-            and (asked.origin.is_numbered or is_keyless or not asked.key)
-        ):
-            before = self._keys.cut_off.pop(_call(slot), None)
-        if before is not None:
-            key, target = before.key, _same_replica(asked.target, before.target)
-            self._keyless.keep(key)
-        elif is_keyless:
-            key, target = self._keyless.take(asked.key), asked.target
-        elif asked.key and asked.origin.is_numbered:
-            key, target = self._keys.fresh(asked.capability, asked.key, number), asked.target
-        else:
-            key, target = asked.key or f"{self._turn.idempotency_key}:{self.id[-8:]}-{number}", asked.target
-        request = asked.payload if slot.record is None and asked.kind != "model" else b"\xc0"
-        if asked.origin.values and asked.origin.values.given:
-            request = asked.payload
-        has_branch = slot.record is not None and slot.record.begun.lane is not None
-        branch = slot.record.begun.branch if slot.record and has_branch else asked.origin.branch
-        identity, slot.is_written, values = slot.asked, False, asked.origin.values
-        if slot.record and slot.record.may_have_acted and identity.is_loose and not asked.has_code:
-            # The earlier attempt may have sent this request. Resend the same payload, so the receiver can deduplicate it.
-            asked.payload, values = slot.record.begun.request, slot.record.begun.values
-        elif values is not None and asked.diverged:
-            values = msgspec.structs.replace(values, live=PARTED)
-        elif values is not None and slot.lane.records.unreached() is not None:
-            # This attempt has not reached a side effect that an earlier attempt recorded. A later attempt could skip that side
-            # effect if its variables matched this step's digest of them (`live`). So do not record the digest.
-            values = msgspec.structs.replace(values, live=b"")
-        if identity.family.startswith(f"step {NODE}"):
-            self._first_runs.setdefault(_node(slot), number)
-        slot.begun = StepBegun(
-            number, self._clock(), asked.kind, identity.former[0], identity.digest, target, asked.capability, key, request,
-            slot.lane.name, identity.family, branch, 0, values,
-        )  # fmt: skip
-        return slot.begun
-
     async def _end(
         self,
         slot: Slot,
@@ -938,7 +777,7 @@ class Recorder:
     ) -> None:
         """Record a step's outcome, and wait until it is the code's turn to receive it."""
         if not isinstance(error, WAITS):
-            self._open_calls.discard(slot)
+            self._calls.open.discard(slot)
         if isinstance(error, BudgetExceeded):
             await self._sequencer.outlast_acts(slot)
         if self._writer.is_closed:
@@ -967,8 +806,8 @@ class Recorder:
         if error is None:
             is_tool = asked.kind == "call" and not asked.is_exact
             replays = result != b"\xc0" or not (is_tool or asked.runs_framework)
-        elif isinstance(error, AIPError) and self._ends_attempt(error):
-            replays = _is_named(asked.origin, error)
+        elif isinstance(error, AIPError) and ends_attempt(error, self._turn, self._writer):
+            replays = is_handled(asked.origin, error)
         # A replay raises the recorded error again. The exception is an error raised by a graph's tool: a graph that resumes
         # from its checkpoint must run the tool again.
         else:
@@ -985,7 +824,7 @@ class Recorder:
         if replays:
             self._note_end(slot, asked, place, ended)
             if error is not None:
-                self._keyless.release(slot.begun.key)
+                self._numbering.keyless.release(slot.begun.key)
         return written
 
     def _note_end(self, slot: Slot, asked: StepRequest, place: float, ended: StepEnded) -> None:
@@ -999,30 +838,12 @@ class Recorder:
             and error.code == DeadlineExceeded.code
             and self._turn.keys.is_explicit
         ):
-            begun = slot.begun
-            target = (
-                ""
-                if party(begun.target) == party(self._turn.agent)
-                else _same_replica(asked.target, begun.target)
-            )
-            call = OpenCall(target, begun.capability, asked.payload, begun.key)
-            self._cancelled_calls[slot.asked.family, begun.key] = CancelledCall(
-                call, slot.asked, slot.lane.events, place, True
-            )
+            self._calls.note_timed_out(slot, asked, slot.begun, place)
         # A call without an explicit idempotency key must be retried at the same replica of the agent. Only that replica's
         # ledger lists the effects of the first call.
-        is_keyless = slot.asked.kind == "call" and self._keyless.covers(slot.begun.key)
+        is_keyless = slot.asked.kind == "call" and self._numbering.keyless.covers(slot.begun.key)
         if is_keyless or isinstance(from_record(error), AgentLost | DeadlineExceeded | EffectInDoubt):
-            self._note_cut_off(slot, slot.begun)
-
-    def _note_cut_off(self, slot: Slot, begun: StepBegun) -> None:
-        self._keys.cut_off[_call(slot)] = begun
-        if (unsettled := self._unsettled(slot)) is not None:
-            unsettled.keys[begun.key] = None
-
-    def _unsettled(self, slot: Slot) -> Unsettled | None:
-        is_keyless = slot.asked.kind == "effect" and slot.asked.origin.is_numbered and slot.has_code
-        return self._keys.unsettled[slot.lane.name, slot.asked.family] if is_keyless else None
+            self._numbering.note_cut_off(slot, slot.begun)
 
     async def _cancelled(self, slot: Slot, asked: StepRequest, after_s: float) -> None:
         """Record that the code cancelled a step. Then wait until the code has received all earlier outcomes."""
@@ -1035,17 +856,17 @@ class Recorder:
             return
         lane, is_recorded = slot.lane, slot.cancelled_s is not None
         slot.cancelled_s = None
-        cancelled = self._note_cancelled(slot, asked)
+        cancelled = self._calls.note_cancelled(slot, asked)
         # If a write fails, the writer raises the error again at the next step.
         with contextlib.suppress(AIPError):
-            begun = slot.begun or self._numbered(slot, asked)
-            self._note_cut_off(slot, begun)
+            begun = slot.begun or self._numbering.begin(slot, asked)
+            self._numbering.note_cut_off(slot, begun)
             if is_recorded and not self._is_remote:
                 await self._sequencer.replay(slot)
             place = slot.place
             lane.records.due.pop(place, None)
             if not is_recorded:
-                self._keyless.release(begun.key)
+                self._numbering.keyless.release(begun.key)
                 if not slot.is_written:
                     self._writer.write_begun(slot, asked)
                 place, written = self._writer.write_in(lane, StepCancelled(begun.number, after_s))
@@ -1058,90 +879,15 @@ class Recorder:
             if not is_recorded and not self._is_remote:
                 await self._sequencer.deliver(slot, None)
 
-    def _note_cancelled(self, slot: Slot, asked: StepRequest) -> CancelledCall | None:
-        """Remember a call that the code has cancelled after it was sent, and before it had an outcome."""
-        begun, record = slot.begun, slot.record
-        if slot not in self._open_calls or begun is None or asked.cancels or (record and record.is_replayed):
-            return None
-        target = "" if asked.target == self._turn.agent else _same_replica(asked.target, begun.target)
-        call = OpenCall(target, asked.capability, asked.payload, begun.key)
-        for ended in filter(None, (*record.earlier, record.ended) if record else ()):
-            call = call.after(ended.error)
-        cancelled = CancelledCall(call.after(slot.error), slot.asked, slot.lane.events, slot.place)
-        self._cancelled_calls[slot.asked.family, begun.key] = cancelled
-        return cancelled
-
-    def _ends_attempt(self, error: AIPError) -> bool:
-        # `DeadlineExceeded` ends the attempt if the attempt's own time is up. A called agent may notice the expired deadline
-        # first, so the error can arrive as the outcome of a call.
-        if error is self._writer.failure or (
-            isinstance(error, DeadlineExceeded) and not self._turn.remaining_s()
-        ):
-            return True
-        # `BudgetExceeded` is exempt from ending the attempt: the refused call did not run, so the code can safely continue.
-        return (
-            isinstance(error, ENDS_THE_ATTEMPT)
-            and not isinstance(error, BudgetExceeded)
-            and error.code != SERVER_LOST
-        )
-
     def _is_for_code(self, slot: Slot, error: AIPError) -> bool:
-        return not self._ends_attempt(error) or slot.lane.is_in_effect or _is_named(slot.asked.origin, error)
+        return (
+            not ends_attempt(error, self._turn, self._writer)
+            or slot.lane.is_in_effect
+            or is_handled(slot.asked.origin, error)
+        )
 
     async def _park(self, slot: Slot, error: AIPError) -> NoReturn:
         self._groups.leave(slot)
         if not self._is_for_code(slot, error):
             await self._sequencer.park(slot, error)
         raise error
-
-
-def _is_in_framework(slot: Slot) -> bool:
-    return slot.lane.parent is not None and slot.lane.parent.is_of_framework
-
-
-def _has_unwound(error: Exception, record: Step | None) -> bool:
-    """Return whether the receiver of a cancelled call has nothing left to clean up, judging by the call's `error`.
-
-    Return True if the receiver has finished cancelling. Also return True if the receiver still waits for the approval that the
-    call's `record` names.
-    """
-    before = record and record.ended and record.ended.error
-    if isinstance(error, ApprovalNeeded) and before and before.code == error.code:
-        then, now = approval_in(before), approval_in(error)
-        return (then and then.digest) == (now and now.digest)
-    return isinstance(error, Cancelled)
-
-
-def _call(slot: Slot) -> tuple[str, str, bytes]:
-    return slot.lane.name, slot.asked.family, slot.asked.digest
-
-
-def _node(slot: Slot) -> tuple[object, ...]:
-    return slot.lane.name, slot.asked.family, slot.asked.origin.branch
-
-
-def _note_act(slot: Slot | None) -> None:
-    while slot is not None:
-        slot.start.is_act, slot = True, slot.lane.parent
-
-
-def _is_named(origin: Origin, error: AIPError) -> bool:
-    return any(getattr(kind, "code", "") in origin.handles for kind in type(error).__mro__)
-
-
-def _runs_each_time(step: Step) -> bool:
-    """Return whether a step succeeded with a result that could not be recorded.
-
-    Such a step runs again in every attempt. The replay of later steps waits until this step has ended.
-    """
-    return step.ended is not None and not step.ended.replays and step.ended.error is None
-
-
-def _same_replica(target: str, before: str) -> str:
-    """Return the address of the replica that an earlier attempt called (`before`), but with the code version of `target`.
-
-    A repeated call must reach the same replica, since only its effect ledger lists the earlier call's effects (E2).
-    """
-    if plain_type(target) != plain_type(before):
-        return before
-    return f"{target.partition('/')[0]}/{before.partition('/')[2]}" if "/" in target else target

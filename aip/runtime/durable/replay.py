@@ -596,3 +596,11 @@ def _ancestry(origin: Origin) -> Iterator[tuple[Path, float]]:
     latest step at that moment. For the last task, `serial` is infinite.
     """
     return zip(prefixes(origin.branch), (*origin.born, math.inf), strict=False)
+
+
+def runs_each_time(step: Step) -> bool:
+    """Return whether a step succeeded with a result that could not be recorded.
+
+    Such a step runs again in every attempt. The replay of later steps waits until this step has ended.
+    """
+    return step.ended is not None and not step.ended.replays and step.ended.error is None

@@ -60,11 +60,29 @@ import msgspec
 
 from ...base.ids import base_type, is_standing, lineage, type_of
 from ...errors import Corrupt, Fenced, NotFound, UsageError
-from ..journal.records import Form, Lift
 from ..journal.records import Record as JournalRecord
 from ..ports import Act, Activated, Attempted, EffectGrant
 from . import act_log
 from .agent_store import AgentStore, StoredAgent
+from .checkpoint_records import (
+    ActivationRecord,
+    DayRecord,
+    DoubtRecord,
+    EditRecord,
+    EffectRecord,
+    FinalRecord,
+    ForgetRecord,
+    HeirRecord,
+    Record,
+    ReleaseRecord,
+    ReturnRecord,
+    StateRecord,
+    SuccessionRecord,
+    TakeOverRecord,
+    WatchRecord,
+    _encoder,
+    decode_record,
+)
 from .doubt import DOUBTS_MAX, Doubt, not_in_doubt
 from .effect_archive import Contents, EffectArchive
 from .passivated_agents import BEFORE, HELD, STATE, Directory
@@ -87,139 +105,6 @@ MADE = "made"
 _OPEN = ("begun", MADE)
 # Matches the 32-digit conversation id in the address of a conversation's agent (`conversations.py`).
 _MARK = re.compile(r"\+([0-9a-f]{32})")
-
-
-class ActivationRecord(msgspec.Struct, frozen=True, array_like=True, tag="a"):
-    agent: str
-    incarnation: int
-    cell: str
-    epoch: int = 0
-
-
-class StateRecord(msgspec.Struct, frozen=True, array_like=True, tag="s"):
-    agent: str
-    state: bytes
-
-
-class EditRecord(msgspec.Struct, frozen=True, array_like=True, tag="d"):
-    """A state delta: keep the first `before` and the last `after` bytes of the previous state, with `middle` between them."""
-
-    agent: str
-    before: int
-    middle: bytes
-    after: int
-
-
-class ReleaseRecord(msgspec.Struct, frozen=True, array_like=True, tag="r"):
-    agent: str
-
-
-class EffectRecord(msgspec.Struct, frozen=True, array_like=True, tag="e"):
-    """Records the status of an agent's effect: `begun`, `done`, `failed` or `made`.
-
-    `made` means that the effect was performed after the backup that was restored, so its result is lost.
-    """
-
-    agent: str
-    key: str
-    status: str
-    result: bytes | None = None
-
-
-class SuccessionRecord(msgspec.Struct, frozen=True, array_like=True, tag="u"):
-    """Records an upgrade: the type `successor` takes over the agents of the `older` types, which are listed newest first.
-
-    A plain type refers to the agents that belong to no run, and `TYPE/RUN` to the agents of that run. `share` is the percentage
-    of the agents that move.
-    """
-
-    successor: str
-    older: list[str]
-    share: int = ALL
-
-
-class ReturnRecord(msgspec.Struct, frozen=True, array_like=True, tag="b"):
-    """Records that the last upgrade to `successor` is rolled back.
-
-    If `before` is true, agents also get back the states that they had before the upgrade.
-    """
-
-    successor: str
-    before: bool
-
-
-class FinalRecord(msgspec.Struct, frozen=True, array_like=True, tag="f"):
-    """Records until when the last upgrade to `successor` can be rolled back. An `until_s` of 0 makes the upgrade final."""
-
-    successor: str
-    until_s: float
-
-
-class WatchRecord(msgspec.Struct, frozen=True, array_like=True, tag="w"):
-    """Records that monitoring of the canary `successor` starts or, if `watch` is None, ends."""
-
-    successor: str
-    watch: Watch | None
-
-
-class ForgetRecord(msgspec.Struct, frozen=True, array_like=True, tag="x"):
-    """Records the deletion of these agents, and of all agents of these runs."""
-
-    runs: list[str]
-    agents: list[str]
-
-
-class DoubtRecord(msgspec.Struct, frozen=True, array_like=True, tag="q"):
-    """Records that an effect is in doubt or, if `is_open` is false, that it no longer is."""
-
-    doubt: Doubt
-    is_open: bool = True
-
-
-class DayRecord(msgspec.Struct, frozen=True, array_like=True, tag="t"):
-    """Records that a day has passed, which ages the archive of effects."""
-
-    at_s: float
-
-
-class TakeOverRecord(msgspec.Struct, frozen=True, array_like=True, tag="twins"):
-    """Records that a service's agent takes over these twins, or a twin that agent (`twins.py`).
-
-    `agent` gets the state of `kept`, or else keeps its own.
-    """
-
-    agent: str
-    twins: list[str]
-    kept: str
-
-
-class HeirRecord(msgspec.Struct, frozen=True, array_like=True, tag="heir"):
-    """Records that the service's agent `heir` stands for `twin`, which has stored nothing itself."""
-
-    twin: str
-    heir: str
-
-
-Record = (
-    ActivationRecord
-    | StateRecord
-    | EditRecord
-    | ReleaseRecord
-    | EffectRecord
-    | SuccessionRecord
-    | ReturnRecord
-    | FinalRecord
-    | WatchRecord
-    | ForgetRecord
-    | DoubtRecord
-    | DayRecord
-    | TakeOverRecord
-    | HeirRecord
-)
-
-_encoder = msgspec.msgpack.Encoder()
-encode_record: Callable[[Record], bytes] = _encoder.encode
-decode_record: Callable[[bytes], Record] = msgspec.msgpack.Decoder(Record).decode
 
 
 class _Forgotten(msgspec.Struct, array_like=True):
@@ -916,7 +801,7 @@ class CheckpointTable:
     def snapshot(self) -> bytes:
         awake, sleepers = self._agents.contents()
         versions = self._succession
-        return _encoder.encode(
+        return msgspec.msgpack.encode(
             _Snapshot(
                 awake,
                 versions.successors,
@@ -941,20 +826,6 @@ class CheckpointTable:
         for doubt in decoded.doubts:
             table._list(doubt)
         return table
-
-
-def _with_successors(state: bytes) -> bytes:
-    """Convert a version 1 snapshot, which has only the agents, by adding an empty table of successors."""
-    decoded = msgspec.msgpack.decode(state)
-    return _encoder.encode((decoded, {})) if isinstance(decoded, dict) else state
-
-
-# The format versions of the shard's journal. Version 3 adds the shares of canary upgrades, which an earlier AIP would mistake
-# for full upgrades. Version 4 adds deleted and paged-out agents. Version 5 lists effects in doubt, and 6 may compress the
-# directory of paged-out agents. Version 7 adds the archive of effects, and stores with each state which changes of durable work
-# it includes (`durable/state_marks.py`). Version 8 adds the effect status `made`. Version 9 adds logs of acts, effects that
-# replicas and runs share, and twins that were taken over. Version 10 adds the exact values of a `State`.
-FORM = Form((Lift(state=_with_successors), *(Lift(),) * 8))
 
 
 def _kept(old: bytes, new: bytes) -> tuple[int, int]:
@@ -1004,57 +875,3 @@ class ShardState:
 
     def named_pages(self) -> frozenset[int]:
         return self.table.store.named_pages() | self.table.archive.map.named_pages()
-
-
-class MemoryCheckpoints:
-    """An in-memory checkpoint shard without a journal, for tests and the simulator."""
-
-    def __init__(self) -> None:
-        self.table = CheckpointTable()
-
-    def _apply(self, record: Record | None) -> None:
-        if record is not None:
-            self.table.apply(record)
-
-    async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
-        answer, record = self.table.decide_activate(agent, cell, epoch, force)
-        self._apply(record)
-        return answer
-
-    async def save(self, agent: str, incarnation: int, state: bytes) -> None:
-        self._apply(self.table.decide_save(agent, incarnation, state))
-
-    async def release(self, agent: str, incarnation: int) -> None:
-        self._apply(self.table.decide_release(agent, incarnation))
-
-    async def begin_effect(
-        self, agent: str, incarnation: int, key: str, name: str, idempotent: bool
-    ) -> EffectGrant:
-        grant, record = self.table.decide_begin(agent, incarnation, key, idempotent)
-        self._apply(record)
-        return grant
-
-    async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
-        self._apply(self.table.decide_end(agent, key, result))
-
-    async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
-        count, record = self.table.decide_count(agent, incarnation, key, at_least)
-        self._apply(record)
-        return count
-
-    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
-        return self.table.acts(agent, incarnation, key)
-
-    async def add_acts(
-        self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
-    ) -> None:
-        for record in self.table.decide_acts(agent, incarnation, to, acts):
-            self._apply(record)
-
-    async def stand_for_twin(self, agent: str, incarnation: int, heir: str) -> None:
-        """Do nothing, since nothing in memory outlasts a service."""
-
-    async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
-        id, record = self.table.decide_doubt(doubt)
-        self._apply(record)
-        return id

@@ -28,7 +28,8 @@ from ...base.ids import base_type, is_standing, project_of, served_parts, type_o
 from ...errors import NotFound, PlatformUnavailable, UsageError, to_record
 from ..addresses import AddressBook
 from ..ports import Activated
-from .checkpoint import CheckpointTable, DoubtRecord, HeirRecord, TakeOverRecord
+from .checkpoint import CheckpointTable
+from .checkpoint_records import DoubtRecord, HeirRecord, TakeOverRecord
 
 OWN = "own"  # Selects the state of the service's agent itself.
 

@@ -23,7 +23,7 @@ from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.records import Record
 from aip.runtime.journal.state_journal import StateJournal
-from aip.runtime.state import checkpoint
+from aip.runtime.state import checkpoint, checkpoint_records
 
 from .row import Row
 from .sleepers import AT_ONCE, MEMORY_GOAL_MIB, most_mib
@@ -67,7 +67,7 @@ async def _step(step: str, folder: Path, count: int) -> dict[str, float]:
     held, shard, rng = Messages(), checkpoint.ShardState(), random.Random(step)
     journal = StateJournal(DiskStorage(folder / "broker", step), held, form=messages.FORM)
     agents = StateJournal(
-        DiskStorage(folder / "shard", step), shard, form=checkpoint.FORM, snapshot_records=200_000
+        DiskStorage(folder / "shard", step), shard, form=checkpoint_records.FORM, snapshot_records=200_000
     )
 
     def write(*written: tuple[int, bytes]) -> None:
@@ -75,9 +75,9 @@ async def _step(step: str, folder: Path, count: int) -> dict[str, float]:
         for kind, payload in written:
             held.apply(Record(0, 0, kind, payload))
 
-    def keep(record: checkpoint.Record | None) -> None:
+    def keep(record: checkpoint_records.Record | None) -> None:
         assert record is not None
-        agents.append((1, checkpoint.encode_record(record)))
+        agents.append((1, checkpoint_records.encode_record(record)))
         shard.table.apply(record)
 
     numbers = range(count) if step == "fill" else rng.sample(range(count), min(CONTINUED, count))

@@ -27,7 +27,9 @@ from aip.runtime.envelope import Envelope
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import GroupCommit, Journal
 from aip.runtime.ports import EffectGrant
-from aip.runtime.state.checkpoint import CheckpointTable, MemoryCheckpoints, Record, encode_record
+from aip.runtime.state.checkpoint import CheckpointTable
+from aip.runtime.state.checkpoint_records import Record, encode_record
+from aip.runtime.state.memory_checkpoints import MemoryCheckpoints
 
 from .row import Row, measured
 

@@ -18,7 +18,8 @@ from pathlib import Path
 
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
-from aip.runtime.state.checkpoint import FORM, Record, ShardState, encode_record
+from aip.runtime.state.checkpoint import ShardState
+from aip.runtime.state.checkpoint_records import FORM, Record, encode_record
 
 from .row import Row, quantile
 

@@ -34,9 +34,9 @@ from aip.runtime.journal.log import Journal
 from aip.runtime.journal.replicated import MajorityCommit, commit_of, open_journal
 from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.ports import Act, Activated, Attempted, CellLost, Clock, EffectGrant, NotSent
-from aip.runtime.state.checkpoint import (
+from aip.runtime.state.checkpoint import CheckpointTable
+from aip.runtime.state.checkpoint_records import (
     ActivationRecord,
-    CheckpointTable,
     EffectRecord,
     Record,
     StateRecord,

@@ -29,7 +29,7 @@ from aip.runtime.guard.transitions import Decider, Decision
 from aip.runtime.journal.replicated import Replicas, use_replicas
 from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.ports import CellLost, NotSent
-from aip.runtime.state.checkpoint import ActivationRecord
+from aip.runtime.state.checkpoint_records import ActivationRecord
 from aip.storage.settings import DEFAULT_LIMITS
 
 from .agents import KINDS, WORLD, read_stream, watched

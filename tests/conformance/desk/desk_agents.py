@@ -7,7 +7,7 @@ import urllib.request
 from typing import Any, ClassVar
 
 import aip
-from aip.models.llm_agent import LLMConfig
+from aip.models.llm_settings import LLMConfig
 
 
 class SupportConfig(LLMConfig):

@@ -16,7 +16,7 @@ from aip.governance.effects.request_auth import NotGranted, Stamp, StampVerifier
 from aip.governance.effects.vault import Vault
 from aip.runtime.envelope import Envelope
 from aip.runtime.ports import EffectGrant
-from aip.runtime.state.checkpoint import MemoryCheckpoints
+from aip.runtime.state.memory_checkpoints import MemoryCheckpoints
 
 PLATFORM_KEY = bytes(range(32))
 AGENT = "writer@0123456789ab/1"

@@ -29,7 +29,7 @@ from aip.governance.effects.gateway import Gateway, Ruling
 from aip.governance.effects.request_auth import Stamp, StampVerifier, cell_key, signed
 from aip.governance.effects.store_and_forward import KEEP_S_MAX, KEPT, KeptEffect
 from aip.messaging import Delivery, Message, Messages, QueueFull
-from aip.messaging.messages import KEPT_S
+from aip.messaging.message_limits import KEPT_S
 from aip.runtime.journal.log import DiskFull
 from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.journal.state_journal import StateJournal

@@ -47,7 +47,7 @@ from aip.runtime.journal.log import Journal, open_copy
 from aip.runtime.journal.records import Form, Lift
 from aip.runtime.journal.state_journal import replay
 from aip.runtime.ports import Activated
-from aip.runtime.state import checkpoint
+from aip.runtime.state import checkpoint, checkpoint_records
 from aip.runtime.state.checkpoint import RETURN_S
 from aip.runtime.state.version_routing import Upgrade
 from aip.runtime.transcripts import step_log
@@ -59,7 +59,7 @@ FORMS = {
     "run": ev.FORM,
     "root": declarations.FORM,
     "registry": deployed_types.FORM,
-    "checkpoint": checkpoint.FORM,
+    "checkpoint": checkpoint_records.FORM,
     "steps": step_log.FORM,
     "memory": contents.FORM,
     "reputation": reputation.FORM,
@@ -202,7 +202,7 @@ def test_stored_deployed_types_are_read(folder: Path) -> None:
 @pytest.mark.parametrize("folder", of("checkpoint"))
 def test_stored_checkpoints_are_read(folder: Path) -> None:
     shard = checkpoint.ShardState()
-    assert replay(open_copy(folder, checkpoint.FORM), shard)[0], "it has a snapshot"
+    assert replay(open_copy(folder, checkpoint_records.FORM), shard)[0], "it has a snapshot"
     table = shard.table
     ada, state = "clerk@000000000000/ada", b"whole " * 60 + b"and more"
     assert (table.state(ada), table.incarnation(ada)) == (state, 1)

@@ -66,7 +66,7 @@ from aip.runtime.journal.state_journal import JournaledState, replay
 from aip.runtime.new_message import Timer
 from aip.runtime.ports import Act, Attempted
 from aip.runtime.spending import Charge
-from aip.runtime.state import checkpoint, passivated_agents
+from aip.runtime.state import checkpoint, checkpoint_records, passivated_agents
 from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.transcripts import step_log
 from aip.runtime.waits import WaitRequest
@@ -195,9 +195,9 @@ def shard(journal: Journal) -> None:
     """A snapshot, and records behind it."""
     table = CheckpointTable()
 
-    def keep(record: checkpoint.Record | None) -> None:
+    def keep(record: checkpoint_records.Record | None) -> None:
         if record is not None:
-            journal.append(1, checkpoint.encode_record(record))
+            journal.append(1, checkpoint_records.encode_record(record))
             table.apply(record)
 
     ada, bob = "clerk@000000000000/ada", "clerk@000000000000/bob"
@@ -230,9 +230,9 @@ def sleeping(journal: Journal) -> None:
     replay(journal, state)
     table = state.table
 
-    def keep(record: checkpoint.Record | None) -> None:
+    def keep(record: checkpoint_records.Record | None) -> None:
         assert record is not None
-        journal.append(1, checkpoint.encode_record(record))
+        journal.append(1, checkpoint_records.encode_record(record))
         table.apply(record)
 
     for agent in ("bear@000000000000/winter", f"bear@000000000000/r-{'0' * 18}.bear.0"):
@@ -253,9 +253,9 @@ def archived(journal: Journal) -> None:
     replay(journal, state)
     table = state.table
 
-    def keep(record: checkpoint.Record | None) -> None:
+    def keep(record: checkpoint_records.Record | None) -> None:
         assert record is not None
-        journal.append(1, checkpoint.encode_record(record))
+        journal.append(1, checkpoint_records.encode_record(record))
         table.apply(record)
 
     def sell(number: int, result: bytes) -> None:
@@ -279,8 +279,8 @@ def archived(journal: Journal) -> None:
     twin, own = "wallet@000000000000/bob", f"wallet@000000000000/r-{'1' * 18}.wallet:bob"
     keep(table.decide_activate(twin, "cell-0-0", 7, False)[1])
     keep(table.decide_save(twin, 1, b"coins"))
-    keep(checkpoint.TakeOverRecord(own, [twin], twin))
-    keep(checkpoint.HeirRecord("wallet@000000000000/eve", own.replace(":bob", ":eve")))
+    keep(checkpoint_records.TakeOverRecord(own, [twin], twin))
+    keep(checkpoint_records.HeirRecord("wallet@000000000000/eve", own.replace(":bob", ":eve")))
 
 
 def steps(journal: Journal) -> None:
@@ -568,7 +568,7 @@ STORIES: dict[str, tuple[Form, Callable[[Journal], None]]] = {
     "service": (ev.FORM, service),
     "root": (declarations.FORM, root),
     "registry": (deployed_types.FORM, types),
-    "checkpoint": (checkpoint.FORM, archived),
+    "checkpoint": (checkpoint_records.FORM, archived),
     "steps": (step_log.FORM, steps),
     "memory": (contents.FORM, memory),
     "reputation": (reputation.FORM, reputations),

@@ -36,7 +36,8 @@ from ....orchestration.views.run_view import view
 from ....runtime import codec
 from ....runtime.journal import state_journal
 from ....runtime.journal.log import open_copy
-from ....runtime.state.checkpoint import FORM, CheckpointTable, ShardState
+from ....runtime.state.checkpoint import CheckpointTable, ShardState
+from ....runtime.state.checkpoint_records import FORM
 from ....storage import stores
 from ....storage.at_rest import read_file
 from ....storage.settings import DEFAULT_LIMITS, Home

@@ -27,7 +27,7 @@ from aip.runtime import codec
 from aip.runtime import waits as runtime_waits
 from aip.runtime.envelope import Kind
 from aip.runtime.new_message import NewMessage
-from aip.runtime.state.checkpoint import MemoryCheckpoints
+from aip.runtime.state.memory_checkpoints import MemoryCheckpoints
 from aip.runtime.transcripts.step_log import MemorySteps
 
 from . import outside

@@ -22,7 +22,7 @@ from aip.errors import AIPError, to_record
 from aip.runtime import codec
 from aip.runtime.guard import approval
 from aip.runtime.new_message import NewMessage
-from aip.runtime.state.checkpoint import MemoryCheckpoints
+from aip.runtime.state.memory_checkpoints import MemoryCheckpoints
 from aip.runtime.transcripts.step_log import MemorySteps
 
 from .spelling import Spelling

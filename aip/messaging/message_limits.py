@@ -1,0 +1,60 @@
+"""The limits on a project's messages, and how a message or a batch counts towards them. `messages.py` enforces them."""
+
+from __future__ import annotations
+
+import msgspec
+
+from ..errors import Refused
+from .states import UNANSWERED, Message, Progress, State
+
+# The maximum number of queued messages per recipient. A longer queue means that the recipient is too slow.
+WAITING_MAX = 10_000
+# The maximum number of queued effects per connector: one every six seconds for a week.
+KEPT_EFFECTS_MAX = 100_000
+SIZE_BYTES_MAX = 256 * 2**20  # The maximum total size of a project's messages, which are all in memory.
+OVERHEAD_BYTES = 1_000  # The memory that a message takes in addition to its content.
+# The maximum total size of the messages kept for answered chat turns. Their conversations store the same content, so the oldest
+# messages can be deleted.
+ANSWERED_BYTES_MAX = 16 * 2**20
+RETRY_AFTER_S = 5.0  # The retry delay that `QueueFull` suggests to the sender.
+
+Written = tuple[int, bytes]
+
+
+class QueueFull(Refused):
+    """Too many messages wait for this recipient, or in this project. Nothing was accepted."""
+
+    code = "refused.queue_full"
+    retryable = True
+    default_hint = "send again later; `aip messages list` shows what waits"
+
+
+class Ahead:
+    """A batch of new messages for one journal write. Limits and duplicate checks take the batch so far into account."""
+
+    __slots__ = ("accepted", "by_key", "forgotten", "size_bytes", "waiting", "written")
+
+    def __init__(self) -> None:
+        self.written: list[Written] = []
+        # The accepted messages, in runs with the same sender, recipient and time.
+        self.accepted: list[list[Message]] = []
+        self.waiting: dict[str, int] = {}  # The number of accepted messages, by recipient.
+        self.by_key: dict[str, Message] = {}
+        self.forgotten: dict[str, None] = {}  # Ended messages that are evicted to make room for the batch.
+        self.size_bytes = 0  # The bytes that the batch adds, minus those freed by evicting old messages.
+
+
+def size_of(message: Message, progress: Progress | None = None) -> int:
+    size_bytes = OVERHEAD_BYTES + len(message.payload) + len(message.credential)
+    if message.said:
+        size_bytes += sum(map(len, message.said))
+    if progress and (progress.waits or progress.state is State.HELD or progress.state in UNANSWERED):
+        size_bytes += len(msgspec.msgpack.encode((progress.error, progress.waits))) + len(progress.before)
+    if progress and progress.left_out:
+        size_bytes += sum(map(len, progress.left_out))
+    if progress and progress.decided:
+        size_bytes += len(msgspec.msgpack.encode(progress.decided))
+    return size_bytes + len(progress.answer) + len(progress.answers) if progress else size_bytes
+
+
+KEPT_S = 7 * 86_400.0  # How long a message may stay unfinished, and how long it is kept after it has ended.

@@ -1,0 +1,59 @@
+"""Describes the work that an attempt belongs to, and decides which errors end the attempt and in which state."""
+
+from __future__ import annotations
+
+from ...errors import AIPError, BudgetExceeded, DeadlineExceeded, Killed, Undelivered
+from ..guard.conversations import conversation_owner
+from ..guard.credential import Claims
+from ..transcripts import trace_context
+from ..transcripts.transcript import ENDS_THE_ATTEMPT, Origin, State, StepsLost, Work
+from ..waits import WAITS
+from .entry_writer import EntryWriter
+from .sequencer import RecordedTurn
+
+# The error code for an MCP server that is down. The error's class is in `ENDS_THE_ATTEMPT`, but this code is exempt, so the
+# attempt continues. It remains unknown whether the call to the server had an effect.
+SERVER_LOST = "tool.server_lost"
+
+
+def state_after(error: BaseException) -> State:
+    if isinstance(error, WAITS):
+        return "waiting"
+    is_cut_off = isinstance(error, Undelivered | Killed | StepsLost)
+    return "interrupted" if is_cut_off or not isinstance(error, Exception) else "failed"
+
+
+def is_handled(origin: Origin, error: AIPError) -> bool:
+    return any(getattr(kind, "code", "") in origin.handles for kind in type(error).__mro__)
+
+
+def ends_attempt(error: AIPError, turn: RecordedTurn, writer: EntryWriter) -> bool:
+    # `DeadlineExceeded` ends the attempt if the attempt's own time is up. A called agent may notice the expired deadline
+    # first, so the error can arrive as the outcome of a call.
+    if error is writer.failure or (isinstance(error, DeadlineExceeded) and not turn.remaining_s()):
+        return True
+    # `BudgetExceeded` is exempt from ending the attempt: the refused call did not run, so the code can safely continue.
+    return (
+        isinstance(error, ENDS_THE_ATTEMPT)
+        and not isinstance(error, BudgetExceeded)
+        and error.code != SERVER_LOST
+    )
+
+
+def work_of(id: str, turn: RecordedTurn, claims: Claims) -> Work:
+    """Describe the work that a turn belongs to, for the head of its transcript."""
+    envelope, labels = turn.envelope, dict(turn.envelope.labels)
+    return Work(
+        id=id,
+        agent=turn.agent,
+        capability=envelope.capability,
+        idempotency_key=turn.idempotency_key,
+        run=turn.run,
+        tenant=envelope.tenant,
+        person=claims.person,
+        roles=claims.roles,
+        attributes=dict(claims.attributes),
+        labels={**labels, trace_context.LABEL: envelope.trace} if envelope.trace else labels,
+        is_private=any(map(conversation_owner, (turn.agent, envelope.sender, *envelope.chain))),
+        is_nested=bool(turn.run) and any(f"/{turn.run}." in caller for caller in envelope.chain),
+    )

@@ -1,0 +1,67 @@
+"""A checkpoint shard that lives in memory, with the interface that cells use for a real one."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from ..ports import Act, Activated, Attempted, EffectGrant
+from .doubt import Doubt
+
+if TYPE_CHECKING:
+    pass
+from .checkpoint import CheckpointTable
+from .checkpoint_records import Record
+
+
+class MemoryCheckpoints:
+    """An in-memory checkpoint shard without a journal, for tests and the simulator."""
+
+    def __init__(self) -> None:
+        self.table = CheckpointTable()
+
+    def _apply(self, record: Record | None) -> None:
+        if record is not None:
+            self.table.apply(record)
+
+    async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
+        answer, record = self.table.decide_activate(agent, cell, epoch, force)
+        self._apply(record)
+        return answer
+
+    async def save(self, agent: str, incarnation: int, state: bytes) -> None:
+        self._apply(self.table.decide_save(agent, incarnation, state))
+
+    async def release(self, agent: str, incarnation: int) -> None:
+        self._apply(self.table.decide_release(agent, incarnation))
+
+    async def begin_effect(
+        self, agent: str, incarnation: int, key: str, name: str, idempotent: bool
+    ) -> EffectGrant:
+        grant, record = self.table.decide_begin(agent, incarnation, key, idempotent)
+        self._apply(record)
+        return grant
+
+    async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
+        self._apply(self.table.decide_end(agent, key, result))
+
+    async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
+        count, record = self.table.decide_count(agent, incarnation, key, at_least)
+        self._apply(record)
+        return count
+
+    async def read_acts(self, agent: str, incarnation: int, key: str) -> list[Act]:
+        return self.table.acts(agent, incarnation, key)
+
+    async def add_acts(
+        self, agent: str, incarnation: int, to: Attempted, acts: list[Act], syncs: bool
+    ) -> None:
+        for record in self.table.decide_acts(agent, incarnation, to, acts):
+            self._apply(record)
+
+    async def stand_for_twin(self, agent: str, incarnation: int, heir: str) -> None:
+        """Do nothing, since nothing in memory outlasts a service."""
+
+    async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
+        id, record = self.table.decide_doubt(doubt)
+        self._apply(record)
+        return id
