@@ -10,7 +10,7 @@ from ..ipc.peers import REPLICATOR
 from ..ipc.request import Client, Encoded, idempotent
 
 
-class Progress(msgspec.Struct, frozen=True):
+class ReplicationStatus(msgspec.Struct, frozen=True):
     """The replicator's progress so far, and the error that blocks it, if any."""
 
     batches: int
@@ -26,7 +26,7 @@ class ReplicatorClient(Client):
         """Return once a majority of replicas has everything written to the data directory so far."""
 
     @idempotent
-    async def progress(self) -> Progress: ...
+    async def progress(self) -> ReplicationStatus: ...
 
 
 class MemberClient(Client):

@@ -16,7 +16,7 @@ from ..ipc.request import Client, Request, idempotent
 if TYPE_CHECKING:
     from aip.consensus.council.agenda import Question, Vote
     from aip.governance.projects.quota import Use
-    from aip.models.routing.vendor_gate import Report, Share
+    from aip.models.routing.vendor_gate import ConcurrencyReport, Share
     from aip.orchestration.schedules import Schedule
     from aip.results.approvals import BudgetStatus
     from aip.results.platform import (
@@ -72,7 +72,7 @@ class OrchestratorClient(Client):
         "Membership": "aip.runtime.delivery.placement",
         "PoolSpec": "aip.actors.records.pool",
         "Question": "aip.consensus.council.agenda",
-        "Report": "aip.models.routing.vendor_gate",
+        "ConcurrencyReport": "aip.models.routing.vendor_gate",
         "RunSpec": "aip.actors.records.run_spec",
         "Schedule": "aip.orchestration.schedules",
         "Share": "aip.models.routing.vendor_gate",
@@ -173,7 +173,7 @@ class OrchestratorClient(Client):
         """Return whether a cell on another node may read a secret."""
 
     @idempotent
-    async def vendor_shares(self, cell: str, reports: list[Report]) -> list[Share]:
+    async def vendor_shares(self, cell: str, reports: list[ConcurrencyReport]) -> list[Share]:
         """Record a cell's reports to the rate limiters of model vendors, and return the cell's share of each limit."""
 
     @idempotent

@@ -14,7 +14,7 @@ from aip.errors import ErrorRecord, PlatformUnavailable, to_record
 from aip.telemetry.metrics import Measure
 
 from ..base.process import Process
-from ..clients.consensus import Progress, ReplicatorClient
+from ..clients.consensus import ReplicationStatus, ReplicatorClient
 from ..ipc.platform_keys import platform_key
 from ..ipc.request import handles
 from .member import MemberTransport, group_key, running_members
@@ -60,8 +60,8 @@ class ReplicatorProcess(Process):
         await self._replicator.flush()
 
     @handles(ReplicatorClient.progress)
-    async def _progress(self) -> Progress:
-        return Progress(self._replicator.batches, self._replicator.sent_bytes, self._error)
+    async def _progress(self) -> ReplicationStatus:
+        return ReplicationStatus(self._replicator.batches, self._replicator.sent_bytes, self._error)
 
     def measures(self) -> Iterable[Measure]:
         return (Measure("aip_consensus_failing", float(self._error is not None)),)

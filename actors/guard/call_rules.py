@@ -222,11 +222,11 @@ class CallRules:
         needs = self._in_force(envelope)[1]
         if self.memory is None or needs is None or not needs.keeps_denials(envelope.capability):
             return
-        from .recall import Call, CallRecall
+        from .recall import CallRecall, RecalledCall
 
         callee = Callee(lambda: codec.decode(envelope.payload))
         agent, session = self._agent(envelope.recipient)[0][1], sessions_of(envelope).own[0]
-        call = Call(
+        call = RecalledCall(
             envelope, callee, agent, self._concern(envelope, callee), self._scope(envelope, callee), session
         )
         await CallRecall(self.memory, needs, call, ()).refused(asks=isinstance(refusal, ApprovalNeeded))
@@ -234,7 +234,7 @@ class CallRules:
     async def recall(
         self, envelope: Envelope, callee: Callee, session: str, past: Past | None = None
     ) -> CallRecall | None:
-        from .recall import Call, CallRecall, is_typed
+        from .recall import CallRecall, RecalledCall, is_typed
 
         needs = self._in_force(envelope)[1]
         if (memory := past.memory if past else self.memory) is None or needs is None:
@@ -253,7 +253,7 @@ class CallRules:
             return None
         agent = self._agent(envelope.recipient)[0][1]
         scope = self._scope(envelope, callee) | ({"now": time_text(past.at_s)} if past else {})
-        call = Call(
+        call = RecalledCall(
             envelope, callee, agent, concern, scope, past.session if past else sessions_of(envelope).own[0]
         )
         recall = CallRecall(memory, needs, call, rules)

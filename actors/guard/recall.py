@@ -79,7 +79,7 @@ class Memory(Protocol):
     async def change_memory(self, tenant: str, changes: Sequence[Change]) -> dict[str, int]: ...
 
 
-class Call(NamedTuple):
+class RecalledCall(NamedTuple):
     envelope: Envelope
     callee: Callee
     agent: str
@@ -105,7 +105,7 @@ class CallRecall:
     If the call's amount for a running total cannot be computed, `uncounted` holds the reason, and the call is refused.
     """
 
-    def __init__(self, memory: Memory, needs: Needs, call: Call, rules: Sequence[Rule]) -> None:
+    def __init__(self, memory: Memory, needs: Needs, call: RecalledCall, rules: Sequence[Rule]) -> None:
         self._memory, self._needs, self._call, self._rules = memory, needs, call, rules
         self.scope, self.uncounted = call.scope, ""
         envelope = call.envelope

@@ -86,7 +86,7 @@ class _Snapshot(msgspec.Struct, array_like=True):
     heard: dict[str, set[str]] = {}
 
 
-class Progress:
+class KillSwitchState:
     """The kill switch's journaled state: how many orders have been audited and notified, and the unsent notifications."""
 
     def __init__(self) -> None:
@@ -123,7 +123,7 @@ class KillSwitch(Process):
 
     async def opened(self) -> None:
         storage = DiskStorage(stores.KILL.at(self.site.home), holder=f"{self.name}#{self.generation}")
-        self._progress = Progress()
+        self._progress = KillSwitchState()
         self._journal = StateJournal(storage, self._progress, start_task=self.task)
         self._unwritten: list[tuple[int, bytes]] = []
         # The epoch of the last order given to the audit feed, which may not be in the log yet.

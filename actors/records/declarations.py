@@ -7,7 +7,7 @@ from enum import IntEnum
 
 import msgspec
 
-from aip.orchestration.schedules import Progress, Schedule
+from aip.orchestration.schedules import Schedule, ScheduleState
 from aip.runtime.journal.records import Form, Lift, Record
 
 from .pool import PoolSpec
@@ -59,7 +59,7 @@ class ScheduleEntry:
     """A schedule and its progress. `look_at` is the time of its next check (0: now), and is not journaled."""
 
     schedule: Schedule
-    progress: Progress
+    progress: ScheduleState
     look_at: float = 0.0
 
 
@@ -71,7 +71,7 @@ class _Snapshot(msgspec.Struct, frozen=True):
     keys: dict[str, str]
     predecessors: dict[str, tuple[str, ...]]
     nodes: dict[str, str]
-    schedules: list[tuple[Schedule, Progress]]
+    schedules: list[tuple[Schedule, ScheduleState]]
     has_filed_keys: bool = False
     removal: Removal | None = None
     to_forget: list[str] = []
@@ -130,10 +130,10 @@ class Declarations:
             case Kind.SCHEDULE:
                 schedule = msgspec.msgpack.decode(payload, type=Schedule)
                 entry = self.schedules.get(schedule.name)  # If this replaces a schedule, keep its progress.
-                progress = entry.progress if entry else Progress(schedule.created_at)
+                progress = entry.progress if entry else ScheduleState(schedule.created_at)
                 self.schedules[schedule.name] = ScheduleEntry(schedule, progress)
             case Kind.SCHEDULE_PROGRESS:
-                name, progress = msgspec.msgpack.decode(payload, type=tuple[str, Progress])
+                name, progress = msgspec.msgpack.decode(payload, type=tuple[str, ScheduleState])
                 self.schedules[name].progress = progress
             case Kind.SCHEDULE_REMOVED:
                 self.schedules.pop(payload.decode(), None)

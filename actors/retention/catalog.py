@@ -32,7 +32,7 @@ from aip.errors import AIPError, NotFound, PlatformUnavailable
 from aip.orchestration.artifact import ArtifactStore
 from aip.orchestration.machine.run_lifecycle import ENDED
 from aip.orchestration.stored_runs import USD, has_begun, stored_run
-from aip.orchestration.stored_runs.catalog import CatalogWriter, Entry, Progress
+from aip.orchestration.stored_runs.catalog import CatalogState, CatalogWriter, Entry
 from aip.results.runs import RunView
 from aip.runtime.batcher import Batcher
 from aip.runtime.journal.log import DiskFull
@@ -84,7 +84,7 @@ class CatalogKeeper:
         self._changed: Batcher[str, None] = Batcher(self._file_changed)
         # Check all active runs: the previous orchestrator may have died before adding them to the catalog.
         self._missed = set(declarations.active)
-        if self.catalog.noted("progress") != Progress.BUILDING:
+        if self.catalog.noted("progress") != CatalogState.BUILDING:
             self._built.set()
 
     async def call(self, work: Callable[..., T], *arguments: Any) -> T:
@@ -169,7 +169,7 @@ class CatalogKeeper:
                 missing, gone = await self.call(self.catalog.differences)
                 await self.call(self.catalog.forget, gone, today_s(time.time()))
                 await self.file(missing)
-                await self.call(lambda: self.catalog.note(progress=Progress.WHOLE))
+                await self.call(lambda: self.catalog.note(progress=CatalogState.WHOLE))
                 self._built.set()
             missed = set(self._missed)
             await self.file([*missed, *(await self.call(self._ended_unseen) if self._is_first_look else ())])

@@ -35,7 +35,7 @@ from aip.base.system.private_file import is_draft, name_of_draft, sync_folder
 from aip.errors import Corrupt, Unavailable
 from aip.protocols.mcp.child import signal_group, start_child
 from aip.runtime.tick import next_tick
-from aip.storage.backup_status import Progress, backup_status, read_progress, write_progress
+from aip.storage.backup_status import BackupState, backup_status, read_progress, write_progress
 from aip.storage.settings import Home
 from aip.storage.settings.backups import FILE_WORD, FOLDER_WORD, NAME, BackupSettings
 from aip.telemetry.metrics import Measure
@@ -106,7 +106,7 @@ class ScheduledBackups:
         settings, now_s = self._settings.value, self._clock()
         if not settings.folder or 0 < self._retry_s - now_s <= RETRY_S:
             return
-        progress = self._progress or await self._record(Progress(secrets.token_hex(4), now_s))
+        progress = self._progress or await self._record(BackupState(secrets.token_hex(4), now_s))
         try:
             if await asyncio.to_thread(_is_due, settings, progress, now_s):
                 progress = await self._record(await self._write(settings, progress, now_s))
@@ -122,7 +122,7 @@ class ScheduledBackups:
             self._note("backup.failed", NAME, {"error": failure.partition("\n")[0][:FAILURE_CHARS_MAX]})
             await self._record(replace(progress, failure=failure.replace("\n", ": ")))
 
-    async def _record(self, progress: Progress) -> Progress:
+    async def _record(self, progress: BackupState) -> BackupState:
         """Save the progress. It is kept in memory even if the write fails, so a full disk neither stops nor repeats backups."""
         self._progress = progress
         try:
@@ -131,7 +131,7 @@ class ScheduledBackups:
             self._note("backup.not_recorded", NAME, {"error": str(error)})
         return progress
 
-    async def _write(self, settings: BackupSettings, progress: Progress, now_s: float) -> Progress:
+    async def _write(self, settings: BackupSettings, progress: BackupState, now_s: float) -> BackupState:
         folder, stamp = Path(settings.folder), time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(now_s))
         file = folder / f"aip-{stamp}-{progress.series}.tar.gz"
         await asyncio.to_thread(_prepare, self._home, folder, progress.series)
@@ -163,9 +163,9 @@ class ScheduledBackups:
             if error.code != Corrupt.code or not await asyncio.to_thread(file.exists):
                 raise Unavailable(damage)
         self._note("backup.written", NAME, {"file": str(file), "verifies": not damage})
-        return Progress(progress.series, progress.since_s, now_s, str(file), damage=damage)
+        return BackupState(progress.series, progress.since_s, now_s, str(file), damage=damage)
 
-    async def _finish(self, settings: BackupSettings, progress: Progress) -> None:
+    async def _finish(self, settings: BackupSettings, progress: BackupState) -> None:
         """Prune old backups, then run the owner's command, so that a command which mirrors the folder also removes old files."""
         file = Path(progress.file)
         # If the new backup is damaged, older files may have the only intact audit log.
@@ -182,7 +182,7 @@ class ScheduledBackups:
         await self._record(replace(progress, since_s=progress.written_s, is_handed_over=True, failure=""))
 
 
-def _is_due(settings: BackupSettings, progress: Progress, now_s: float) -> bool:
+def _is_due(settings: BackupSettings, progress: BackupState, now_s: float) -> bool:
     """Return whether a backup is due.
 
     If the last backup is dated in the future, the clock was wrong, and that date causes no delay.

@@ -6,7 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 
-from aip.models.routing.vendor_gate import SILENT_S, Report, Share, VendorGates
+from aip.models.routing.vendor_gate import SILENT_S, ConcurrencyReport, Share, VendorGates
 from aip.results.runs import Waiting
 from aip.telemetry.metrics import Measure
 
@@ -24,7 +24,7 @@ class Vendors:
         self.gates = VendorGates(time.monotonic() + SILENT_S)
 
     @handles(OrchestratorClient.vendor_shares)
-    async def _shares(self, cell: str, reports: list[Report]) -> list[Share]:
+    async def _shares(self, cell: str, reports: list[ConcurrencyReport]) -> list[Share]:
         check_sender(cell)
         return self.gates.share(cell, reports, time.monotonic())
 

@@ -38,7 +38,7 @@ from aip.errors import (
 from aip.runtime import codec
 from aip.runtime.delivery.frame_auth import BROKER
 from aip.runtime.delivery.mailbox import PASSED_ON
-from aip.runtime.envelope import Envelope, Progress, causes_label, work_ids
+from aip.runtime.envelope import Envelope, ProgressUpdate, causes_label, work_ids
 from aip.runtime.guard.approval import APPROVED, Grants
 from aip.runtime.guard.sessions import PLAN_SETTING, RELAYED
 from aip.runtime.hosting.cell import Cell
@@ -191,7 +191,7 @@ class ServiceAgent(Agent):
             ctx.progress(fraction, text)
 
         def log(level: int, text: str) -> None:
-            run.cell.router.send(cause.origin, Progress(cause.id, None, text, level))
+            run.cell.router.send(cause.origin, ProgressUpdate(cause.id, None, text, level))
 
         reader = LogReader(cause.log_level, log) if cause.log_level else None
         try:

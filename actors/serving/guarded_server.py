@@ -17,7 +17,7 @@ import msgspec
 import psutil
 
 from aip.errors import AIPError, BudgetExceeded, Cancelled, PlatformUnavailable, to_record
-from aip.protocols.mcp.guard import FREE, Call
+from aip.protocols.mcp.guard import FREE, HeldRequest
 from aip.storage.settings import Home
 
 from ..clients.program import ProgramClient
@@ -29,7 +29,7 @@ from .guarded_program import CURE, GuardedProgram, enclosing_program
 CALL_TIMEOUT_S = 86_400.0
 COST = {"tool_calls": 1}
 
-Exchange = Callable[[Call], Awaitable[None]]
+Exchange = Callable[[HeldRequest], Awaitable[None]]
 
 
 class GuardedServer:
@@ -40,7 +40,7 @@ class GuardedServer:
         self._conversation = program.cell if program else _client_program()
         self.cell = GuardCell(Home(Path(program.home)) if program else home, [self._kind], budget)
 
-    async def dispatch(self, call: Call, client: str = "") -> None:
+    async def dispatch(self, call: HeldRequest, client: str = "") -> None:
         """Send a call to the agent on behalf of this account's user, and wait until it ends.
 
         `client` is the name that the MCP client reports. Raises the guard's refusal.
@@ -53,11 +53,11 @@ class GuardedServer:
         else:
             await self._call_in(self._program, call, client, arguments)
 
-    async def _answered(self, call: Call) -> Any:
+    async def _answered(self, call: HeldRequest) -> Any:
         await self._exchange(call)
         return call.result() if call.is_held else None
 
-    async def _call(self, call: Call, client: str, arguments: bytes, action: Action) -> None:
+    async def _call(self, call: HeldRequest, client: str, arguments: bytes, action: Action) -> None:
         program, account = (self._program.address, self._program.account.name) if self._program else ("", "")
         origin = Origin(
             self._conversation, program, labels=(("client", client),) if client else (), account=account
@@ -70,7 +70,9 @@ class GuardedServer:
                 error.hint = "raise `--budget` where the client starts this server, and reconnect it"
             raise
 
-    async def _call_in(self, program: GuardedProgram, call: Call, client: str, arguments: bytes) -> None:
+    async def _call_in(
+        self, program: GuardedProgram, call: HeldRequest, client: str, arguments: bytes
+    ) -> None:
         """Make a call that is charged to the program's budget and recorded as a step in its transcript."""
         is_paid = False
 
@@ -101,7 +103,7 @@ class GuardedServer:
             with suppress(PlatformUnavailable):  # On failure, the transcript shows this step as unfinished.
                 await steps.end_step.within(0)(number, self._result(call), failure, is_paid)
 
-    def _result(self, call: Call) -> bytes | None:
+    def _result(self, call: HeldRequest) -> bytes | None:
         if not call.answer:
             return None
         try:

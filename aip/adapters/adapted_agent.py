@@ -114,7 +114,7 @@ class OwnModel(BaseModel):
 
 
 @dataclass(slots=True)
-class Report:
+class ReportedUsage:
     """The token usage that a framework reports for its run; `tokens` is None until it reports."""
 
     tokens: tuple[int, int] | None = None  # The input and output token counts.
@@ -249,11 +249,13 @@ class AdaptedAgent(Agent):
         return keep
 
     @abstractmethod
-    async def answer(self, prompt: str, turn: TurnLimits, report: Report) -> Any:
+    async def answer(self, prompt: str, turn: TurnLimits, report: ReportedUsage) -> Any:
         """Run the framework's agent on the prompt and return its answer."""
 
     @abstractmethod
-    def parts(self, prompt: str, turn: TurnLimits, report: Report) -> AsyncGenerator[dict[str, Any], None]:
+    def parts(
+        self, prompt: str, turn: TurnLimits, report: ReportedUsage
+    ) -> AsyncGenerator[dict[str, Any], None]:
         """Run the agent on `prompt`. Stream dicts for text, tool calls, tool results and state, and last the answer."""
 
     def state(self) -> dict[str, Any]:
@@ -274,7 +276,7 @@ class AdaptedAgent(Agent):
         return {}
 
     @asynccontextmanager
-    async def working(self, ctx: Context) -> AsyncIterator[tuple[TurnLimits, Report]]:
+    async def working(self, ctx: Context) -> AsyncIterator[tuple[TurnLimits, ReportedUsage]]:
         """Wrap one turn of the framework's agent: reserve its cost, and convert the framework's exceptions to AIP's errors."""
         budget = self.config.budget.model_dump(exclude_none=True)
         down: list[str] = []
@@ -288,7 +290,7 @@ class AdaptedAgent(Agent):
                 context = make(ctx)
                 turn.context = await context if inspect.isawaitable(context) else context
             if self.own_model is None or self._model:
-                yield turn, Report()
+                yield turn, ReportedUsage()
             else:
                 async with _charged(ctx, self.own_model) as report:
                     yield turn, report
@@ -349,14 +351,14 @@ async def _completed(
 
 
 @asynccontextmanager
-async def _charged(ctx: Context, own: OwnModel) -> AsyncIterator[Report]:
+async def _charged(ctx: Context, own: OwnModel) -> AsyncIterator[ReportedUsage]:
     """Reserve budget for one run of a framework's own model, then charge the usage that it reports."""
     if not own.priced and (why := await money_limit(ctx.reserve)):
         raise Unpriced(
             f"this agent's own model has no price, so a spending limit cannot be enforced: {why}",
             hint="set `input_price` and `output_price` in the `own_model` of agent_of; use 0 if the model is free",
         )
-    report = Report()
+    report = ReportedUsage()
     async with ctx.reserve(**own.amounts()) as held:
         try:
             yield report

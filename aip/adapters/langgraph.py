@@ -31,7 +31,7 @@ from ..base.ids import WORKSPACE
 from ..errors import UsageError
 from ..runtime.guard.conversations import conversation_owner
 from ..runtime.transcripts.transcript import REHEARSAL
-from .adapted_agent import AdaptedAgent, OwnModel, Report, adapted_class
+from .adapted_agent import AdaptedAgent, OwnModel, ReportedUsage, adapted_class
 from .calls.turn_limits import APPROVAL, TurnLimits
 from .errors import Misbehaved, StepsExhausted, Table, missing
 
@@ -92,14 +92,16 @@ class LangGraphAgent(AdaptedAgent):
                 turn.check()
                 yield part
 
-    async def answer(self, prompt: str, turn: TurnLimits, report: Report) -> Any:
+    async def answer(self, prompt: str, turn: TurnLimits, report: ReportedUsage) -> Any:
         return [part async for part in self._ask(prompt, turn, report, streamed=False)][-1]["answer"]
 
-    def parts(self, prompt: str, turn: TurnLimits, report: Report) -> AsyncGenerator[dict[str, Any], None]:
+    def parts(
+        self, prompt: str, turn: TurnLimits, report: ReportedUsage
+    ) -> AsyncGenerator[dict[str, Any], None]:
         return self._ask(prompt, turn, report, streamed=True)
 
     async def _ask(
-        self, prompt: str, turn: TurnLimits, report: Report, *, streamed: bool
+        self, prompt: str, turn: TurnLimits, report: ReportedUsage, *, streamed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
         """Run a graph whose state is a message list until it answers. A retry streams the saved messages, then continues."""
         from .langchain.langgraph_interrupts import answered, approve_breakpoints, is_review, resumable
@@ -188,7 +190,9 @@ class LangGraphAgent(AdaptedAgent):
 
         return {GraphRecursionError: StepsExhausted, OutputParserException: Misbehaved}
 
-    async def _outcome(self, turn: TurnLimits, report: Report, given: Any, thread: str) -> dict[str, Any]:
+    async def _outcome(
+        self, turn: TurnLimits, report: ReportedUsage, given: Any, thread: str
+    ) -> dict[str, Any]:
         outcome: dict[str, Any] = {}
         async with aclosing(self._run(turn, report, given, thread, streamed=False)) as parts:
             async for part in parts:
@@ -196,7 +200,7 @@ class LangGraphAgent(AdaptedAgent):
         return outcome
 
     async def _run(
-        self, turn: TurnLimits, report: Report, given: Any, thread: str, *, streamed: bool
+        self, turn: TurnLimits, report: ReportedUsage, given: Any, thread: str, *, streamed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
         """Run one turn of the graph. Yield its events if `streamed`, and finally its outcome.
 
@@ -236,7 +240,7 @@ class LangGraphAgent(AdaptedAgent):
 
     @contextmanager
     def _configured(
-        self, turn: TurnLimits, report: Report, thread: str, callbacks: Sequence[Any] = ()
+        self, turn: TurnLimits, report: ReportedUsage, thread: str, callbacks: Sequence[Any] = ()
     ) -> Iterator[Any]:
         """Yield the LangGraph config for a run, and store the run's token usage in `report` afterwards."""
         from langchain_core.callbacks import UsageMetadataCallbackHandler

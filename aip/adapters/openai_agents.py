@@ -22,17 +22,9 @@ from typing import Any
 
 from ..agent import Approval, Context
 from ..errors import UsageError
-from .adapted_agent import STEPS, AdaptedAgent, OwnModel, Report, adapted_class, call_part
+from .adapted_agent import STEPS, AdaptedAgent, OwnModel, ReportedUsage, adapted_class, call_part
 from .calls.turn_limits import APPROVAL, TurnLimits
-from .errors import (
-    GuardrailTripped,
-    Misbehaved,
-    StepsExhausted,
-    Table,
-    cannot_wait,
-    expected,
-    not_a_function,
-)
+from .errors import GuardrailTripped, Misbehaved, StepsExhausted, Table, cannot_wait, expected, not_a_function
 from .openai_agents_hooks import FIRST
 from .openai_agents_sdk import sdk as sdk
 
@@ -51,7 +43,7 @@ class OpenAIAgentsAgent(AdaptedAgent):
             if not cls.model and isinstance(tool, sdk().FunctionTool) and tool.needs_approval:
                 raise cannot_wait(tool.name)
 
-    async def answer(self, prompt: str, turn: TurnLimits, report: Report) -> Any:
+    async def answer(self, prompt: str, turn: TurnLimits, report: ReportedUsage) -> Any:
         result = None
         try:
             result = await sdk().Runner.run(await self._agent(turn), prompt, **self._run_options(turn))
@@ -63,7 +55,7 @@ class OpenAIAgentsAgent(AdaptedAgent):
             _report_usage(report, result)
 
     async def parts(
-        self, prompt: str, turn: TurnLimits, report: Report
+        self, prompt: str, turn: TurnLimits, report: ReportedUsage
     ) -> AsyncGenerator[dict[str, Any], None]:
         class Hooks(sdk().RunHooks):  # type: ignore[misc]
             async def on_tool_start(self, context: Any, agent: Any, tool: Any) -> None:
@@ -248,6 +240,6 @@ async def _holder(first: Any, turn: TurnLimits) -> Any:
     return first
 
 
-def _report_usage(report: Report, result: Any) -> None:
+def _report_usage(report: ReportedUsage, result: Any) -> None:
     if result is not None and (usage := result.context_wrapper.usage).requests:
         report.tokens = (usage.input_tokens, usage.output_tokens)

@@ -16,7 +16,7 @@ from typing import Any
 
 from ..agent import Approval, Context
 from ..errors import UsageError
-from .adapted_agent import STEPS, AdaptedAgent, OwnModel, Report, adapted_class, call_part
+from .adapted_agent import STEPS, AdaptedAgent, OwnModel, ReportedUsage, adapted_class, call_part
 from .calls.turn_limits import APPROVAL, TurnLimits
 from .errors import Misbehaved, StepsExhausted, Table, cannot_wait, expected, missing, not_a_function
 from .pydantic_ai_hooks import guard_class, hosted_tools
@@ -43,7 +43,7 @@ class PydanticAIAgent(AdaptedAgent):
                     if tool.requires_approval:
                         raise cannot_wait(name)
 
-    async def answer(self, prompt: str, turn: TurnLimits, report: Report) -> Any:
+    async def answer(self, prompt: str, turn: TurnLimits, report: ReportedUsage) -> Any:
         options = self._run_options(turn)
         try:
             return _output(await self.framework_agent.run(prompt, **options))
@@ -51,7 +51,7 @@ class PydanticAIAgent(AdaptedAgent):
             _report_usage(report, options["usage"])
 
     async def parts(
-        self, prompt: str, turn: TurnLimits, report: Report
+        self, prompt: str, turn: TurnLimits, report: ReportedUsage
     ) -> AsyncGenerator[dict[str, Any], None]:
         from pydantic_ai import messages
         from pydantic_ai.run import AgentRunResultEvent
@@ -218,6 +218,6 @@ def _tool(turn: TurnLimits, name: str) -> Any:
     return Tool.from_schema(use, tool.name, tool.doc, dict(tool.schema))
 
 
-def _report_usage(report: Report, usage: Any) -> None:
+def _report_usage(report: ReportedUsage, usage: Any) -> None:
     if usage.requests:
         report.tokens = (usage.input_tokens, usage.output_tokens)

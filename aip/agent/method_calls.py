@@ -60,21 +60,21 @@ def guarded(function: Any) -> Any:
         return function
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
-        call = _Call.of(function, args, kwargs)
+        call = _GuardedCall.of(function, args, kwargs)
         if call is not None and not call.is_admitted and (message := call.as_message()) is not None:
             return await call.send(message)
         with _in_place(call):
             return await function(*args, **kwargs)
 
     async def call_stream(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-        with _in_place(_Call.of(function, args, kwargs)):
+        with _in_place(_GuardedCall.of(function, args, kwargs)):
             parts = function(*args, **kwargs)
         async with aclosing(parts):
             async for part in parts:
                 yield part
 
     def call_sync(*args: Any, **kwargs: Any) -> Any:
-        with _in_place(_Call.of(function, args, kwargs)):
+        with _in_place(_GuardedCall.of(function, args, kwargs)):
             return function(*args, **kwargs)
 
     if inspect.isgeneratorfunction(function):  # Leave it unwrapped: `Capability.of` rejects it later.
@@ -122,7 +122,7 @@ async def _with_types(method: Any, /, **arguments: Any) -> Any:
 
 
 @contextmanager
-def _in_place(call: _Call | None) -> Iterator[None]:
+def _in_place(call: _GuardedCall | None) -> Iterator[None]:
     if call is None:
         yield
         return
@@ -141,7 +141,7 @@ def _in_place(call: _Call | None) -> Iterator[None]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Call:
+class _GuardedCall:
     """A call, within a turn, of a function that has an effect or an approval.
 
     `spec` is the function's `Capability`. It is None if the function is not a capability of the turn's agent.
@@ -158,8 +158,8 @@ class _Call:
     @classmethod
     def of(
         cls, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
-    ) -> _Call | None:
-        """Return a `_Call` for these arguments. None outside a turn, or if `function` has neither an effect nor an approval."""
+    ) -> _GuardedCall | None:
+        """Return a `_GuardedCall` for these arguments. None outside a turn, or if `function` has neither an effect nor an approval."""
         if (turn := current_turn()) is None:
             return None
         is_method = bool(args) and _is_agent(args[0])

@@ -21,7 +21,7 @@ from .framework.output import show_value
 from .framework.session import Session, person
 
 if TYPE_CHECKING:
-    from ..operations.backup.report import Report
+    from ..operations.backup.report import BackupResult
 
 KEYS_SHOWN_MAX = 20
 
@@ -191,7 +191,7 @@ def _as_file(session: Session, file: Path) -> Iterator[Path]:
 
 def _show(
     session: Session,
-    report: Report,
+    report: BackupResult,
     file: str,
     headline: str,
     facts: Mapping[str, str] = {},
@@ -222,7 +222,7 @@ def _keys(paths: Sequence[str]) -> str:
     return ", ".join(names[:KEYS_SHOWN_MAX]) + more or "none"
 
 
-def _raise_audit_problems(report: Report, message: str) -> None:
+def _raise_audit_problems(report: BackupResult, message: str) -> None:
     if report.audit_problems:
         raise Corrupt(message, hint="see `aip audit verify`", problems=list(report.audit_problems))
 

@@ -233,7 +233,7 @@ def guard(name: str | None, budget: tuple[tuple[str, int], ...], command: tuple[
 async def _guard(session: Session, name: str, budget: Mapping[str, int], command: Sequence[str]) -> int:
     import asyncio
 
-    from ..protocols.mcp.guard import Call
+    from ..protocols.mcp.guard import HeldRequest
     from ..protocols.mcp.relay import Relay
 
     relay = Relay(command)
@@ -253,7 +253,7 @@ async def _guard(session: Session, name: str, budget: Mapping[str, int], command
 
     opening = asyncio.create_task(opened())
 
-    async def dispatch(call: Call) -> None:
+    async def dispatch(call: HeldRequest) -> None:
         server = opening.result() if opening.done() else await asyncio.shield(opening)
         await server.dispatch(call, relay.conversation.client)
 

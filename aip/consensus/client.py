@@ -21,7 +21,7 @@ from .requests import (
     MemberReport,
     NotNow,
     Read,
-    Report,
+    ReportRequest,
     Request,
     Transport,
     encode,
@@ -62,7 +62,9 @@ async def reports_of(transport: Transport, members: Iterable[int]) -> dict[int, 
 
     async def report(member: int) -> MemberReport | None:
         try:
-            return msgspec.msgpack.decode(await request_to(transport, member, Report()), type=MemberReport)
+            return msgspec.msgpack.decode(
+                await request_to(transport, member, ReportRequest()), type=MemberReport
+            )
         except UNANSWERED:
             return None
 

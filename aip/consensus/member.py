@@ -43,7 +43,7 @@ from .requests import (
     MemberReport,
     NotNow,
     Read,
-    Report,
+    ReportRequest,
     Transfer,
     Transport,
     decode_request,
@@ -169,7 +169,7 @@ class Member:
                     raise self._not_now("has not yet applied the requested log index")
                 self._fetched_at = self._loop.time()
                 return encode([self.store.blobs.read(*span) for span in request.ranges])
-            case Report():
+            case ReportRequest():
                 return encode(self.report())
             case Install():
                 await self._install(request.message)

@@ -77,7 +77,7 @@ class Ended(msgspec.Struct, frozen=True, array_like=True, tag=9):
     member: int
 
 
-class Report(msgspec.Struct, frozen=True, array_like=True, tag=10):
+class ReportRequest(msgspec.Struct, frozen=True, array_like=True, tag=10):
     """Asks for a `MemberReport`."""
 
 
@@ -94,7 +94,7 @@ class MemberReport(msgspec.Struct, frozen=True):
     sync_s: float  # The duration of the member's last fsync.
 
 
-Request = Claim | Batch | Deliver | Install | Fetch | Read | Change | Transfer | Ended | Report
+Request = Claim | Batch | Deliver | Install | Fetch | Read | Change | Transfer | Ended | ReportRequest
 
 encode = msgspec.msgpack.Encoder().encode
 decode_request: Callable[[bytes], Request] = msgspec.msgpack.Decoder(Request).decode

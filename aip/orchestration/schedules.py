@@ -4,13 +4,13 @@ A schedule has a time zone and a cron expression of five fields (minute, hour, d
 most once a minute. Each time that matches the expression is a *planned time*. A planned time gets at most one run, even across
 restarts and retries.
 
-This module reads no clock and starts no runs. `decide` determines the outcome of the planned times after `Progress.upto`. Its
+This module reads no clock and starts no runs. `decide` determines the outcome of the planned times after `ScheduleState.upto`. Its
 caller journals the result, starts the runs that `startable` returns, and records each start with `begun`.
 
 Every planned time has exactly one outcome:
 
     when the time is noticed       outcome
-    on time                        its run is added to `Progress.owed` and will start, unless `overlap` skips it
+    on time                        its run is added to `ScheduleState.owed` and will start, unless `overlap` skips it
     more than LATE_S late          it is missed, unless `catch_up` selects it (none, the newest, or the newest ten)
     while the schedule is paused   it is ignored; after `resumed`, the schedule continues with the next time
 
@@ -125,7 +125,7 @@ class Schedule(msgspec.Struct, frozen=True):
     trigger: str = ""
 
 
-class Progress(msgspec.Struct, frozen=True):
+class ScheduleState(msgspec.Struct, frozen=True):
     """The state of a schedule. Planned times up to `upto` have been handled; `owed` lists those still to start, oldest first."""
 
     upto: float
@@ -222,7 +222,7 @@ def due_at(schedule: Schedule, at: float) -> float:
     return at + schedule.jitter_s * int.from_bytes(digest[:4], "big") / 2**32
 
 
-def wake_at(schedule: Schedule, progress: Progress) -> float:
+def wake_at(schedule: Schedule, progress: ScheduleState) -> float:
     """Return when the schedule must be checked next, or inf if it is paused or has ended."""
     if progress.paused:
         return inf
@@ -233,7 +233,7 @@ def wake_at(schedule: Schedule, progress: Progress) -> float:
 # Progress
 
 
-def decide(schedule: Schedule, progress: Progress, now: float) -> Progress:
+def decide(schedule: Schedule, progress: ScheduleState, now: float) -> ScheduleState:
     """Decide which planned times since `progress.upto` will run and which are skipped or missed. Return the new progress."""
     if progress.paused:
         return progress
@@ -264,7 +264,7 @@ def decide(schedule: Schedule, progress: Progress, now: float) -> Progress:
     return progress
 
 
-def restored(schedule: Schedule, progress: Progress, held_before_s: float) -> Progress:
+def restored(schedule: Schedule, progress: ScheduleState, held_before_s: float) -> ScheduleState:
     """After a restore from backup, put on hold the runs that the schedule would start for times up to `held_before_s`.
 
     Do nothing if the schedule is paused, or has already handled those times.
@@ -276,7 +276,7 @@ def restored(schedule: Schedule, progress: Progress, held_before_s: float) -> Pr
     return msgspec.structs.replace(decided, upto=upto, owed=(), held=(*decided.held, *decided.owed))
 
 
-def hold_ended(progress: Progress, at: float, *, is_released: bool) -> Progress:
+def hold_ended(progress: ScheduleState, at: float, *, is_released: bool) -> ScheduleState:
     """Decide whether the run planned for the time `at` starts, after a restore from backup put it on hold.
 
     The run will start if `is_released` is true. Otherwise it is skipped.
@@ -298,7 +298,7 @@ def _caught_up(rule: CatchUp, late: list[int], followed: bool) -> list[int]:
             return late[-CATCH_UP_MAX:]
 
 
-def _fits(overlap: Overlap, progress: Progress) -> bool:
+def _fits(overlap: Overlap, progress: ScheduleState) -> bool:
     match overlap:
         case Overlap.SKIP:
             return not progress.running and not progress.owed
@@ -308,13 +308,13 @@ def _fits(overlap: Overlap, progress: Progress) -> bool:
             return len(progress.running) + len(progress.owed) < RUNNING_MAX
 
 
-def startable(schedule: Schedule, progress: Progress) -> tuple[float, ...]:
+def startable(schedule: Schedule, progress: ScheduleState) -> tuple[float, ...]:
     """Return the pending planned times whose runs may start now."""
     at_once = RUNNING_MAX if schedule.overlap is Overlap.ALLOW else 1
     return () if progress.paused else progress.owed[: max(0, at_once - len(progress.running))]
 
 
-def begun(progress: Progress, at: float, run: str) -> Progress:
+def begun(progress: ScheduleState, at: float, run: str) -> ScheduleState:
     """Record that `run` was started for the planned time `at`."""
     running = progress.running if run in progress.running else (*progress.running, run)
     return msgspec.structs.replace(
@@ -328,26 +328,26 @@ def begun(progress: Progress, at: float, run: str) -> Progress:
     )
 
 
-def refused(progress: Progress, at: float, why: str) -> Progress:
+def refused(progress: ScheduleState, at: float, why: str) -> ScheduleState:
     """Record that no run can be started for the planned time `at`, now or later. `why` is the reason."""
     return msgspec.structs.replace(
         progress, owed=_without(progress.owed, at), missed=progress.missed + 1, trouble=why[:1_000]
     )
 
 
-def ended(progress: Progress, runs: Collection[str]) -> Progress:
+def ended(progress: ScheduleState, runs: Collection[str]) -> ScheduleState:
     """Record that these runs have ended."""
     left = tuple(run for run in progress.running if run not in runs)
     return progress if left == progress.running else msgspec.structs.replace(progress, running=left)
 
 
-def paused(progress: Progress) -> Progress:
+def paused(progress: ScheduleState) -> ScheduleState:
     """Pause the schedule, and skip the runs that are due but have not started."""
     skipped = progress.skipped + len(progress.owed)
     return msgspec.structs.replace(progress, paused=True, owed=(), skipped=skipped)
 
 
-def resumed(progress: Progress, now: float) -> Progress:
+def resumed(progress: ScheduleState, now: float) -> ScheduleState:
     """Resume the schedule from the next planned time. Times that fell in the pause are not run."""
     if not progress.paused:
         return progress
@@ -379,7 +379,7 @@ def run_of(schedule: Schedule, at: float) -> str:
     return new_id("r", at, random.Random(key_of(schedule, at)))
 
 
-def view(schedule: Schedule, progress: Progress, now: float, upcoming: int = 1) -> ScheduleView:
+def view(schedule: Schedule, progress: ScheduleState, now: float, upcoming: int = 1) -> ScheduleView:
     """Return the schedule and its state as plain JSON."""
     following = [] if progress.paused else list(islice(times(schedule, max(now, progress.upto)), upcoming))
     state = "paused" if progress.paused else "active" if following or progress.owed else "ended"

@@ -91,7 +91,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="S"):
     payload: bytes
 
 
-class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="G"):
+class ProgressUpdate(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="G"):
     """A progress report of a call, for its caller; with a `level`, a line of the agent's log. May be lost."""
 
     id: str
@@ -177,7 +177,7 @@ Item = (
     Envelope
     | Reply
     | Part
-    | Progress
+    | ProgressUpdate
     | Credit
     | Cancel
     | Probe

@@ -35,7 +35,7 @@ class _Last(msgspec.Struct, frozen=True):
     taken_at_s: _UnixTime
 
 
-class Progress(msgspec.Struct, frozen=True):
+class BackupState(msgspec.Struct, frozen=True):
     """The state of the backup schedule."""
 
     # The random part of the backups' file names, which lets platforms share a folder.
@@ -82,11 +82,11 @@ def note_backup(home: Home, taken_at_s: float) -> None:
             _write(home, _LAST, _Last(taken_at_s))
 
 
-def read_progress(home: Home) -> Progress | None:
-    return _read(home, _SCHEDULE, Progress)
+def read_progress(home: Home) -> BackupState | None:
+    return _read(home, _SCHEDULE, BackupState)
 
 
-def write_progress(home: Home, progress: Progress) -> None:
+def write_progress(home: Home, progress: BackupState) -> None:
     _write(home, _SCHEDULE, progress)
 
 

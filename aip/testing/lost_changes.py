@@ -11,8 +11,8 @@ from typing import Any
 
 from ..runtime.durable.api_versions import CodeOf
 from ..runtime.durable.declarations import SERVICE, declared
-from ..runtime.durable.turn_keys import Progress
-from ..runtime.inference.context_changes import Call, shown_place
+from ..runtime.durable.turn_keys import FunctionProgress
+from ..runtime.inference.context_changes import TrackedCall, shown_place
 from ..runtime.inference.context_snapshots import differences, paths_in, snapshots
 from ..runtime.inference.global_variables import WatchedVariables
 from ..runtime.inference.shared_values import GlobalsOf, closure_of
@@ -44,7 +44,7 @@ class LostChanges:
         watched = [*kept, services, *(value for value in reached if type(value) is not GlobalsOf)]
         before = snapshots(watched, {})
         code = [value.code for value in reached if type(value) is GlobalsOf]
-        variables = WatchedVariables(code, Call("", None, watched, before, Progress()))
+        variables = WatchedVariables(code, TrackedCall("", None, watched, before, FunctionProgress()))
 
         def end() -> None:
             safe = paths_in(before[: len(kept)])

@@ -12,7 +12,7 @@ from vendor_kit import running
 import aip
 from aip.runtime.durable import sequencer
 from aip.runtime.durable.recorder import StepsDiverged
-from aip.runtime.durable.turn_keys import Progress
+from aip.runtime.durable.turn_keys import FunctionProgress
 from aip.runtime.inference import context_changes
 from aip.runtime.inference.context_changes import ContextChanges
 from aip.testing import ScriptedModel, platform, tool_call
@@ -165,7 +165,7 @@ def test_a_record_without_positions_still_names_its_concurrent_calls(is_repeated
     record: Any = first.end(pays)
     second, totals = ContextChanges(), {"usd": 0}
     second.restore({**record, "beside": ["waits"]}, [totals], "tool pays")
-    waits = second.begin("waits", [totals], None, progress := Progress())
+    waits = second.begin("waits", [totals], None, progress := FunctionProgress())
     totals["usd"] += is_repeated
     for waiting in (1, 0):  # A new step.
         progress.moves()

@@ -27,7 +27,7 @@ from aip.models.meter import Usage
 from aip.models.rate_headers import RateHeaders
 from aip.models.routing.model_calls import ModelCalls
 from aip.models.routing.vendor_call import vendor_call
-from aip.models.routing.vendor_gate import SILENT_S, Report, Share, VendorGates, divide
+from aip.models.routing.vendor_gate import SILENT_S, ConcurrencyReport, Share, VendorGates, divide
 from aip.runtime.backoff import ends_chat_turn
 from aip.runtime.envelope import Envelope
 from aip.storage.settings import DEFAULT_LIMITS
@@ -124,7 +124,7 @@ class Fleet:
             for n in range(cells)
         ]
 
-    async def _share(self, cell: str, reports: list[Report]) -> list[Share]:
+    async def _share(self, cell: str, reports: list[ConcurrencyReport]) -> list[Share]:
         self.reports += 1
         await asyncio.sleep(self.rng.uniform(0, 0.02))
         shares = self.gates.share(cell, reports, now())

@@ -10,7 +10,7 @@ from typing import Any
 from simulation.clock import VirtualLoop
 
 from aip.errors import DeadlineExceeded
-from aip.runtime.delivery.calls import NEVER, Call, OpenCalls
+from aip.runtime.delivery.calls import NEVER, OpenCalls, PendingCall
 from aip.runtime.delivery.placement import Membership, Placement
 from aip.runtime.envelope import Envelope, Kind
 
@@ -29,7 +29,7 @@ class Looked(OpenCalls):
 
     __slots__ = ("looks",)
 
-    def __iter__(self) -> Iterator[Call]:
+    def __iter__(self) -> Iterator[PendingCall]:
         self.looks = getattr(self, "looks", 0) + 1
         return super().__iter__()
 

@@ -29,7 +29,7 @@ from aip.runtime.envelope import (
     Kind,
     Part,
     Probe,
-    Progress,
+    ProgressUpdate,
     Reply,
     Taken,
     decode_ack,
@@ -318,7 +318,7 @@ async def test_receivers_guard_refuses_messages_that_the_senders_guard_allowed()
         lambda id: Reply(id, None, ErrorRecord("x", "no")),
         lambda id: Part(id, 0, b"\xa3yes"),
         Taken,
-        lambda id: Progress(id, 0.5, "half"),
+        lambda id: ProgressUpdate(id, 0.5, "half"),
     ],
     ids=["reply", "error", "part", "taken", "progress"],
 )

@@ -15,9 +15,9 @@ from aip.errors import AgentFailed, AIPError, ApprovalDenied, ApprovalNeeded, fr
 from aip.orchestration.rehearsals.call_arguments import changes, words_in
 from aip.orchestration.rehearsals.recorded_turn import (
     OWN_STEP,
-    Call,
     Course,
     RecordedTurn,
+    TurnCall,
     Verdict,
     verdict_of,
 )
@@ -167,11 +167,13 @@ class RehearsalPlayer(Player):
             return None
         match = next((step for step in self._recorded.steps if step.begun.name == asked.name), None)
         if match is None:
-            self.course.calls.append(Call("step", "", asked.name.rpartition("-")[0], {}, is_on_record=False))
+            self.course.calls.append(
+                TurnCall("step", "", asked.name.rpartition("-")[0], {}, is_on_record=False)
+            )
         return self._outcome(asked, match)
 
     async def _call(self, asked: StepRequest) -> bytes | None:
-        call = Call(
+        call = TurnCall(
             asked.kind, agent_name(asked.target), asked.capability, codec.as_json(codec.decode(asked.payload))
         )
         terms, calls = (
@@ -215,7 +217,7 @@ class RehearsalPlayer(Player):
             await recall.succeeded(answer)
         return answer
 
-    def _record_of(self, call: Call, terms: Terms) -> tuple[Step | None, bool]:
+    def _record_of(self, call: TurnCall, terms: Terms) -> tuple[Step | None, bool]:
         """Return the recorded step that matches `call`, or None, and whether the match is only approximate.
 
         A match is approximate if the text arguments are worded differently.

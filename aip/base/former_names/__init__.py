@@ -366,6 +366,35 @@ SPLIT = {
         "aip.messaging.audit_trail": "TRAIL_AGAIN_S",
         "aip.messaging.message_limits": "OVERHEAD_BYTES",
     },
+    "aip.compute.sandbox.wire": {"aip.compute.sandbox.wire": "Progress=ProgressFrame"},
+    "aip.runtime.delivery.calls": {"aip.runtime.delivery.calls": "Call=PendingCall"},
+    "aip.runtime.envelope": {"aip.runtime.envelope": "Progress=ProgressUpdate"},
+    "aip.runtime.inference.context_changes": {"aip.runtime.inference.context_changes": "Call=TrackedCall"},
+    "aip.runtime.durable.turn_keys": {"aip.runtime.durable.turn_keys": "Progress=FunctionProgress"},
+    "aip.consensus.requests": {"aip.consensus.requests": "Report=ReportRequest"},
+    "aip.orchestration.rehearsals.recorded_turn": {
+        "aip.orchestration.rehearsals.recorded_turn": "Call=TurnCall"
+    },
+    "aip.orchestration.stored_runs.catalog": {
+        "aip.orchestration.stored_runs.catalog": "Progress=CatalogState"
+    },
+    "aip.orchestration.schedules": {"aip.orchestration.schedules": "Progress=ScheduleState"},
+    "aip.governance.kill.drill": {"aip.governance.kill.drill": "Report=DrillResult"},
+    "aip.governance.audit_export.compliance_report": {
+        "aip.governance.audit_export.compliance_report": "Report=ComplianceReport"
+    },
+    "aip.models.routing.vendor_gate": {"aip.models.routing.vendor_gate": "Report=ConcurrencyReport"},
+    "aip.storage.backup_status": {"aip.storage.backup_status": "Progress=BackupState"},
+    "aip.cli.guard.program": {"aip.cli.guard.program": "Report=GuardSummary"},
+    "aip.protocols.a2a.server": {"aip.protocols.a2a.server": "Call=RequestState"},
+    "aip.protocols.mcp.listing": {"aip.protocols.mcp.listing": "Call=MappedCall"},
+    "aip.protocols.mcp.guard": {"aip.protocols.mcp.guard": "Call=HeldRequest Report=LogLine"},
+    "aip.operations.pod.messages": {"aip.operations.pod.messages": "Report=PodReport"},
+    "aip.operations.backup.report": {"aip.operations.backup.report": "Report=BackupResult"},
+    "aip.adapters.adapted_agent": {"aip.adapters.adapted_agent": "Report=ReportedUsage"},
+    "aip.actors.kill.process": {"aip.actors.kill.process": "Progress=KillSwitchState"},
+    "aip.actors.clients.consensus": {"aip.actors.clients.consensus": "Progress=ReplicationStatus"},
+    "aip.actors.guard.recall": {"aip.actors.guard.recall": "Call=RecalledCall"},
 }
 # Renamed members (`Class.FORMER=CURRENT`) and keyword arguments (`function:FORMER=CURRENT`), by current module.
 RENAMED = {

@@ -17,7 +17,7 @@ from ..framework.session import Session
 
 if TYPE_CHECKING:
     from ...models.prices import Prices
-    from .program import Report
+    from .program import GuardSummary
 
 UNITS = ("usd_micro", "tokens", "model_calls", "tool_calls")
 
@@ -113,7 +113,7 @@ def _prices(model: str, given: str) -> Prices:
     )
 
 
-def _show(session: Session, report: Report) -> None:
+def _show(session: Session, report: GuardSummary) -> None:
     if session.machine:
         click.echo(json.dumps(report), err=True)
         return

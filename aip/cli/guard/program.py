@@ -51,7 +51,7 @@ FROM_KEYBOARD = (signal.SIGINT, signal.SIGQUIT)
 PASSED_ON = (*FROM_KEYBOARD, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
-class Report(TypedDict):
+class GuardSummary(TypedDict):
     address: str
     exit_code: int
     budget: dict[str, int]
@@ -72,7 +72,7 @@ async def run_guarded(
     shared: str | None,
     limits: dict[str, int],
     vendors: Vendors,
-) -> Report:
+) -> GuardSummary:
     """Run a command behind the proxy and report its spending. `shared` names an account that outlives the command."""
     if outer := enclosing_program():
         raise UsageError(

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from aip.actors.guard.recall import Call, CallRecall
+from aip.actors.guard.recall import CallRecall, RecalledCall
 from aip.actors.guard.rule_conditions import argument_scope, verdict_of
 from aip.actors.guard.rule_needs import Needs
 
@@ -57,7 +57,7 @@ def input_of_call(session: Session, bundle: Bundle, call: str, arguments: str, i
         "now": datetime.now(UTC).isoformat(),
     }
     rules, needs = tuple(rule for rule in rules if rule.mode == "enforce"), Needs(book)
-    first = Call(
+    first = RecalledCall(
         Envelope("", Kind.CALL, "", agent, capability, b""), Callee(lambda: args), agent, concern, scope, ""
     )
     recall = CallRecall(

@@ -40,7 +40,7 @@ from ...governance.projects import DEFAULT, Demand
 from ...orchestration.parse import agents, parse
 from ...orchestration.parse.document import read
 from ...orchestration.plan import Plan
-from ...orchestration.rehearsals.recorded_turn import Call, Course, RecordedTurn
+from ...orchestration.rehearsals.recorded_turn import Course, RecordedTurn, TurnCall
 from ...orchestration.rehearsals.turn_changes import differences
 from ...orchestration.stored_runs.transcript_reader import LISTED_MAX, Viewer
 from ...orchestration.stored_runs.transcripts import transcript_reader
@@ -351,7 +351,7 @@ def cases_of(
     reader, book = transcript_reader(home), _book(rehearsal.config, rehearsal.versions["rehearsed"])
     manifests = [version.manifests() for version in rehearsal.versions.values()]
 
-    def shown(call: Call) -> RehearsedCall:
+    def shown(call: TurnCall) -> RehearsedCall:
         entries = [
             agents_of.get(call.agent, {}).get("capabilities", {}).get(call.capability)
             for agents_of in manifests

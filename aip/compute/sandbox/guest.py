@@ -677,7 +677,7 @@ class GuestTurn:
         await self._guest.request(self, "timer", (name, delay_s), origin)
 
     def progress(self, fraction: float | None, text: str) -> Awaitable[None]:
-        self._guest.from_any_thread(wire.Progress(self.number, fraction, text[:LOG_CHARS_MAX]))
+        self._guest.from_any_thread(wire.ProgressFrame(self.number, fraction, text[:LOG_CHARS_MAX]))
         return _Settled()
 
     def note_ungoverned(self, what: str, why: str) -> None:

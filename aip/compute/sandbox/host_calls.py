@@ -101,7 +101,7 @@ class _Arguments(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     pass
 
 
-class _Call(_Arguments, frozen=True):
+class _CallArguments(_Arguments, frozen=True):
     target: Text | None
     capability: Text
     arguments: Values
@@ -399,7 +399,7 @@ class HostCalls:
             return await verb(self, ctx, call)
 
     async def _call(self, ctx: Context, call: wire.HostCall) -> Any:
-        args = _read(call, _Call)
+        args = _read(call, _CallArguments)
         with _as_called(ctx, args):
             return await ctx.call(
                 args.target,
@@ -423,7 +423,7 @@ class HostCalls:
         await ctx.tell(args.target, args.capability, args.arguments)
 
     async def _stream(self, ctx: Context, call: wire.HostCall) -> None:
-        args = _read(call, _Call)
+        args = _read(call, _CallArguments)
         wanted = self._nexts[call.number] = asyncio.Event()
         parts: Any = ctx.stream(args.target, args.capability, args.arguments, timeout_s=args.timeout_s)
         async with aclosing(parts):
@@ -615,7 +615,7 @@ def _trusted(ctx: Context, call: wire.HostCall) -> Any:
 
 
 @contextmanager
-def _as_called(ctx: Context, given: _Call | _CallOwn) -> Iterator[None]:
+def _as_called(ctx: Context, given: _CallArguments | _CallOwn) -> Iterator[None]:
     """During the block, treat the call `given` as a model's tool call if the child has set `given.for_model`.
 
     For a model's tool call, trusted code may register arguments to send in place of the recorded ones. Sandboxed code may not,

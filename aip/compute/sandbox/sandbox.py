@@ -305,7 +305,7 @@ class Sandbox:
             case wire.Blocked():
                 noting: Any = turn_of(running.ctx)
                 noting.note_blocked(wire.line(frame.attempt))
-            case wire.Progress(fraction=fraction, text=text):
+            case wire.ProgressFrame(fraction=fraction, text=text):
                 running.ctx.progress(fraction, wire.line(text))
             case wire.Part():
                 running.unread += 1

@@ -211,7 +211,7 @@ class Acted(Frame, frozen=True):
     error: ErrorRecord | None = None
 
 
-class Progress(Frame, frozen=True):
+class ProgressFrame(Frame, frozen=True, tag="Progress"):
     turn: Number
     fraction: float | None
     text: Line
@@ -249,7 +249,7 @@ ToParent = (
     | Drop
     | Next
     | Acted
-    | Progress
+    | ProgressFrame
     | Log
     | Print
     | Part

@@ -274,7 +274,7 @@ class AgentApp:
         await send_restored(response, scope, receive, send)
 
     async def _respond(self, request: Request) -> Response:
-        from ...protocols.a2a.server import Call
+        from ...protocols.a2a.server import RequestState
 
         place = place_of(request, self._url)
         kind, rest = split(request.scope["path"])
@@ -293,7 +293,7 @@ class AgentApp:
         check_type(request)
         limit_s = self._service.limits.call_s
         messages = CallersTasks(self._service, caller, kind, place)
-        call = request.state.call = Call(
+        call = request.state.call = RequestState(
             messages, limit_s, time.monotonic, self._service.stream, version_spoken(request)
         )
         response = await while_connected(request, endpoint(request))

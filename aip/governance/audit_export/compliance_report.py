@@ -233,7 +233,7 @@ class Finding:
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class ComplianceReport:
     framework: Framework
     basis: Basis
     findings: tuple[Finding, ...]
@@ -245,12 +245,12 @@ CAUTION = (
 )
 
 
-def report(framework: Framework, basis: Basis) -> Report:
+def report(framework: Framework, basis: Basis) -> ComplianceReport:
     findings = (
         Finding(clause.name, clause.asks, tuple(clause.shows(basis)), clause.check, clause.not_shown)
         for clause in framework.clauses
     )
-    return Report(framework, basis, tuple(findings))
+    return ComplianceReport(framework, basis, tuple(findings))
 
 
 # What the log shows ---------------------------------------------------------------------------------------------------
@@ -422,7 +422,7 @@ def escape_markdown(words: str) -> str:
     return MARKUP.sub(r"\\\1", " ".join(words.split()))
 
 
-def render_markdown(report: Report) -> str:
+def render_markdown(report: ComplianceReport) -> str:
     framework, basis = report.framework, report.basis
     lines = [
         f"# {framework.title}: what the audit log shows",
@@ -441,7 +441,7 @@ def render_markdown(report: Report) -> str:
     return "\n".join(lines).rstrip() + "\n"
 
 
-def period(report: Report) -> str:
+def period(report: ComplianceReport) -> str:
     since, until = report.basis.since, report.basis.until
     start = "the beginning of the log" if since is None else moment(since)
     return f"from {start} until {'now' if until is None else moment(until)}"
@@ -481,7 +481,7 @@ code{font:13px/1.45 ui-monospace,monospace;overflow-wrap:anywhere}li{overflow-wr
 """
 
 
-def render_html(report: Report) -> str:
+def render_html(report: ComplianceReport) -> str:
     framework, basis = report.framework, report.basis
     standing = basis.standing
     digest = base64.b64encode(hashlib.sha256(STYLE.encode()).digest()).decode()

@@ -39,7 +39,7 @@ _WORDS = 2  # Each child has two shared words: the time of its last commit, and 
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class DrillResult:
     rounds: int
     workers: int
     offered_per_s: float
@@ -59,7 +59,7 @@ def run(
     rounds: int,
     workers: int,
     rate_per_s: float,
-) -> Report:
+) -> DrillResult:
     """Measure how quickly kill orders stop effects. Raises `PlatformUnavailable` if the child processes do not start.
 
     `folder` holds the node's kill orders. In each round, `raise_it` issues an order and `lift_it` lifts it.
@@ -82,10 +82,10 @@ def run(
             stopped.append(max(0.0, (last_ns - returned_ns) / 1e6))
             lift_it()
         effects = _total(words, workers)
-    return Report(rounds, workers, rate_per_s * workers, effects, late, _three(raised), _three(stopped))
+    return DrillResult(rounds, workers, rate_per_s * workers, effects, late, _three(raised), _three(stopped))
 
 
-def rehearse(rounds: int, workers: int, rate_per_s: float) -> Report:
+def rehearse(rounds: int, workers: int, rate_per_s: float) -> DrillResult:
     """Run a drill with kill orders in a temporary folder, so that no platform is affected."""
     with tempfile.TemporaryDirectory(prefix="aip-drill-") as place:
         fence = Fence(Path(place))

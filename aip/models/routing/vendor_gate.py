@@ -55,7 +55,7 @@ class Lane(msgspec.Struct, frozen=True, array_like=True):
     is_written: bool
 
 
-class Report(msgspec.Struct, array_like=True):
+class ConcurrencyReport(msgspec.Struct, array_like=True):
     """A cell's report to the orchestrator on the model calls that share the concurrency limit `lane`.
 
     It counts the running and the waiting calls, and summarises the vendor's responses.
@@ -84,7 +84,7 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(slots=True, eq=False)
 class _Holder:
-    report: Report
+    report: ConcurrencyReport
     at: float
     slots: int = 0  # An upper bound on the number of calls that the cell is running at once.
     # How many more calls the cell may start under the rate limit. Sent in the reply to its next report.
@@ -153,7 +153,7 @@ class _Rate:
             self._found = max(FIRST_PER_S_MIN, self._accepted / 2)
         self._is_pausing, self._accepted, self._tried, self.starts = False, 0.0, 0.0, 1.0
 
-    def learn(self, report: Report, now: float) -> None:
+    def learn(self, report: ConcurrencyReport, now: float) -> None:
         self._accepted += report.sent - report.refused
         if self._is_measured:
             self._tried = max(0.0, self._tried - report.refused / self.per_s / REFUSED_PART)
@@ -172,7 +172,7 @@ class _Gate:
         self.used_at = now
         self._window = 0
 
-    def share(self, cell: str, report: Report, now: float, may_grow: bool) -> Share:
+    def share(self, cell: str, report: ConcurrencyReport, now: float, may_grow: bool) -> Share:
         rate, self.used_at = self.rate, now
         rate.advance(
             now, any(any(other.report.waiting) and _room(other) > 0 for other in self.holders.values())
@@ -268,7 +268,7 @@ class VendorGates:
         self._gates: dict[str, _Gate] = {}
         self.refused = 0
 
-    def share(self, cell: str, reports: Sequence[Report], now: float) -> list[Share]:
+    def share(self, cell: str, reports: Sequence[ConcurrencyReport], now: float) -> list[Share]:
         shares = []
         for report in reports:
             if (gate := self._gates.get(report.lane.gate)) is None:

@@ -22,9 +22,9 @@ from ...base.system import open_files_max
 from ...errors import AIPError
 from ...runtime.executor import Tasks
 from ...runtime.ports import CellLost, NotSent
-from .vendor_gate import RANKS, REPORT_S, Lane, Report, Share, VendorGates
+from .vendor_gate import RANKS, REPORT_S, ConcurrencyReport, Lane, Share, VendorGates
 
-Gates = Callable[[list[Report]], Awaitable[list[Share]]]
+Gates = Callable[[list[ConcurrencyReport]], Awaitable[list[Share]]]
 # A position in the queue: (priority, round, arrival number). Runs take turns, with one new call per run in each round.
 Place = tuple[int, int, int]
 
@@ -41,7 +41,7 @@ class LaneQueue:
     """A cell's queue of the model calls that share one concurrency limit. `news` is its next report to the orchestrator."""
 
     def __init__(self, lane: Lane, hurry: Callable[[], None]) -> None:
-        self.news = Report(lane)
+        self.news = ConcurrencyReport(lane)
         self.calls = 0
         self.used_at = self._now()
         self.paused_until = -math.inf
@@ -162,8 +162,8 @@ class LaneQueue:
             if not future.done():
                 future.set_result(error())
 
-    def report(self) -> Report:
-        report, self.news = self.news, Report(self.news.lane)
+    def report(self) -> ConcurrencyReport:
+        report, self.news = self.news, ConcurrencyReport(self.news.lane)
         if len(self._heap) > 2 * sum(self._waiting):  # Most entries are cancelled calls.
             self._heap = sorted(entry for entry in self._heap if not entry[2].done())
         self._runs = +self._runs
@@ -223,7 +223,7 @@ class VendorQueues:
     async def _keep_reporting(self) -> None:
         # The final reports of closed queues. Each report releases its queue's share of the concurrency limit, so it is resent
         # until delivered.
-        last: list[Report] = []
+        last: list[ConcurrencyReport] = []
         try:
             while self._lanes or last:
                 self._due.clear()
@@ -254,7 +254,7 @@ async def _wait(event: asyncio.Event, timeout_s: float) -> None:
 def _own_gates() -> Gates:
     gates = VendorGates()
 
-    async def share(reports: list[Report]) -> list[Share]:
+    async def share(reports: list[ConcurrencyReport]) -> list[Share]:
         return gates.share("", reports, asyncio.get_running_loop().time())
 
     return share

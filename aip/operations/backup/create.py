@@ -21,7 +21,7 @@ from ...storage.settings import VERSION, Home
 from .archive import FORMAT, ArchiveWriter, Contents, Head
 from .contents import Kind, is_copied, kind_of
 from .own_files import is_shared_memory
-from .report import Report, audit_problems, disk_errors
+from .report import BackupResult, audit_problems, disk_errors
 from .snapshot import Snapshot
 
 NAMED_MAX = 10
@@ -34,7 +34,7 @@ def back_up(
     with_keys: bool = True,
     force: bool = False,
     with_data: bool = True,
-) -> Report:
+) -> BackupResult:
     """Write a backup to a stream, or atomically and durably to a file. With `force` an existing file is replaced.
 
     `with_keys` includes private keys and secrets, and `with_data` the files that agents write themselves. Raises `UsageError`,
@@ -83,7 +83,7 @@ def _check_target(home: Home, path: Path, *, force: bool) -> None:
         raise UsageError(f"{path} exists already", hint="choose another name, or add --force")
 
 
-def _write(home: Home, file: BinaryIO, *, with_keys: bool, with_data: bool) -> Report:
+def _write(home: Home, file: BinaryIO, *, with_keys: bool, with_data: bool) -> BackupResult:
     before, was_running = home.root.stat(), find(home) is not None
     archive = ArchiveWriter(file, Head(FORMAT, VERSION, str(home.root)))
 
@@ -114,7 +114,9 @@ def _write(home: Home, file: BinaryIO, *, with_keys: bool, with_data: bool) -> R
     if not with_data and stores.DATA.at(home).exists():
         warnings.append(f"left out, as you have asked: {stores.DATA.relative()}/")
     sizes = archive.sizes.values()
-    return Report(str(home.root), taken.at_s, len(sizes), sum(sizes), included, left_out, tuple(warnings))
+    return BackupResult(
+        str(home.root), taken.at_s, len(sizes), sum(sizes), included, left_out, tuple(warnings)
+    )
 
 
 def keys_elsewhere(home: Home) -> list[str]:

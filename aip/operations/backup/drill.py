@@ -33,7 +33,7 @@ from ...runtime.waits import RESTORED
 from ...storage import stores
 from ...storage.settings import Home
 from ...storage.settings import file as settings_file
-from .report import Report
+from .report import BackupResult
 from .restore import restore
 
 KEPT_SETTINGS = ("limits", "at_rest")
@@ -43,7 +43,7 @@ KEPT_SETTINGS = ("limits", "at_rest")
 class Drill:
     """The contents of a backup, as read by a running platform. `runs` counts the runs by state."""
 
-    report: Report
+    report: BackupResult
     runs: dict[str, int]
     held: dict[str, int]
     schedules: int

@@ -17,7 +17,7 @@ PROBLEMS_MAX = 10
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class BackupResult:
     """The result of a backup or a restore. Paths are relative to the data directory."""
 
     home: str

@@ -47,7 +47,7 @@ from ...storage.settings import GROUP_RECORD, Home
 from .archive import ArchiveReader, Contents, Member
 from .contents import Kind, kind_of
 from .create import keys_elsewhere
-from .report import Report, audit_problems, disk_errors
+from .report import BackupResult, audit_problems, disk_errors
 
 MOVES = "moves.json"
 SYNC_THREADS = 16  # Concurrent fsyncs share disk flushes.
@@ -71,7 +71,7 @@ def restore(
     dry_run: bool = False,
     hold: bool | None = None,
     is_drill: bool = False,
-) -> Report:
+) -> BackupResult:
     """Restore the backup at `path` into `home`, or only verify it with `dry_run`. `by` names the operator for the audit log.
 
     With `hold`, unfinished messages and runs wait for an operator. That is the default, except for a stopped platform's backup.
@@ -86,7 +86,7 @@ def restore(
         with path.open("rb") as file:
             verified = _verify(ArchiveReader(file, str(path)))
             contents = verified.contents
-            report = Report(
+            report = BackupResult(
                 str(home.root),
                 contents.taken_at_s,
                 len(verified.files),
@@ -251,7 +251,9 @@ def _keep_own_folders(home: Home, staged: Home) -> list[str]:
     return [f"{folder}/" for folder in kept]
 
 
-def _prepare(home: Home, staged: Home, found: _Verified, report: Report, by: str, is_drill: bool) -> Report:
+def _prepare(
+    home: Home, staged: Home, found: _Verified, report: BackupResult, by: str, is_drill: bool
+) -> BackupResult:
     warnings = keys_elsewhere(staged)
     with suppress(AIPError):  # Ignore invalid settings here; the platform reports them when it starts.
         if folder := folder_of(home) or folder_of(staged):

@@ -1,6 +1,6 @@
 """The head's process: `python -m aip.operations.pod.head` starts the platform, serves its gateway, and reports on the replicas.
 
-It waits for a `Start` on stdin. On stdout it writes an empty line for each step of the start, and a `Report` every second once
+It waits for a `Start` on stdin. On stdout it writes an empty line for each step of the start, and a `PodReport` every second once
 the gateway listens. The supervisor ends the platform.
 
 Imports would be the slowest step of a takeover. So every pod keeps this process on standby, and the gateway runs here instead
@@ -43,7 +43,7 @@ from ...governance.kill.settings import mark_as_cluster
 from ...governance.projects.project_store import ProjectChange
 from ...storage.settings import Home
 from ..cluster import node as cluster_node
-from .messages import GATEWAY_PORT, REPLICAS, Report, Start, say, text_of
+from .messages import GATEWAY_PORT, REPLICAS, PodReport, Start, say, text_of
 from .mounted import MountedFiles
 
 REPORT_EVERY_S = 1.0
@@ -52,13 +52,13 @@ ANSWER_WITHIN_S = 5.0
 LATE_IMPORTS = ("aip.protocols.mcp.server", "aip.protocols.a2a.server", "aip.protocols.acp.server")
 
 
-def report_of(group: Mapping[str, Any]) -> Report:
-    """Build a `Report` from the output of `aip consensus status`."""
+def report_of(group: Mapping[str, Any]) -> PodReport:
+    """Build a `PodReport` from the output of `aip consensus status`."""
     voters = (row for row in group["members"] if row["role"] in ("leader", "follower"))
     nodes = (
         row["node"] for row in voters if row["behind"] is not None and row["behind"] <= CAUGHT_UP_ENTRIES
     )
-    return Report(group["holds"], tuple(nodes))
+    return PodReport(group["holds"], tuple(nodes))
 
 
 def _progress(text: str) -> None:

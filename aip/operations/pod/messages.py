@@ -25,7 +25,7 @@ class Start(msgspec.Struct, frozen=True):
     is_first: bool  # Whether no Raft group is known yet.
 
 
-class Report(msgspec.Struct, frozen=True):
+class PodReport(msgspec.Struct, frozen=True):
     has_majority: bool
     members: tuple[str, ...]  # The nodes whose Raft members vote and have caught up.
 

@@ -37,7 +37,7 @@ from .api import Api
 from .forwarder import CONNECTIONS_MAX, Address, Forwarder
 from .keys import KeySecret
 from .lease import Lease, Notes
-from .messages import AWAITING, GATEWAY_PORT, REPLICAS, Report, Start, say, text_of
+from .messages import AWAITING, GATEWAY_PORT, REPLICAS, PodReport, Start, say, text_of
 
 LEASE_EVERY_S = 1.0
 LOOK_EVERY_S = 0.2
@@ -264,7 +264,7 @@ class Supervisor:
                     return "the platform has ended"
                 if not has_started and line.isspace():
                     deadline_s = time.monotonic() + STEP_WITHIN_S
-                report = msgspec.json.decode(line, type=Report)
+                report = msgspec.json.decode(line, type=PodReport)
             # Keep waiting after a timeout, or after an empty line, which only signals progress during startup.
             except (TimeoutError, msgspec.DecodeError):
                 continue

@@ -129,7 +129,7 @@ def unknown_connectors(plan: Plan, connectors: Collection[str]) -> Iterator[Prob
 
 
 @dataclass(frozen=True, slots=True)
-class _Call:
+class _TaskCall:
     """The call that a task, or its compensation, makes to an agent."""
 
     name: str
@@ -138,7 +138,7 @@ class _Call:
     position: Position
 
     @classmethod
-    def of(cls, task: TaskSpec) -> _Call:
+    def of(cls, task: TaskSpec) -> _TaskCall:
         return cls(task.name, task.capability or "", task.arguments, task.position)
 
 
@@ -230,7 +230,7 @@ class _Check:
         for agent in dict.fromkeys(task.vote.voters if task.vote else (task.agent,) if task.agent else ()):
             manifest = self._manifests.get(agent)
             if manifest is not None and task.capability is not None:
-                yield from self._call(_Call.of(task), agent, manifest["capabilities"])
+                yield from self._call(_TaskCall.of(task), agent, manifest["capabilities"])
         if task.market is not None:
             yield from self._market(task, task.market)
         if task.for_each is not None:
@@ -252,7 +252,7 @@ class _Check:
 
     def _compensation(self, task: TaskSpec, how: Compensation) -> Iterator[Problem]:
         manifest = self._manifests.get(how.agent or "")
-        call = _Call(f"{task.name}.compensate", how.capability, how.arguments, how.position)
+        call = _TaskCall(f"{task.name}.compensate", how.capability, how.arguments, how.position)
         if how.agent is not None and manifest is not None:
             yield from self._call(call, how.agent, manifest["capabilities"])
         yield from self._references(how.arguments, f"{call.name}.with", how.position, None)
@@ -269,9 +269,9 @@ class _Check:
             message = f"{task.name}: none of {', '.join(list(manifests)[:SHOWN_MAX])} has a capability {quoted(BID)}"
             yield _problem("check.market", task.position, message, f"add a capability {BID} to an agent")
         for name in bidding:
-            yield from self._call(_Call.of(task), name, manifests[name]["capabilities"])
+            yield from self._call(_TaskCall.of(task), name, manifests[name]["capabilities"])
 
-    def _call(self, task: _Call, agent: str, capabilities: Mapping[str, Any]) -> Iterator[Problem]:
+    def _call(self, task: _TaskCall, agent: str, capabilities: Mapping[str, Any]) -> Iterator[Problem]:
         if task.capability not in capabilities:
             if self._manifests[agent].get("open_ended"):
                 yield from self._allowed_tool(task, self._plan.agents[agent])
@@ -290,7 +290,7 @@ class _Check:
             message = f"{task.name}: argument {quoted(where)} of {task.capability} {message}"
             yield _problem("check.argument", task.position, message, hint)
 
-    def _allowed_tool(self, task: _Call, agent: AgentSpec) -> Iterator[Problem]:
+    def _allowed_tool(self, task: _TaskCall, agent: AgentSpec) -> Iterator[Problem]:
         """Check a tool call against the plan's `allow` list, since a server's own tools are known only once it runs."""
         allow = agent.config.get("allow") if agent.use == TOOL_SERVER else None
         if allow is None or ANY_TOOL in allow:

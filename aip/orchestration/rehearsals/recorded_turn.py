@@ -38,7 +38,7 @@ class Verdict(NamedTuple):
     capability: str = ""
 
 
-class Call(NamedTuple):
+class TurnCall(NamedTuple):
     kind: str
     agent: str
     capability: str
@@ -54,7 +54,7 @@ class Course(msgspec.Struct):
     answer: Any = None
     error: dict[str, str] | None = None
     usage: dict[str, int] = msgspec.field(default_factory=lambda: {"tokens": 0, "usd_micro": 0})
-    calls: list[Call] = []
+    calls: list[TurnCall] = []
     blocked: list[str] = []
 
     def hear(self, said: Any) -> None:
@@ -159,7 +159,7 @@ class RecordedTurn:
         return result
 
 
-def _call(step: Step) -> Call:
+def _call(step: Step) -> TurnCall:
     begun, errors = step.begun, [end.error for end in (*step.earlier, step.ended) if end and end.error]
     arguments = codec.as_json(codec.decode(begun.request))
-    return Call(begun.kind, agent_name(begun.target), begun.capability, arguments, verdict_of(errors))
+    return TurnCall(begun.kind, agent_name(begun.target), begun.capability, arguments, verdict_of(errors))

@@ -67,7 +67,7 @@ CREATE TABLE spent (run TEXT PRIMARY KEY, project BLOB, ended_s REAL, usd_micro 
 """
 
 
-class Progress(StrEnum):
+class CatalogState(StrEnum):
     BUILDING = "building"
     # The catalog is being updated for runs that were copied in or deleted by hand.
     CATCHING_UP = "catching up"
@@ -136,7 +136,7 @@ class RunCatalog:
         """Return whether the catalog lists exactly the runs that are in the `runs/` folder."""
         with self._lock:
             return bool(
-                self.noted("progress") == Progress.WHOLE and self.noted("stamp") == _stamp(self._home)
+                self.noted("progress") == CatalogState.WHOLE and self.noted("stamp") == _stamp(self._home)
             )
 
     def open_runs(self, project: str | None = None) -> list[str]:
@@ -250,7 +250,7 @@ def reading(home: Home, *, exact: bool = True) -> Iterator[RunCatalog | None]:
         with suppress(sqlite3.Error):  # The orchestrator rebuilds a damaged catalog.
             connection.execute("BEGIN")
             if connection.execute("PRAGMA user_version").fetchone() == (FORMAT,):
-                is_built = catalog.noted("progress") in (Progress.CATCHING_UP, Progress.WHOLE)
+                is_built = catalog.noted("progress") in (CatalogState.CATCHING_UP, CatalogState.WHOLE)
                 is_fit = catalog.is_current() if exact else is_built
         yield catalog if is_fit else None
 
@@ -301,7 +301,7 @@ class CatalogWriter(RunCatalog):
             self.connection.executescript(
                 f"PRAGMA journal_mode = WAL; BEGIN; {_SCHEMA} PRAGMA user_version = {FORMAT}; COMMIT;"
             )
-            self.note(progress=Progress.BUILDING, stamp=_stamp(self._home), term=term)
+            self.note(progress=CatalogState.BUILDING, stamp=_stamp(self._home), term=term)
 
     def close(self) -> None:
         with self._lock:
@@ -339,9 +339,10 @@ class CatalogWriter(RunCatalog):
         Return two lists of run ids: those missing from the catalog, and those missing from the folder.
         """
         with self._transaction():
-            is_new = self.noted("progress") == Progress.BUILDING
+            is_new = self.noted("progress") == CatalogState.BUILDING
             self.note(
-                stamp=_stamp(self._home), progress=Progress.BUILDING if is_new else Progress.CATCHING_UP
+                stamp=_stamp(self._home),
+                progress=CatalogState.BUILDING if is_new else CatalogState.CATCHING_UP,
             )
             on_disk, listed = set(os.listdir(self._home.runs)), set(self._column("SELECT run FROM runs"))
         return sorted(on_disk - listed, reverse=True), sorted(listed - on_disk)

@@ -127,7 +127,7 @@ class Recipient(Protocol):
     async def card(self) -> Json: ...
 
 
-class Call:
+class RequestState:
     """The state of one request, kept in the SDK's call context.
 
     `refusal` is the error that ended the request, if A2A does not define that error.
@@ -154,8 +154,8 @@ class Call:
         return with_files(event) if self.version == LEGACY else event
 
 
-def _call(context: ServerCallContext) -> Call:
-    call: Call = context.state["call"]
+def _call(context: ServerCallContext) -> RequestState:
+    call: RequestState = context.state["call"]
     return call
 
 
@@ -304,13 +304,13 @@ def _is_answer(message: Json) -> bool:
     return message["state"] in (*SETTLED, "held") or sleeps_long(message)
 
 
-async def _configs(call: Call, id: str) -> list[TaskPushNotificationConfig]:
+async def _configs(call: RequestState, id: str) -> list[TaskPushNotificationConfig]:
     """Return a task's push notification configs, leaving out webhooks that were not added through A2A."""
     return [push_config(id, hook) for hook in await call.recipient.webhooks(id) if hook["form"] == FORM]
 
 
 @contextmanager
-def translated(call: Call, *, about_task: bool = False) -> Iterator[None]:
+def translated(call: RequestState, *, about_task: bool = False) -> Iterator[None]:
     """Translate AIP's errors to A2A's.
 
     If A2A has no matching error, store the original in `call.refusal` and raise an A2A internal error with the same text. The
@@ -331,7 +331,7 @@ def translated(call: Call, *, about_task: bool = False) -> Iterator[None]:
         raise internal(call.refusal) from error
 
 
-async def _accept(params: SendMessageRequest, call: Call, *, wait: bool) -> Json:
+async def _accept(params: SendMessageRequest, call: RequestState, *, wait: bool) -> Json:
     """Send a new durable message, or answer the question of the A2A task that the request names. Return the durable message."""
     message, chosen, recipient = params.message, params.configuration, call.recipient
     has_webhook = chosen.HasField("task_push_notification_config")

@@ -9,7 +9,7 @@ unknown fields, and negotiate a separate version with each side.
     the client sends                                   treatment
     a session or listing request (`UNGUARDED`)         forwarded at once
     `subscriptions/listen` for changes of lists only   forwarded at once
-    any other request, even with an unknown method     a `Call`: forwarded when the platform admits it
+    any other request, even with an unknown method     a `HeldRequest`: forwarded when the platform admits it
     a notification, or an answer to the server         forwarded at once
     a message that two parsers may read differently    refused
 
@@ -96,7 +96,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 @dataclass(slots=True, eq=False)
-class Call:
+class HeldRequest:
     """A request that the server gets only if the platform admits it."""
 
     id: RequestId
@@ -164,25 +164,25 @@ class ToClient:
 class Ask:
     """Ask the platform to admit this call."""
 
-    call: Call
+    call: HeldRequest
 
 
 @dataclass(frozen=True, slots=True)
 class Over:
     """Signals that `call` has ended. `is_cancelled` means that the client no longer waits for an answer."""
 
-    call: Call
+    call: HeldRequest
     is_cancelled: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class LogLine:
     """A line to write to this program's log."""
 
     text: str
 
 
-Action = ToServer | ToClient | Ask | Over | Report
+Action = ToServer | ToClient | Ask | Over | LogLine
 
 
 class _InvalidMessage(Exception):
@@ -197,7 +197,7 @@ class _InvalidMessage(Exception):
 class Conversation:
     def __init__(self) -> None:
         self.client = ""  # The name that the client gave itself.
-        self._open: dict[RequestId, Call | None] = {}  # The open requests; None if unguarded.
+        self._open: dict[RequestId, HeldRequest | None] = {}  # The open requests; None if unguarded.
         # The ids of calls that were stopped after they reached the server. The client has already received an error for each,
         # so any late answer from the server is dropped.
         self._stopped: dict[RequestId, None] = {}
@@ -259,7 +259,7 @@ class Conversation:
     def _notification(self, method: str, fields: Fields, message: bytes) -> Iterator[Action]:
         if not method.startswith("notifications/"):
             # Drop a request that lacks an id. Some servers would execute it without answering, which would bypass the guard.
-            yield Report(f"the client sent {method} without an id: it was not passed on")
+            yield LogLine(f"the client sent {method} without an id: it was not passed on")
             return
         if method != CANCELLED:
             yield ToServer(message)
@@ -274,7 +274,7 @@ class Conversation:
         if call is not None:
             yield Over(call, is_cancelled=True)
 
-    def _call(self, id: RequestId, method: str, fields: Fields) -> Call:
+    def _call(self, id: RequestId, method: str, fields: Fields) -> HeldRequest:
         params = _read_fields(
             fields.get("params", msgspec.Raw(b"{}")), INVALID_PARAMS, f"{method} takes an object", id
         )
@@ -294,7 +294,7 @@ class Conversation:
             name, kind = capability[:NAME_CHARS_MAX], "a tool" if method == CALL_TOOL else "a method"
             raise _InvalidMessage(INVALID_PARAMS, f"{name!r} cannot be the name of {kind} here", id)
         self._count += 1
-        return Call(
+        return HeldRequest(
             id=id,
             method=method,
             capability=capability,
@@ -309,14 +309,14 @@ class Conversation:
 
     # The platform's decision ----------------------------------------------------------------------------------------
 
-    def admit(self, call: Call) -> bytes | None:
+    def admit(self, call: HeldRequest) -> bytes | None:
         """Mark a call as admitted, and return its line for the server. Return None if the call has already ended."""
         if self._open.get(call.id) is not call:
             return None
         call.is_sent = True
         return call.line
 
-    def refuse(self, call: Call, error: AIPError) -> Iterator[Action]:
+    def refuse(self, call: HeldRequest, error: AIPError) -> Iterator[Action]:
         """Answer a call with the reason why it was refused or stopped."""
         if self._open.get(call.id) is not call:
             return
@@ -329,7 +329,7 @@ class Conversation:
             yield ToServer(_encode({"jsonrpc": "2.0", "method": CANCELLED, "params": params}))
         yield ToClient(_refusal(call, error, "stopped" if call.is_sent else "not called"))
 
-    def release(self, call: Call, error: AIPError | None) -> Iterator[Action]:
+    def release(self, call: HeldRequest, error: AIPError | None) -> Iterator[Action]:
         """Forward the answer to `call`, if it was delayed so that the platform could store it for policy rules.
 
         If `error` prevented storing the answer, send the client a refusal instead.
@@ -341,7 +341,7 @@ class Conversation:
                 else _refusal(call, error, "no answer")
             )
 
-    def is_at_work(self, call: Call) -> bool:
+    def is_at_work(self, call: HeldRequest) -> bool:
         """Return whether the call was stopped after it was sent, and the server may still be working on it."""
         return call.id in self._stopped
 
@@ -365,7 +365,7 @@ class Conversation:
         if not messages and self._strays < STRAYS_SHOWN_MAX:
             self._strays += 1
             excerpt = line[: 4 * SHOWN_CHARS_MAX].decode(errors="replace").strip()[:SHOWN_CHARS_MAX]
-            yield Report(
+            yield LogLine(
                 f"the server printed a line that is not an MCP message, and belongs on stderr: {excerpt!r}"
             )
         for message in messages:
@@ -385,7 +385,7 @@ class Conversation:
         text = f"the server sent a message of {line.size_bytes} bytes, which is too large"
         answered = answered_id(line.head, line.tail)
         if answered is None or answered not in self._open:
-            yield Report(f"{text}: it was not passed on")
+            yield LogLine(f"{text}: it was not passed on")
             return
         call = self._open.pop(answered)
         error = InvalidPayload(
@@ -504,7 +504,7 @@ def _read_message(line: bytes) -> _Message:
 # Writing ---------------------------------------------------------------------------------------------------------------
 
 
-def _refusal(call: Call, error: AIPError, what: str) -> bytes:
+def _refusal(call: HeldRequest, error: AIPError, what: str) -> bytes:
     if call.method != CALL_TOOL or call.is_task:
         return _error(call.id, REFUSED, f"{what}: {error.message}", error)
     text = f"{what}: {error.message}" + (f"\nWhat helps: {error.hint}" if error.hint else "")

@@ -40,7 +40,7 @@ Item = TypeVar("Item", bound=BaseModel)
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class MappedCall:
     """The agent call that a client's request maps to.
 
     `wraps` describes the structured content of a tool's result. True means `{"result": answer}`, and False means the bare

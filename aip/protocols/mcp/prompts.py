@@ -19,7 +19,7 @@ from mcp_types import ContentBlock, Prompt, PromptArgument, PromptMessage, TextC
 from ...base.formats.json_texts import read_texts
 from ...errors import AgentFailed, UnknownCapability
 from ...models.input.model_tools import DOC_CHARS_MAX
-from .listing import PAGE_BYTES_MAX, Call, Manifest, address, named, offered, page, whole_names
+from .listing import PAGE_BYTES_MAX, Manifest, MappedCall, address, named, offered, page, whole_names
 from .tools import content
 from .untrusted import clean
 
@@ -44,12 +44,12 @@ class AgentPrompts:
     ) -> tuple[list[Prompt], str | None]:
         return page(self.prompts, lambda prompt: prompt.name, cursor, size_bytes_max)
 
-    def understand(self, name: str, arguments: Mapping[str, Any]) -> Call:
+    def understand(self, name: str, arguments: Mapping[str, Any]) -> MappedCall:
         """Return the agent call that produces a prompt. Raise `UnknownCapability` for an unknown name."""
         if name not in self._offers:
             raise UnknownCapability(f"there is no prompt {clean(name, 100)!r}", hint="list the prompts again")
         agent, capability = self._offers[name]
-        return Call(address(agent), capability, read_texts(arguments, self._takes[name]))
+        return MappedCall(address(agent), capability, read_texts(arguments, self._takes[name]))
 
     def takes(self, name: str) -> Mapping[str, Any]:
         """Return the schema of a prompt's arguments. Raise `UnknownCapability` for an unknown name."""

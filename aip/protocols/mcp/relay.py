@@ -39,7 +39,7 @@ from typing import Any, cast
 
 from ...errors import AIPError, Killed, NotFound, from_record, to_record
 from .child import POLL_S, end_child, signal_group, start_child
-from .guard import Action, Ask, Call, Conversation, Over, Report, ToClient, ToServer
+from .guard import Action, Ask, Conversation, HeldRequest, LogLine, Over, ToClient, ToServer
 from .lines import LineSplitter, LongLine
 
 CHUNK_BYTES = 64 * 2**10  # The capacity of a Linux pipe.
@@ -49,15 +49,17 @@ CONFIRM_S = 2.0  # The time for the server to confirm a cancellation. A silent s
 # How long to wait for the last output of an exited server. A process that it left behind may hold the pipe open.
 LAST_WORDS_S = 0.5
 
-Dispatch = Callable[[Call], Awaitable[None]]
+Dispatch = Callable[[HeldRequest], Awaitable[None]]
 
 
 class Relay:
     def __init__(self, command: Sequence[str]) -> None:
         self.conversation = Conversation()
         self._command = list(command)
-        self._tasks: dict[Call, asyncio.Task[None]] = {}  # The dispatch task of each open call.
-        self._over: dict[Call, asyncio.Future[None]] = {}  # Resolved when a call sent to the server ends.
+        self._tasks: dict[HeldRequest, asyncio.Task[None]] = {}  # The dispatch task of each open call.
+        self._over: dict[
+            HeldRequest, asyncio.Future[None]
+        ] = {}  # Resolved when a call sent to the server ends.
         self._others: set[asyncio.Task[None]] = set()
         self._ending = asyncio.Event()
 
@@ -113,7 +115,7 @@ class Relay:
             return 0
         return code if code >= 0 else 128 - code  # The shell's convention for a signal.
 
-    async def exchange(self, call: Call) -> None:
+    async def exchange(self, call: HeldRequest) -> None:
         """Send an admitted call to the server and wait until it ends. The answer is forwarded unless `call.is_held` delays it."""
         line = self.conversation.admit(call)
         if line is None:
@@ -167,7 +169,7 @@ class Relay:
                 task.add_done_callback(lambda _: self._tasks.pop(call))
             case Over(call, is_cancelled):
                 self._end(call, is_cancelled)
-            case Report(text):
+            case LogLine(text):
                 _say(text)
         return None
 
@@ -177,7 +179,7 @@ class Relay:
 
     # Calls ----------------------------------------------------------------------------------------------------------
 
-    async def _ask(self, call: Call) -> None:
+    async def _ask(self, call: HeldRequest) -> None:
         try:
             await self._dispatch(call)
         except Exception as raised:  # noqa: BLE001 - the client waits for an answer, whatever went wrong here
@@ -191,14 +193,14 @@ class Relay:
         else:
             await self._carry_out_all(self.conversation.release(call, None))
 
-    def _end(self, call: Call, is_cancelled: bool) -> None:
+    def _end(self, call: HeldRequest, is_cancelled: bool) -> None:
         over = self._over.get(call)
         if over is not None and not over.done():
             over.set_result(None)
         elif is_cancelled and (task := self._tasks.get(call)) is not None:
             task.cancel()  # The client cancelled a call that the platform has not yet admitted.
 
-    async def _end_unless_confirmed(self, call: Call) -> None:
+    async def _end_unless_confirmed(self, call: HeldRequest) -> None:
         await asyncio.sleep(CONFIRM_S)
         if self.conversation.is_at_work(call):
             _say(f"the server did not confirm that it stopped {call.capability}: it is ended")

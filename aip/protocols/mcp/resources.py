@@ -25,7 +25,7 @@ from mcp_types import BlobResourceContents, Resource, ResourceTemplate, TextReso
 from ...base.formats.uri_template import UriTemplate
 from ...errors import NotFound
 from ...models.input.model_tools import DOC_CHARS_MAX, mime_of
-from .listing import PAGE_BYTES_MAX, Call, Manifest, address, offered, page
+from .listing import PAGE_BYTES_MAX, Manifest, MappedCall, address, offered, page
 from .tools import as_base64, mime_in
 from .untrusted import RESULT_PARTS_MAX, clean
 
@@ -79,13 +79,13 @@ class AgentResources:
     def templates_page(self, cursor: str | None) -> tuple[list[ResourceTemplate], str | None]:
         return page(self.templates, lambda item: item.uri_template, cursor, PAGE_BYTES_MAX)
 
-    def understand(self, uri: str) -> Call:
+    def understand(self, uri: str) -> MappedCall:
         """Return the agent call that reads a URI. Raise `NotFound` if no resource matches."""
         if (fixed := self._whole.get(uri)) is not None:
-            return Call(address(fixed.agent), fixed.capability, {})
+            return MappedCall(address(fixed.agent), fixed.capability, {})
         for offer in self._templates:
             if (values := offer.template.match(uri)) is not None:
-                return Call(address(offer.agent), offer.capability, values)
+                return MappedCall(address(offer.agent), offer.capability, values)
         raise NotFound(f"no agent has the resource {clean(uri, 200)!r}", hint="list the resources again")
 
     def takes(self, template: str) -> Mapping[str, Any]:

@@ -45,7 +45,7 @@ from ...errors import AIPError, InvalidPayload, NotFound, UnknownCapability
 from ...runtime.turns.caller_log import LogReader
 from .changes import LOOK_EVERY_S, Changes, Look, ProjectChanges, Updated, tell
 from .completion import completion
-from .listing import Call, Manifest
+from .listing import Manifest, MappedCall
 from .long_runs import WAIT_S
 from .prompts import AgentPrompts, messages
 from .questions import Answers, answered, security
@@ -336,7 +336,11 @@ def _session_id(request: Request) -> str:
 
 
 async def _call_agent(
-    request: Request, agents: Agents, call: Call, params: types.InputResponseRequestParams, log_level: int
+    request: Request,
+    agents: Agents,
+    call: MappedCall,
+    params: types.InputResponseRequestParams,
+    log_level: int,
 ) -> Any:
     """Call the agent. Return its answer or its questions, after its progress and log lines have reached the client."""
     reports = Reports(request, call.agent.partition("/")[0], log_level)

@@ -38,7 +38,7 @@ from ...base.formats.json_texts import read_texts
 from ...errors import AIPError, InvalidPayload, NotFound, UnknownCapability
 from ...models.input.model_tools import DOC_CHARS_MAX, TOOLS_MAX, error_text, result_text, text_and_pictures
 from . import long_runs, waiting_calls
-from .listing import PAGE_BYTES_MAX, Call, Manifest, address, kind_of, named, offered, page, whole_names
+from .listing import PAGE_BYTES_MAX, Manifest, MappedCall, address, kind_of, named, offered, page, whole_names
 from .schemas import Output, as_json, published
 from .untrusted import RESULT_PARTS_MAX, clean
 
@@ -87,7 +87,7 @@ class AgentTools:
         """Return the tools after `cursor`, and the next page's cursor. Raise `InvalidPayload` for a bad cursor."""
         return page(self.tools, lambda tool: tool.name, cursor, size_bytes_max)
 
-    def understand(self, name: str, arguments: Mapping[str, Any]) -> Call | str:
+    def understand(self, name: str, arguments: Mapping[str, Any]) -> MappedCall | str:
         """Translate a tool call to an agent call, or return a search tool's answer directly.
 
         Raises `UnknownCapability` or `UserError`.
@@ -108,10 +108,10 @@ class AgentTools:
                     manifest = self._manifest(agent)
                     output = _answers(manifest["capabilities"].get(capability, {}))
                     inner, key = self._arguments(manifest, capability, inner)
-                    return Call(address(agent), capability, inner, output=output, key=key)
+                    return MappedCall(address(agent), capability, inner, output=output, key=key)
         elif (offer := self._offers.get(name)) is not None:
             inner, key = self._arguments(self._manifests[offer.agent], offer.capability, arguments)
-            return Call(address(offer.agent), offer.capability, inner, offer.wraps, offer.output, key)
+            return MappedCall(address(offer.agent), offer.capability, inner, offer.wraps, offer.output, key)
         raise UnknownCapability(f"there is no tool {clean(name, 100)!r}", hint="list the tools again")
 
     def _arguments(

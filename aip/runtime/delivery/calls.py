@@ -65,7 +65,7 @@ class Durations:
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class Call:
+class PendingCall:
     """One open call. `future` receives the reply's payload, and `parts` buffers the unread parts of a stream."""
 
     envelope: Envelope
@@ -111,7 +111,7 @@ class OpenCalls:
         self._clock = clock
         self._depth_max = depth_max
         self._send = send
-        self._calls: dict[str, Call] = {}
+        self._calls: dict[str, PendingCall] = {}
         # A heap of (time of the next probe, call id, sender).
         self._probes: list[tuple[float, str, str]] = []
         self._by_sender: dict[str, dict[str, None]] = {}  # Call ids by sender, including some ended calls.
@@ -122,14 +122,16 @@ class OpenCalls:
     def __len__(self) -> int:
         return len(self._calls)
 
-    def __iter__(self) -> Iterator[Call]:
+    def __iter__(self) -> Iterator[PendingCall]:
         return iter(list(self._calls.values()))
 
-    def get(self, call_id: str) -> Call | None:
+    def get(self, call_id: str) -> PendingCall | None:
         return self._calls.get(call_id)
 
-    def open(self, envelope: Envelope, now: float) -> Call:
-        call = self._calls[envelope.id] = Call(envelope, asyncio.get_running_loop().create_future(), now)
+    def open(self, envelope: Envelope, now: float) -> PendingCall:
+        call = self._calls[envelope.id] = PendingCall(
+            envelope, asyncio.get_running_loop().create_future(), now
+        )
         if envelope.deadline < self.next_deadline:
             self._set_timer(envelope.deadline)
         return call
@@ -160,7 +162,7 @@ class OpenCalls:
             if call.wake is not None:
                 call.wake.set()
 
-    def apply_reply(self, call: Call, reply: Reply) -> None:
+    def apply_reply(self, call: PendingCall, reply: Reply) -> None:
         if reply.error is not None:
             error = from_record(reply.error)
             ending = error.details.get("cell") if error.details.get("returned") == reply.id else None
@@ -175,7 +177,7 @@ class OpenCalls:
         else:
             self.answer(reply.id, reply.payload)
 
-    def cancel(self, call: Call, reason: str) -> None:
+    def cancel(self, call: PendingCall, reason: str) -> None:
         """Notify the receiver's cell that the caller is no longer waiting for this call."""
         if call.cell:
             self._send(call.cell, Cancel(call.envelope.id, call.envelope.recipient, reason))
@@ -235,7 +237,7 @@ class OpenCalls:
         for call in due:
             self._fail_expired(call)
 
-    def _fail_expired(self, call: Call) -> None:
+    def _fail_expired(self, call: PendingCall) -> None:
         envelope, waited_s = call.envelope, self._clock() - call.started_at
         self.cancel(call, "its deadline passed")
         late = f"{envelope.recipient} did not answer {envelope.capability} within {waited_s:.3g} s"
@@ -283,11 +285,11 @@ class OpenCalls:
                 self._by_sender.setdefault(envelope.sender, {})[envelope.id] = None
                 heappush(self._probes, (call.started_at + PROBE_AFTER_S, envelope.id, envelope.sender))
 
-    def _made_by(self, sender: str) -> list[Call]:
+    def _made_by(self, sender: str) -> list[PendingCall]:
         self._index_new()
         return [self._calls[id] for id in self._by_sender.get(sender, ()) if id in self._calls]
 
-    def _send_probe(self, call: Call, probe: Probe) -> None:
+    def _send_probe(self, call: PendingCall, probe: Probe) -> None:
         """Send a deadlock probe to the cell that `call` was sent to or, if it is still unsent, to its recipient's cell."""
         cell = call.cell or self._locator.locate(call.envelope.recipient)
         if cell is not None:

@@ -34,7 +34,7 @@ from ..envelope import (
     Item,
     Kind,
     Part,
-    Progress,
+    ProgressUpdate,
     Reply,
     Text,
     decode_ack,
@@ -190,7 +190,7 @@ class FrameSender:
             for ack in self.open_acks.get(destination, ()):
                 if ack.add(item):
                     return
-        elif isinstance(item, Progress):
+        elif isinstance(item, ProgressUpdate):
             for ack in self.open_acks.get(destination, ()):
                 ack.leave_out(item.id)  # A reply in the ack would overtake this progress report.
         outbox = self.outboxes.get(destination)
@@ -251,7 +251,7 @@ class FrameSender:
                     await asyncio.sleep(self.text_gather_s)
                 elif (
                     self.gather_s
-                    and isinstance(items[-1], Progress | Part)
+                    and isinstance(items[-1], ProgressUpdate | Part)
                     and destination.startswith("run-")
                 ):
                     await asyncio.sleep(self.gather_s)

@@ -31,7 +31,7 @@ from . import guesses, introspection
 from .api_versions import Action, Line, StateRules, Stop
 from .declarations import checkpoint_refusal, guard_attributes
 from .introspection import frames_of, is_authors, module_of
-from .turn_keys import Progress, Send, TurnKeys
+from .turn_keys import FunctionProgress, Send, TurnKeys
 
 # A parent task sees its child finish after three loop iterations, plus one for each nested `gather`.
 QUIET_TICKS = 5
@@ -61,7 +61,7 @@ class _Tree:
     tasks: dict[asyncio.Task[Any], _Branch] = field(default_factory=dict)
     others: int = 0  # The number of extra tasks and timers that the agent's code has started in this tree.
     failed: list[tuple[asyncio.Task[Any], tuple[int, ...]]] = field(default_factory=list)
-    progress: Progress = field(default_factory=Progress)
+    progress: FunctionProgress = field(default_factory=FunctionProgress)
 
 
 @dataclass(slots=True, eq=False)
@@ -207,7 +207,7 @@ class Branches:
         branch = self._current()
         return branch.lines, branch.path, branch.born
 
-    def progress(self) -> Progress:
+    def progress(self) -> FunctionProgress:
         """Return the progress of the capability or step function in which the calling code runs."""
         return self._current().tree.progress
 

@@ -96,7 +96,7 @@ class Unsettled:
 
 
 @dataclass(slots=True)
-class Progress:
+class FunctionProgress:
     """The progress of a step's function, measured in the inner steps that it has requested."""
 
     asked: int = 0
@@ -163,7 +163,7 @@ class Local(Protocol):
     work: str
 
     def position(self) -> tuple[Sequence[Line], tuple[int, ...], tuple[int, ...]]: ...
-    def progress(self) -> Progress: ...
+    def progress(self) -> FunctionProgress: ...
     def refuse(self, key: str, error: AIPError) -> None: ...
     def checkpoint(
         self, state: Any, save: Callable[[Any], Awaitable[None]], step: Callable[[Action], Awaitable[Any]]

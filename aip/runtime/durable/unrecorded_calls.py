@@ -42,7 +42,7 @@ def handed_name(number: int, tools: Sequence[str]) -> str:
     )
 
 
-class _Call(NamedTuple):
+class _ToolUse(NamedTuple):
     tool: str
     # The tool call's argument values; known only if the guard has just checked the call.
     values: frozenset[str]
@@ -134,17 +134,17 @@ def _handed(transcript: Transcript) -> dict[int, tuple[list[str], bool]]:
     return by_number
 
 
-def _handed_calls(handed: Step, lane: Sequence[Step], at: int) -> list[_Call]:
+def _handed_calls(handed: Step, lane: Sequence[Step], at: int) -> list[_ToolUse]:
     tools: list[str] = []
     for word in _marked(handed.begun.name, HANDED).split(".")[1:]:
         tools += tools[-1:] * (min(int(word), CALLS_MAX) - 1) if word.isdecimal() else [word]
     before = [step.begun for step in lane[max(0, at - len(tools)) : at] if step.begun.kind == "call"]
     if [_words(begun.capability) for begun in before] != [*map(_words, tools)]:
-        return [_Call(tool, frozenset()) for tool in tools]
-    return [_Call(tool, frozenset(_values(begun))) for tool, begun in zip(tools, before, strict=True)]
+        return [_ToolUse(tool, frozenset()) for tool in tools]
+    return [_ToolUse(tool, frozenset(_values(begun))) for tool, begun in zip(tools, before, strict=True)]
 
 
-def _without_steps(handed: Step, calls: list[_Call], later: Iterable[Step]) -> tuple[list[str], bool]:
+def _without_steps(handed: Step, calls: list[_ToolUse], later: Iterable[Step]) -> tuple[list[str], bool]:
     left, branch, reached = dict(enumerate(calls)), handed.begun.branch, len(calls)
     for step in later:
         begun = step.begun
@@ -163,7 +163,7 @@ def _without_steps(handed: Step, calls: list[_Call], later: Iterable[Step]) -> t
     return [call.tool for place, call in left.items() if place < reached], False
 
 
-def _places(begun: StepBegun, calls: dict[int, _Call]) -> list[int]:
+def _places(begun: StepBegun, calls: dict[int, _ToolUse]) -> list[int]:
     """Return the keys in `calls` of the tool calls that the step `begun` has executed.
 
     If the step's arguments name tools, pick one call for each named tool. Otherwise look for a tool's name in the step's name,

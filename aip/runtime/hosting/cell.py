@@ -42,7 +42,7 @@ from ...errors import (
 )
 from ...storage.settings import DEFAULT_LIMITS, Limits
 from .. import codec
-from ..delivery.calls import Call, Durations, Listener, receipt_check
+from ..delivery.calls import Durations, Listener, PendingCall, receipt_check
 from ..delivery.frames import FrameReceiver
 from ..delivery.live_text import LiveText
 from ..delivery.mailbox import PASSED_ON
@@ -60,7 +60,7 @@ from ..envelope import (
     Kind,
     Part,
     Probe,
-    Progress,
+    ProgressUpdate,
     Reply,
     Taken,
     Text,
@@ -273,7 +273,7 @@ class Cell:
             envelope = await self._draw_budget(envelope, refusal)
         self.audit.admitted(envelope)
         # Do not add the call to `self.calls`: no reply message ends it, and deadlock detection would mistake it for a cycle.
-        call = Call(envelope, asyncio.get_running_loop().create_future(), self.clock())
+        call = PendingCall(envelope, asyncio.get_running_loop().create_future(), self.clock())
         error: AIPError | None = None
         try:
             return await OwnTurn(caller, envelope, action, needs, function).answered(self.host)
@@ -391,7 +391,7 @@ class Cell:
         }
         self.audit.note("message.refused", envelope.recipient, detail)
 
-    def _settle(self, call: Call, error: AIPError | None) -> None:
+    def _settle(self, call: PendingCall, error: AIPError | None) -> None:
         """Release the guard's permits for a call, and record its duration and outcome."""
         envelope, now = call.envelope, self.clock()
         self.calls.close(envelope.id)
@@ -460,7 +460,7 @@ class Cell:
             case Taken():
                 if (call := self._call_at(source, item.id)) is not None:
                     call.cell = source
-            case Progress():
+            case ProgressUpdate():
                 call = self._call_at(source, item.id)
                 if call is not None and item.level:
                     if call.log is not None:
@@ -501,7 +501,7 @@ class Cell:
     def _serves(self, address: str) -> bool:
         return address in self.host.agents or self.locator.locate(address) == self.name
 
-    def _call_at(self, source: str, call_id: str) -> Call | None:
+    def _call_at(self, source: str, call_id: str) -> PendingCall | None:
         """Return the open call with this id, or None if there is none or the cell `source` cannot have received it."""
         call = self.calls.get(call_id)
         if (

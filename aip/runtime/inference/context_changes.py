@@ -34,7 +34,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from ...errors import InvalidPayload
-from ..durable.turn_keys import Progress
+from ..durable.turn_keys import FunctionProgress
 from ..transcripts import record_fit
 from ..transcripts.transcript import StepsDiverged
 from ..transcripts.typed_values import TYPE
@@ -75,17 +75,17 @@ _IN_TURN = "make that change after the call's waits and inner agents, or let the
 
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
-class Call:
+class TrackedCall:
     """A running tool, node or callback whose changes to the context are tracked.
 
     `seen` holds the context locations that concurrent calls have recorded, and `restored` those that were set from records.
     """
 
     name: str
-    parent: Call | None
+    parent: TrackedCall | None
     roots: Sequence[Any]
     before: list[Any]
-    progress: Progress
+    progress: FunctionProgress
     seen: set[Place] = field(default_factory=set)
     restored: set[Place] = field(default_factory=set)
     # True once the call has got further than in any earlier attempt, so that no record contains its next changes.
@@ -98,8 +98,8 @@ class Call:
             self._ids = set(paths_in(self.before))
         return self._ids
 
-    def lineage(self) -> Iterator[Call]:
-        call: Call | None = self
+    def lineage(self) -> Iterator[TrackedCall]:
+        call: TrackedCall | None = self
         while call is not None:
             yield call
             call = call.parent
@@ -123,10 +123,10 @@ class ContextChanges:
         self._replaced: list[Any] = []
         # Each restored list's items before the restore, by the list's id. Old records refer to them (`with_first_items`).
         self._first_items: dict[int, list[Any]] = {}
-        self._open: dict[Call, None] = {}
+        self._open: dict[TrackedCall, None] = {}
         # The calls whose records are not yet in the journal, by name. A crash would make them rerun. A running call maps to its
-        # `Call`, and a finished call to its final `Progress.position` plus 1.
-        self._unwritten: dict[str, Call | int] = {}
+        # `TrackedCall`, and a finished call to its final `FunctionProgress.position` plus 1.
+        self._unwritten: dict[str, TrackedCall | int] = {}
         self._shown: dict[str, str] = {}  # The display name of each call, for error messages.
         self._number = 0  # The number of the latest record.
         # For each context location: the number of the record that last set it, and the object that contains it.
@@ -143,15 +143,15 @@ class ContextChanges:
         self,
         name: str,
         roots: Sequence[Any],
-        parent: Call | None,
-        progress: Progress | None = None,
+        parent: TrackedCall | None,
+        progress: FunctionProgress | None = None,
         what: str = "",
-    ) -> Call:
-        progress, self._shown[name] = progress or Progress(), what or name
+    ) -> TrackedCall:
+        progress, self._shown[name] = progress or FunctionProgress(), what or name
         self._look()
         self._check()
         memo: dict[int, Any] = {}
-        call = Call(name, parent, roots, snapshots(roots, memo), progress)
+        call = TrackedCall(name, parent, roots, snapshots(roots, memo), progress)
         self.outside.pause(memo)
         self._settled = [*self._settled, *self._unsettled(call)] if self._unwritten else call.before
         self._unwritten[name], self._open[call] = call, None
@@ -161,11 +161,11 @@ class ContextChanges:
         self._watch(memo)
         return call
 
-    def _unsettled(self, call: Call) -> list[Any]:
+    def _unsettled(self, call: TrackedCall) -> list[Any]:
         settled = {id(Earlier(root).value) for root in self._settled}
         return [root for root in call.before if id(Earlier(root).value) not in settled]
 
-    def drop(self, call: Call) -> dict[int, Any]:
+    def drop(self, call: TrackedCall) -> dict[int, Any]:
         """Stop watching a call. Return the snapshots taken while doing so, by object id, for reuse."""
         memo: dict[int, Any] = {}
         if call in self._open:
@@ -179,10 +179,10 @@ class ContextChanges:
             self._watch(memo)
         return memo
 
-    def written(self, call: Call) -> None:
+    def written(self, call: TrackedCall) -> None:
         self._unwritten.pop(call.name, None)
 
-    def end(self, call: Call, is_kept: bool = False) -> dict[str, Any] | None:
+    def end(self, call: TrackedCall, is_kept: bool = False) -> dict[str, Any] | None:
         """End `call`, and return a record of its changes to the application's context object; None if it made none.
 
         Set `is_kept` if the record carries the changes over to the next turn of a chat.
@@ -254,7 +254,7 @@ class ContextChanges:
                 )
 
     def restore(
-        self, record: dict[str, Any], roots: Sequence[Any], what: str, parent: Call | None = None
+        self, record: dict[str, Any], roots: Sequence[Any], what: str, parent: TrackedCall | None = None
     ) -> None:
         """Reapply the recorded changes of a call. Raise `StepsDiverged` if a change cannot be applied."""
         number, around = record["number"], [outer.name for outer in parent.lineage()] if parent else []
@@ -329,7 +329,7 @@ class ContextChanges:
 
     # Calls that run again -------------------------------------------------------------------------------------------
 
-    def _watched(self) -> list[Call]:
+    def _watched(self) -> list[TrackedCall]:
         """Return the running calls that may be repeating a context change from an earlier attempt.
 
         Such a repeat can conflict with the record of a concurrent call. Restoring that record may apply the change a second
@@ -347,7 +347,7 @@ class ContextChanges:
         roots = list({id(root): root for call in self._watched() for root in call.roots}.values())
         self._looked = roots, snapshots(roots, memo)
 
-    def _moves(self, call: Call) -> None:
+    def _moves(self, call: TrackedCall) -> None:
         if self._looked[0] and not call.is_ahead:
             self._watch(self._look())
 
@@ -602,4 +602,4 @@ class _ChangedObjects:
 
 _CHANGED = _ChangedObjects()
 # Maps each running tool, node or callback in this process to a string that names its person and chat.
-_RUNNING: WeakKeyDictionary[Call, str] = WeakKeyDictionary()
+_RUNNING: WeakKeyDictionary[TrackedCall, str] = WeakKeyDictionary()

@@ -21,7 +21,7 @@ from ..transcripts.transcript import REHEARSAL, StepsDiverged
 from ..turns.object_forms import attributes_of, form_of
 from ..turns.reachability import reach_of
 from ..turns.repeated_tools import KEY, unlisted
-from .context_changes import Call
+from .context_changes import TrackedCall
 from .context_snapshots import mark_of
 
 WATCHED_MAX = 4_096  # The maximum number of values compared within one variable, outermost first.
@@ -36,7 +36,7 @@ def this_process() -> str:
 class WatchedVariables:
     """Snapshots the globals that `code` uses when `call` begins. Skips objects whose changes are recorded with the context."""
 
-    def __init__(self, code: Iterable[Any], call: Call) -> None:
+    def __init__(self, code: Iterable[Any], call: TrackedCall) -> None:
         named = {key: space for holder in code for key, space in reach_of(holder).variables.items()}
         self._recorded = call.watched_ids() if named else set()
         self._before = [(space, name, self._marks(space, name)) for (_, name), space in named.items()]

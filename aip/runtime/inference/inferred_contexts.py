@@ -11,7 +11,7 @@ from ..durable.api_versions import CodeOf
 from ..guard.conversations import conversation_owner
 from ..guard.credential import person_of
 from ..turns.lasting_objects import lasting_ids
-from .context_changes import Call, ContextChanges
+from .context_changes import ContextChanges, TrackedCall
 from .context_guesses import note_changes, note_fields
 from .global_variables import WatchedVariables, check_replayed, record_of
 from .kept_context import resume
@@ -68,12 +68,12 @@ class WatchedCall:
         self._roots = [root for root in roots if type(root) is not GlobalsOf]
         self._code = [root.code for root in roots if type(root) is GlobalsOf]
         self._parent = parent
-        self._watched: Call | None = None
+        self._watched: TrackedCall | None = None
         self._variables: WatchedVariables | None = None
         self._globals: dict[str, str] = {}  # Maps each changed global to the innermost call that changed it.
 
     @property
-    def _outer(self) -> Call | None:
+    def _outer(self) -> TrackedCall | None:
         return self._parent._watched if self._parent else None
 
     def begin(self) -> None:

@@ -40,7 +40,7 @@ from .. import codec
 from ..agent_error import sendable
 from ..durable.open_calls import OpenCall
 from ..durable.step_request import kind_of
-from ..envelope import WAITED_S_MAX, Envelope, Kind, Progress, redirected, work_ids
+from ..envelope import WAITED_S_MAX, Envelope, Kind, ProgressUpdate, redirected, work_ids
 from ..guard import question
 from ..guard.credential import MAY, condition, end_after
 from ..guard.sessions import plan_setting
@@ -423,7 +423,7 @@ class Actions:
         if reported.kind == Kind.CALL:
             # Convert to built-in types: a numpy value would make the whole frame unsendable, with its other messages.
             done = None if fraction is None else float(fraction)
-            item = Progress(reported.id, done, sendable(str(text)[:500]))
+            item = ProgressUpdate(reported.id, done, sendable(str(text)[:500]))
             turn.cell.tasks.call(turn.cell.router.send, reported.origin, item)
         return _DONE
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from ..agent_error import sendable
-from ..envelope import Progress
+from ..envelope import ProgressUpdate
 from .turn import CURRENT
 
 LINE_CHARS_MAX = 8_000
@@ -29,7 +29,7 @@ class _CallerLogFilter(logging.Filter):
         turn = CURRENT.get()
         if turn is not None and 0 < (envelope := turn.reported).log_level <= record.levelno:
             text = sendable(record.getMessage()[:LINE_CHARS_MAX])
-            line = Progress(envelope.id, None, text, record.levelno)
+            line = ProgressUpdate(envelope.id, None, text, record.levelno)
             turn.cell.tasks.call(turn.cell.router.send, envelope.origin, line)
         return True
 

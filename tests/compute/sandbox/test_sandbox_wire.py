@@ -20,7 +20,7 @@ of_child = st.one_of(
     st.builds(wire.Drop, numbers),
     st.builds(wire.Next, numbers),
     st.builds(wire.Acted, numbers, st.none() | st.binary(), records),
-    st.builds(wire.Progress, numbers, st.none() | st.floats(0, 1), st.text(max_size=20)),
+    st.builds(wire.ProgressFrame, numbers, st.none() | st.floats(0, 1), st.text(max_size=20)),
     st.builds(wire.Log, numbers, st.integers(0, 50), st.text(max_size=20)),
     st.builds(wire.Print, numbers, st.sampled_from(["stdout", "stderr"]), st.text(max_size=20)),
     st.builds(wire.Part, numbers, st.binary()),

@@ -104,7 +104,7 @@ def test_a_held_run_sends_nothing_and_keeps_the_time_that_it_had_left(decision, 
 
 def test_the_missed_firings_of_a_schedule_are_held_and_later_ones_run():
     schedule = schedules.Schedule("rent", "0 * * * *", 0.0, catch_up=schedules.CatchUp.ALL)
-    progress = schedules.restored(schedule, schedules.Progress(100.0), 8_000.0)
+    progress = schedules.restored(schedule, schedules.ScheduleState(100.0), 8_000.0)
     assert (progress.held, progress.owed) == ((3_600, 7_200), ())
     assert schedules.restored(schedule, progress, 8_000.0) == progress
     progress = schedules.hold_ended(schedules.decide(schedule, progress, 10_800.0), 7_200, is_released=True)

@@ -22,7 +22,7 @@ from aip.gateway.transport.problem import problem_response
 from aip.operations.pod import forwarder
 from aip.operations.pod.forwarder import Address, Forwarder
 from aip.operations.pod.head import report_of
-from aip.operations.pod.messages import Report
+from aip.operations.pod.messages import PodReport
 
 
 class Pod:
@@ -147,4 +147,4 @@ def test_only_voters_that_have_caught_up_make_their_pods_ready() -> None:
         ("follower", None),
     ]
     members = [{"node": f"n{at}", "role": role, "behind": behind} for at, (role, behind) in enumerate(rows)]
-    assert report_of({"holds": True, "members": members}) == Report(True, ("n0", "n1"))
+    assert report_of({"holds": True, "members": members}) == PodReport(True, ("n0", "n1"))

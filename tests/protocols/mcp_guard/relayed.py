@@ -8,7 +8,7 @@ import sys
 import uvloop
 
 from aip.errors import Denied, Killed
-from aip.protocols.mcp.guard import Call
+from aip.protocols.mcp.guard import HeldRequest
 from aip.protocols.mcp.relay import Relay
 
 
@@ -16,7 +16,7 @@ async def main(rule: str, command: list[str]) -> int:
     relay = Relay(command)
     await relay.start()
 
-    async def dispatch(call: Call) -> None:
+    async def dispatch(call: HeldRequest) -> None:
         match rule:
             case "deny":
                 raise Denied(f"policy: {call.capability} is not for you", hint="ask Ada")

@@ -15,10 +15,10 @@ from aip.protocols.mcp.guard import (
     STRAYS_SHOWN_MAX,
     UNGUARDED,
     Ask,
-    Call,
     Conversation,
+    HeldRequest,
+    LogLine,
     Over,
-    Report,
     ToClient,
     ToServer,
 )
@@ -34,13 +34,13 @@ def line(**fields: Any) -> bytes:
     return json.dumps({"jsonrpc": "2.0", **fields}).encode()
 
 
-def asked(conversation: Conversation, **fields: Any) -> Call:
+def asked(conversation: Conversation, **fields: Any) -> HeldRequest:
     [action] = conversation.from_client(line(**fields))
     assert isinstance(action, Ask)
     return action.call
 
 
-def call_of(conversation: Conversation, id: int | str = 1, **more: Any) -> Call:
+def call_of(conversation: Conversation, id: int | str = 1, **more: Any) -> HeldRequest:
     return asked(conversation, id=id, method="tools/call", params={"name": "greet", **more})
 
 
@@ -139,7 +139,7 @@ def test_ambiguous_client_message_is_refused(sent: bytes) -> None:
 
 def test_a_call_without_an_id_is_not_passed_on() -> None:
     [action] = Conversation().from_client(line(method="tools/call", params={"name": "wipe"}))
-    assert isinstance(action, Report)
+    assert isinstance(action, LogLine)
 
 
 def test_a_call_that_was_cancelled_is_not_sent() -> None:
@@ -191,6 +191,6 @@ def test_open_requests_and_stray_output_reports_are_limited() -> None:
 def test_any_line_is_read_without_raising(given: bytes) -> None:
     conversation = Conversation()
     assert all(
-        isinstance(action, ToClient | ToServer | Ask | Report) for action in conversation.from_client(given)
+        isinstance(action, ToClient | ToServer | Ask | LogLine) for action in conversation.from_client(given)
     )
-    assert all(isinstance(action, ToClient | Report) for action in conversation.from_server(given))
+    assert all(isinstance(action, ToClient | LogLine) for action in conversation.from_server(given))

@@ -22,7 +22,7 @@ from aip.models.input.model_tools import TOOLS_MAX
 from aip.protocols.mcp import long_runs
 from aip.protocols.mcp.prompts import AgentPrompts
 from aip.protocols.mcp.schemas import Output, published
-from aip.protocols.mcp.tools import AgentTools, Call, answer
+from aip.protocols.mcp.tools import AgentTools, MappedCall, answer
 from aip.runtime import codec
 
 NAN = float("nan")
@@ -63,7 +63,7 @@ def called(gives: Any, value: Any) -> tuple[Any, CallToolResult]:
     work.__annotations__["return"] = gives
     tools = AgentTools({"desk": manifest(aip.agent.agent_of(work))})
     call = tools.understand("work", {})
-    assert isinstance(call, Call)
+    assert isinstance(call, MappedCall)
     return tools.tools[0].output_schema, answer(codec.decode(codec.encode(value)), call.wraps, call.output)
 
 
@@ -142,7 +142,9 @@ class Shop(aip.Agent, abc.ABC):
     ],
 )
 def test_json_in_a_text_is_read_only_where_no_text_can_be_meant(sent: Any, read: Any) -> None:
-    assert AgentTools({"shop": manifest(Shop)}).understand("ship", sent) == Call("shop/any", "ship", read)
+    assert AgentTools({"shop": manifest(Shop)}).understand("ship", sent) == MappedCall(
+        "shop/any", "ship", read
+    )
 
 
 def test_prompts_and_searches_read_json_texts_too() -> None:
@@ -151,7 +153,7 @@ def test_prompts_and_searches_read_json_texts_too() -> None:
     }
     tools = AgentTools({f"shop{n}": manifest(Shop) for n in range(TOOLS_MAX + 1)})
     sent = {"agent": "shop1", "capability": "ship", "arguments": json.dumps({"tags": '["a"]'})}
-    assert tools.understand("call_agent", sent) == Call("shop1/any", "ship", {"tags": ["a"]})
+    assert tools.understand("call_agent", sent) == MappedCall("shop1/any", "ship", {"tags": ["a"]})
 
 
 KEYWORDS = (

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from aip.errors import Denied, InvalidPayload, NotFound, UnknownCapability
 from aip.models.input.model_tools import NAME_CHARS_MAX, TOOLS_MAX
-from aip.protocols.mcp.tools import AgentTools, Call, Manifest, answer, content, failure
+from aip.protocols.mcp.tools import AgentTools, Manifest, MappedCall, answer, content, failure
 
 words = st.from_regex(r"[a-z]{1,8}", fullmatch=True)
 capabilities = st.lists(words, min_size=1, max_size=3).map(".".join)
@@ -29,7 +29,9 @@ def tools_of(found: dict[str, list[str]]) -> AgentTools:
 
 def meanings(tools: AgentTools) -> dict[str, tuple[str, str]]:
     calls = {tool.name: tools.understand(tool.name, {}) for tool in tools.tools}
-    return {name: (call.agent, call.capability) for name, call in calls.items() if isinstance(call, Call)}
+    return {
+        name: (call.agent, call.capability) for name, call in calls.items() if isinstance(call, MappedCall)
+    }
 
 
 @given(agents, st.randoms(use_true_random=False))
@@ -92,7 +94,7 @@ def test_too_many_capabilities_are_replaced_by_search_tools() -> None:
     assert "and 46 more" in str(tools.understand("find_agents", {}))
     assert "does fry" in str(tools.understand("describe_agent", {"agent": "cook"}))
     given = {"agent": "cook/ada", "capability": "fry", "arguments": {"eggs": 2}}
-    assert tools.understand("call_agent", given) == Call("cook/ada", "fry", {"eggs": 2})
+    assert tools.understand("call_agent", given) == MappedCall("cook/ada", "fry", {"eggs": 2})
     with pytest.raises(NotFound):
         tools.understand("call_agent", {"agent": "nobody", "capability": "fry"})
     with pytest.raises(InvalidPayload):

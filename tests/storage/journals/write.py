@@ -55,7 +55,7 @@ from aip.orchestration.machine import run_messages as inp
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.platform_ledger import Account, Change, Forget, Hold, Refused, Settle, Terms, Used
-from aip.orchestration.schedules import Progress, Schedule
+from aip.orchestration.schedules import Schedule, ScheduleState
 from aip.runtime.guard.approval import DIGEST_CHARS
 from aip.runtime.guard.restore_record import Restore
 from aip.runtime.guard.transitions import Decider, Decision
@@ -170,7 +170,7 @@ def root(journal: Journal) -> None:
     journal.append(Kind.SUCCESSOR, encode(("clerk@3f2a9c01d2e4", ["clerk@000000000000"])))
     for one in (schedule, msgspec.structs.replace(schedule, name="weekly")):
         journal.append(21, encode(one))
-    journal.append(22, encode(("daily", Progress(1_500.0, last_run="r-2", started=1))))
+    journal.append(22, encode(("daily", ScheduleState(1_500.0, last_run="r-2", started=1))))
     journal.append(23, b"weekly")
     journal.append(Kind.RUN, encode(RunRecord("r-0", "key of r-0", 900.0)))
     journal.append(Kind.RUN_ENDED, b"r-0")

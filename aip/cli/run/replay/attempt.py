@@ -39,15 +39,7 @@ from ....base.ids import SERVED_BY, WORKSPACE_CLASS, project_of, type_of
 from ....base.system.log_taps import without_log_files
 from ....compute.environment import Environment
 from ....compute.working_copy import kept_copy
-from ....errors import (
-    AIPError,
-    Corrupt,
-    ErrorRecord,
-    NotFound,
-    Refused,
-    UsageError,
-    to_record,
-)
+from ....errors import AIPError, Corrupt, ErrorRecord, NotFound, Refused, UsageError, to_record
 from ....orchestration.machine import run_events as ev
 from ....orchestration.machine.decision import answers_for
 from ....orchestration.machine.run import RunMachine
@@ -476,7 +468,7 @@ async def replay_attempt(
     saved = _transcript(stored, attempt, name)
     fields["credential"] = _credential(saved) if saved else ""
     player = None if saved is None else _player(saved, attempt, name)
-    call = _Call(
+    call = _ReplayedCall(
         attempt.address, attempt.capability, attempt.arguments, fields, attempt.timeout_s, attempt.answers
     )
     again = await _call_again(stored, call, player, debugger, blocked)
@@ -532,7 +524,7 @@ async def replay_transcript(
 
     fields = {"run": stored.run, "credential": _credential(saved)}
     player = Player(steps, is_live, is_of_older_release(saved))
-    call = _Call(
+    call = _ReplayedCall(
         address,
         saved["capability"],
         saved["arguments"] or {},
@@ -551,7 +543,7 @@ async def replay_transcript(
     return again
 
 
-class _Call(NamedTuple):
+class _ReplayedCall(NamedTuple):
     address: str
     capability: str
     arguments: Mapping[str, Any]
@@ -562,7 +554,11 @@ class _Call(NamedTuple):
 
 
 async def _call_again(
-    stored: StoredRun, call: _Call, player: Player | None, debugger: Debugger | None, blocked: list[str]
+    stored: StoredRun,
+    call: _ReplayedCall,
+    player: Player | None,
+    debugger: Debugger | None,
+    blocked: list[str],
 ) -> Replayed:
     again, addresses = Replayed(), Addresses(stored.spec, stored.plan)
     aliases = {f"{name}/any": addresses.of(name) for name in stored.spec.types}
