@@ -6,7 +6,7 @@ An entry is signed within a second, or after a thousand entries. One checkpoint 
 checkpoint covers all entries that arrived while the previous one was being signed. Witnesses cosign the latest checkpoint in
 the background (`nodes/witnesses.py`), so a slow witness delays nothing. Closed segments are compressed in the background too.
 
-Content and personal values are encrypted before they are written (`sealing.py`). If the log cannot be opened or its disk fails,
+Content and personal values are encrypted before they are written. If the log cannot be opened or its disk fails,
 `append` does not return. Every effect waits for its record, so no effects happen then. On a nearly full disk the remaining
 space is reserved for durable entries, such as kill orders and removals; other entries wait in their producers.
 """
@@ -18,18 +18,23 @@ import os
 import sqlite3
 import time
 from collections.abc import Iterable
+from contextlib import suppress
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from aip.errors import Corrupt
-from aip.governance.audit import Batch, archive, settings
+from aip.errors import AIPError, Corrupt
+from aip.governance.audit import Batch, Note, archive, settings
 from aip.governance.audit.compressed import compress, is_compressed
+from aip.governance.audit.content import holder_of, split
 from aip.governance.audit.entry import ARCHIVED, ERASED
-from aip.governance.audit.erasure import PersonKeyFolder, Vault
+from aip.governance.audit.entry_fields import unended_effects
+from aip.governance.audit.erasure import Disclosure, PersonKeyFolder, Vault
 from aip.governance.audit.index import AuditIndex
 from aip.governance.audit.log_writer import REASON_CHARS_MAX, LogUnwritable, LogWriter
+from aip.governance.audit.lookup import about_effects
 from aip.governance.audit.message_records import MessageRecordWriter
 from aip.governance.audit.segments import (
     Retention,
@@ -41,20 +46,23 @@ from aip.governance.audit.segments import (
 )
 from aip.governance.audit.settings import MIB, AuditSettings
 from aip.governance.audit.signed_note import signer_of
+from aip.runtime.envelope import masked
 from aip.runtime.journal.disk_space import Reserve
 from aip.runtime.journal.log import DiskFull
 from aip.runtime.tick import next_tick
+from aip.runtime.turns.audit_note import PERSONAL
 from aip.storage import stores
+from aip.storage.settings import Home
 from aip.telemetry.metrics import Measure
 
 from ..base.process import Process
 from ..clients.audit import AuditClient, Checkpoint, Dropped, Erased
 from ..clients.keys import KeeperClient
+from ..ipc.platform_keys import credentials_of
 from ..ipc.request import handles
 from ..nodes.witnesses import Cosigner, witnesses_of
 from ..records.live_settings import LOOK_EVERY_S as SETTINGS_EVERY_S
 from ..records.live_settings import LiveSettings
-from .sealing import Sealer
 
 if TYPE_CHECKING:
     from ..keys.keeper import Keeper
@@ -302,3 +310,57 @@ class AuditLog(Process):
 def _catch_up(folder: Path) -> None:
     with AuditIndex(folder) as index:
         index.catch_up()
+
+
+# Encrypts content and personal values in audit events before they are logged (`aip/governance/audit/content.py`).
+
+
+RUNS_MAX = 10_000  # The maximum number of runs whose submitters are cached.
+
+
+class Sealer:
+    def __init__(self, home: Home, vault: Vault) -> None:
+        self._home, self._vault, self._salt = home, vault, credentials_of(home).salt
+        self._submitter = lru_cache(RUNS_MAX)(self._read_submitter)
+
+    def is_needed(self, note: Note) -> bool:
+        return PERSONAL in note.detail or bool(
+            split(note.kind, note.detail, lambda key: masked(key, self._salt))[1]
+        )
+
+    def sealed(self, note: Note) -> Note:
+        facts, content = split(note.kind, note.detail, self._mask)
+        if content:
+            person = holder_of(note.kind, note.subject, facts, self._submitter)
+            note = self._vault.with_content(msgspec.structs.replace(note, detail=facts), person, content)
+        return self._vault.sealed(note)
+
+    def _mask(self, key: str) -> str:
+        hidden = masked(key, self._salt)
+        return key if hidden == key else self._open_keys.get(key, hidden)
+
+    @cached_property
+    def _open_keys(self) -> dict[str, str]:
+        """Return `{plain idempotency key: the key as it was logged}` for the unfinished effects.
+
+        Older logs hold these keys in plain text. The entries for an effect's start and end must use the same form of the key.
+        """
+        with suppress(AIPError, OSError):
+            disclose, begun = (
+                Disclosure.of(self._home),
+                unended_effects(about_effects(log_path(self._home.audit))),
+            )
+            return {disclose(dict(entry))["detail"].get("key"): entry["detail"].get("key") for entry in begun}
+        return {}
+
+    def _read_submitter(self, run: str) -> str:
+        """Return the user who submitted a run, or "" for a service, which works on behalf of others."""
+        from ..records.run_spec import ownership
+
+        try:
+            owner = ownership(self._home, run)
+        except (AIPError, OSError, msgspec.DecodeError):
+            return ""
+        if owner.submitted_by.startswith("run/"):
+            return self._submitter(owner.submitted_by.removeprefix("run/"))
+        return owner.submitted_by if owner.submitted_by.startswith("user:") and not owner.serves else ""

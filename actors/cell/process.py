@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import time
 from collections.abc import Iterable, Mapping
@@ -26,6 +27,7 @@ from aip.models.routing.model_calls import ModelCalls
 from aip.orchestration.breaker import BreakerCheck, BreakerConfig, Breakers, BreakerState
 from aip.orchestration.budget import BudgetCheck
 from aip.results.agents import AgentView, BreakerView
+from aip.runtime.agent_error import FAILURES
 from aip.runtime.delivery.peer_identity import PeerIdentity
 from aip.runtime.delivery.placement import Membership, Placement
 from aip.runtime.executor import executor_of
@@ -34,7 +36,9 @@ from aip.runtime.hosting.cell import Cell
 from aip.runtime.hosting.drain import CellDrain, Step, Work
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.canary import Tally
+from aip.runtime.state.update_verdict import OutcomeCounter, Outcomes, blame
 from aip.runtime.turns.agent_type import PLAIN_RESULTS, AgentType
+from aip.runtime.turns.turn import CURRENT
 from aip.telemetry.metrics import Measure
 
 from ..base.metrics import cell_measures
@@ -58,7 +62,6 @@ from ..guard.principal import PrincipalCheck
 from ..ipc.request import handlers_of, handles
 from ..records.membership import adopt
 from ..records.pool import PoolSpec, is_sandboxed, node_of_cell
-from .outcomes import CellOutcomes
 from .watchdog import LOOK_EVERY_S, Watchdog
 
 # The class is named by a string, because importing it would load the plan parser into every cell.
@@ -421,3 +424,28 @@ class CellProcess(Process):
             shard = ShardClient(self.peers, timeout_s=REPORTED_WITHIN_S)
             with contextlib.suppress(AIPError):  # Without this report the exit counts as a crash.
                 await shard.counted(self.name, self.generation, on_trial)
+
+
+# Counts the outcomes of agents' work in a cell, to judge canary updates (`aip/runtime/state/update_verdict.py`).
+
+
+class CellOutcomes:
+    def __init__(self, cell: Cell) -> None:
+        self._cell = cell
+        self._counter = OutcomeCounter()
+        cell.router.on_answer = self._counter.answered
+        logging.getLogger(FAILURES).addFilter(self._logged)
+
+    def close(self) -> None:
+        logging.getLogger(FAILURES).removeFilter(self._logged)
+
+    def _logged(self, record: logging.LogRecord) -> bool:
+        """Count a tool's exception. It does not end the turn, since the model receives it as a result."""
+        error, turn = getattr(record, "error", None), CURRENT.get()
+        if error is not None and turn is not None and turn.cell is self._cell:
+            self._counter.failed(turn.reported, blame(error, is_of_tool=True))
+        return True
+
+    @handles(CellClient.outcomes)
+    async def _outcomes(self, kinds: list[str], restart: bool = False) -> dict[str, Outcomes]:
+        return self._counter.read(kinds, restart=restart)

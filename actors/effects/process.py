@@ -21,7 +21,7 @@ import msgspec
 
 from aip import secret
 from aip.base.ids import KEY, type_of
-from aip.errors import AIPError, NotFound
+from aip.errors import AIPError, NotFound, from_record
 from aip.governance.effects.commit_barrier import CommitPage
 from aip.governance.effects.configuration import (
     FILE_NAME,
@@ -39,6 +39,7 @@ from aip.governance.effects.store_and_forward import KeptEffect, NotTaken
 from aip.governance.effects.vault import Vault
 from aip.governance.kill import KillCheck
 from aip.orchestration.parse import parse
+from aip.runtime.batcher import Batcher
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.ports import EffectGrant
@@ -47,7 +48,7 @@ from aip.storage.settings import Home
 from aip.telemetry.metrics import Measure
 
 from ..base.process import Process
-from ..clients.broker import BrokerClient
+from ..clients.broker import BrokerClient, Offer
 from ..clients.checkpoints import ShardCheckpoints
 from ..clients.effects import EffectsClient
 from ..clients.run import RunClient
@@ -57,7 +58,6 @@ from ..ipc.peers import Peers
 from ..ipc.platform_keys import identity_key, platform_key
 from ..ipc.request import handles
 from ..records.run_spec import read_spec, spec_version
-from .keeper import BrokerKeeper
 
 RUNS_KEPT_MAX = 256  # The maximum number of runs whose grants are cached.
 # How long running effects may continue at shutdown. The ledger marks those that take longer as in doubt.
@@ -262,3 +262,24 @@ def _configuration(path: Path) -> EffectsConfig:
     except FileNotFoundError:
         # Without the file there are no connectors, so every effect through the gateway fails with `NotFound`.
         return EffectsConfig()
+
+
+# Hands effects to the broker, which queues them until their receivers take them (`broker/kept_effects.py`).
+
+
+class BrokerKeeper:
+    """The effect gateway's `Keeper`, which queues effects at the broker. Concurrent effects share a request and an fsync."""
+
+    def __init__(self, broker: BrokerClient) -> None:
+        self._broker = broker
+        self._offers: Batcher[Offer, bool] = Batcher(self._send, lambda offer: len(offer.effect))
+
+    async def keep_behind(self, effect: KeptEffect, credential: str) -> bool:
+        return await self._offers.submit(Offer(_encode(effect), credential, may_leave=True))
+
+    async def keep(self, effect: KeptEffect, credential: str, away: str) -> None:
+        await self._offers.submit(Offer(_encode(effect), credential, away=away))
+
+    async def _send(self, offers: list[Offer]) -> list[bool | AIPError]:
+        answers = await self._broker.keep(offers)
+        return [answer if isinstance(answer, bool) else from_record(answer) for answer in answers]

@@ -5,9 +5,9 @@
     agents   the running agents, by type. Cells report them every second, and a report expires unless renewed
     names    the names that plans give agents of a type, and which types are sandboxed; read from the orchestrator when needed
     records  the reputation of agents (`reputation_records.py`)
-    updates  resources that agents reported as changed (`resource_updates.py`)
+    updates  resources that agents reported as changed
     outside  agents of other platforms that announced themselves (`agent_directory.py`)
-    seen     the signatures of past gateway requests, kept to refuse replays (`seen_signatures.py`)
+    seen     the signatures of past gateway requests, kept to refuse replays
 
 The list of types has a `revision` number. A client that caches the types polls that number, and reloads the `manifests` after
 an increase.
@@ -25,13 +25,17 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
+from collections import Counter, OrderedDict
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
 from aip.base.ids import ANY, base_type, pool_of, project_of, record_name, type_of
-from aip.errors import NotFound
+from aip.errors import BulkheadFull, NotFound
+from aip.identity.did import ProofRefused
+from aip.identity.http_signature import WINDOW_S
+from aip.identity.proof import LEEWAY_S
 from aip.identity.reputation import Beta, Bounds, Evidence, summary
 from aip.results.registry import Announced, FoundAgent, ReputationRow, ReputationView, TypeRow
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
@@ -54,8 +58,6 @@ from ..records.run_spec import ownership
 from ..runs.evidence import all_evidence
 from .agent_directory import AgentDirectory
 from .reputation_records import ReputationRecords
-from .resource_updates import ResourceUpdates
-from .seen_signatures import SeenSignatures
 
 LEASE_S = 5.0  # Five missed heartbeats.
 # `find` returns at most this many running agents, plus at most this many agents that are not running. That is enough for load
@@ -346,3 +348,78 @@ class Registry(Process):
         await self._journal.close()
         await self._records.close()
         await self._directory.close()
+
+
+# Tracks resources that agents report as changed (`ctx.resource_updated`), for the MCP clients that subscribe to them.
+#
+# The registry keeps the newest updates in memory, each with a sequence number that keeps increasing across restarts. A server
+# with subscribers polls once a second. It tells them only that a resource changed, not its content, so no data is lost if a
+# registry crash drops an update.
+
+
+KEPT_MAX = 10_000  # The maximum number of updates kept (about 2 MB). They need to last only a second or two.
+
+
+class ResourceUpdates:
+    def __init__(self) -> None:
+        self._last = time.time_ns()
+        self._numbers: OrderedDict[tuple[str, str], int] = OrderedDict()
+
+    def add(self, project: str, uri: str) -> None:
+        self._last += 1
+        self._numbers[project, uri] = self._last
+        self._numbers.move_to_end((project, uri))
+        if len(self._numbers) > KEPT_MAX:
+            self._numbers.popitem(last=False)
+
+    def after(self, number: int, revision: int) -> Updates:
+        """Return the updates after sequence number `number`, or none if it is negative (a first poll).
+
+        `revision`, the version of the deployed types, is passed through to the result.
+        """
+        changed: list[tuple[str, str]] = []
+        if number >= 0:
+            for key in reversed(self._numbers):
+                if self._numbers[key] <= number:
+                    break
+                changed.append(key)
+        return Updates(revision, self._last, changed[::-1])
+
+
+# Remembers the signatures of incoming HTTP requests, so that no gateway replica accepts a signature twice (B10).
+#
+# The registry keeps each signature in memory for as long as it could be replayed. It refuses requests that were signed before it
+# started, because an earlier registry may have seen them. Their clients must sign again.
+
+
+KEPT_S = WINDOW_S + 2 * LEEWAY_S
+SEEN_MAX = 100_000  # The most signatures remembered: 15 MB, enough for 240 signed requests a second.
+
+
+class SeenSignatures:
+    def __init__(self, clock: Callable[[], float] = time.time) -> None:
+        self._clock = clock
+        self._since_s = int(clock())  # Signatures have timestamps in whole seconds.
+        self._seen: dict[str, float] = {}  # The expiry time of each signature, oldest first.
+
+    def add(self, name: str, created_s: float) -> None:
+        """Record a signature. Raises `ProofRefused` if it was, or may have been, used before."""
+        now = self._clock()
+        while self._seen and self._seen[oldest := next(iter(self._seen))] < now:
+            del self._seen[oldest]
+        if name in self._seen:
+            raise ProofRefused(
+                "this signature was used before", reason="replay", hint="sign each request anew"
+            )
+        if created_s < self._since_s:
+            raise ProofRefused(
+                "the request was signed before this platform started, so a replay cannot be ruled out",
+                reason="expired",
+                hint="sign again",
+            )
+        if len(self._seen) >= SEEN_MAX:
+            raise BulkheadFull(
+                f"too many signed requests: the limit is {SEEN_MAX} within {KEPT_S:g} s",
+                hint="use the access token instead of signing each request",
+            )
+        self._seen[name] = now + KEPT_S

@@ -4,7 +4,7 @@
 per scheduled time, even after a crash:
 
     step                                                  after a crash just before this step
-    1  Add the time to `Progress.owed`, and journal it.   The time is found to be due again.
+    1  Add the time to `ScheduleState.owed`, and journal it.   The time is found to be due again.
     2  Submit the run with the key `schedule/NAME/TIME`.  The time is still in `owed`, so the run is submitted then.
     3  Remove the time from `owed`, and journal that.     The run is submitted again, and the key returns the existing run.
 
@@ -32,7 +32,7 @@ from aip.errors import AIPError, Corrupt, NotFound, UsageError, UserError
 from aip.governance.projects import QuotaExceeded
 from aip.orchestration import schedules as core
 from aip.orchestration.machine.run_lifecycle import ENDED
-from aip.orchestration.schedules import Progress, Schedule
+from aip.orchestration.schedules import Schedule, ScheduleState
 from aip.orchestration.stored_runs import VIEW_FILE, last_view
 from aip.results.platform import ScheduleView
 from aip.runtime.guard.approval import COMMENT_CHARS_MAX
@@ -145,7 +145,7 @@ class Schedules:
                 self._note("schedule.trouble", schedule.name, {"error": trouble})
             entry.look_at = time.time() + LOOK_S
 
-    async def _ended_runs(self, progress: Progress) -> set[str]:
+    async def _ended_runs(self, progress: ScheduleState) -> set[str]:
         """Return the runs that have ended. A run without a process may just be passivated, so its last view decides."""
         ended = set()
         for run in progress.running:
@@ -197,7 +197,7 @@ class Schedules:
         self._note("schedule.started", schedule.name, {"at": core.stamp(at), "run": run})
         return run
 
-    def _keep(self, entry: ScheduleEntry, progress: Progress) -> None:
+    def _keep(self, entry: ScheduleEntry, progress: ScheduleState) -> None:
         if progress != entry.progress:
             self._write(Kind.SCHEDULE_PROGRESS, _encode((entry.schedule.name, progress)))
 
@@ -334,7 +334,7 @@ class Schedules:
                 )
         return at is not None
 
-    async def _change(self, entry: ScheduleEntry, progress: Progress) -> None:
+    async def _change(self, entry: ScheduleEntry, progress: ScheduleState) -> None:
         self._keep(entry, progress)
         entry.look_at = 0.0
         await self._settled()

@@ -159,7 +159,7 @@ class _GuardedCall:
     def of(
         cls, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> _GuardedCall | None:
-        """Return a `_GuardedCall` for these arguments. None outside a turn, or if `function` has neither an effect nor an approval."""
+        """Return the call with these arguments. None outside a turn, or if `function` has neither an effect nor an approval."""
         if (turn := current_turn()) is None:
             return None
         is_method = bool(args) and _is_agent(args[0])

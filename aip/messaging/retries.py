@@ -3,7 +3,7 @@
     kind of error                              what happens to the message
     an external cause (`runtime/outages.py`)   it *stalls*: it is retried until it expires, and no failure is counted
     an interrupted answer from a model         it gets at most `COSTLY_FAILURES_MAX` attempts, since each may cost money
-    any other retryable error                  it gets `FAILURES_MAX` attempts, or two if the error is a bug (`bugs.py`)
+    any other retryable error                  it gets `FAILURES_MAX` attempts, or two if the error is a bug
     any other error                            it ends
 
 A message does not stall if a person is waiting for it in a conversation. If the sender set an `attempts` limit, every failed
@@ -36,7 +36,6 @@ from ..runtime.backoff import Backoff, asked_in, ends_chat_turn
 from ..runtime.guard.conversations import conversation_owner
 from ..runtime.outages import CALLEE, COSTLY, PROBE, PROBED, RESTARTS, outside_cause
 from .addresses import is_url
-from .bugs import is_repeated_bug
 
 if TYPE_CHECKING:
     from .states import Message, Progress
@@ -193,3 +192,34 @@ class Stalls:
     def longest(self, cause: Cause) -> list[str]:
         """Return the ids of the messages stalled for this cause, least recently attempted first."""
         return list(islice(self._crowds.get(cause, ()), LOOKED_AT_MAX))
+
+
+# Distinguishes bugs in an agent's code from transient failures. Retrying a bug only wastes time and model calls.
+
+
+_BUGS = frozenset(
+    kind.__name__
+    for kind in (
+        *(AssertionError, AttributeError, IndexError, KeyError, TypeError, ZeroDivisionError),
+        *(ImportError, ModuleNotFoundError, NameError, SyntaxError, UnboundLocalError),
+        *(NotImplementedError, OverflowError, RecursionError),
+    )
+) | {"return"}  # "return" marks a result that does not match its type annotation.
+# These errors may be bugs, but agents also raise them when data is not ready yet. A retry may then help. So they count as bugs,
+# which get fewer retries, only if a person is waiting for the answer.
+_BAD_VALUES = frozenset(
+    {"InvalidOperation", "JSONDecodeError", "UnicodeDecodeError", "ValidationError", "ValueError"}
+)
+
+
+def is_repeated_bug(before: ErrorRecord | None, now: ErrorRecord, person_waits: bool) -> bool:
+    """Return whether the errors of two consecutive attempts are the same programming error, raised at the same line.
+
+    With `person_waits`, the errors in `_BAD_VALUES` count as programming errors too.
+    """
+    kind = str(now.details.get("type")).rpartition(".")[2]
+    return (
+        before is not None
+        and (kind in _BUGS or (person_waits and kind in _BAD_VALUES))
+        and all(before.details.get(name) == now.details.get(name) for name in ("type", "location"))
+    )

@@ -5,7 +5,7 @@ The content is the files that user messages link to, plus any scanned pages that
 No file may break a conversation. So a refused request is retried with less content, in this order:
 
 1. with all texts and pictures, and with small PDFs as files if the vendor reads PDFs and the context window limits the cost;
-2. with large embedded pictures scaled down (`large_pictures.py`), and then with the text of each PDF instead of the PDF;
+2. with large embedded pictures scaled down, and then with the text of each PDF instead of the PDF;
 3. with fewer pictures: first without one picture at a time, in case that picture is the cause, and finally without any;
 4. without the file-reading tools if they are the only tools, since the model may not support tools;
 5. with a quarter of the text, and then a sixteenth.
@@ -19,6 +19,8 @@ table, it gets only the first rows and the size. For a file without text, it get
 
 from __future__ import annotations
 
+import asyncio
+import base64
 import re
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing, suppress
@@ -27,18 +29,17 @@ from itertools import groupby
 from typing import Any, NamedTuple
 
 from ..agent import Context, turn_of
-from ..documents import Document
+from ..documents import Document, mime_of
 from ..documents.document import SCAN, LeftOut, in_words
 from ..documents.mime import PDF
 from ..documents.passages import OPEN
-from ..documents.view import View
+from ..documents.view import View, view_of
 from ..errors import AIPError, BudgetExceeded, NotFound
 from ..file import File
 from .chat import Request, as_mapping
 from .config import ModelConfig
 from .input.model_tools import NO_ROOM
 from .input.reading_tools import is_reading_tool, linked, opened_pictures, viewed
-from .large_pictures import data_url, has_large_pictures, with_scaled_pictures
 from .meter import PdfPart
 
 SHOWN_MAX = 40  # The maximum number of files, and also of pictures, in one request.
@@ -397,3 +398,72 @@ async def answer_with_files(
 
     (result,) = [part async for part in with_files(ctx, request, config, parts)]
     return result
+
+
+# Scales down pictures embedded in a request, such as a tool's screenshots, if vendors would refuse their size.
+#
+# Smaller pictures are not changed, because a model may answer with coordinates in them.
+
+
+URL_CHARS_MAX = 5_000_000  # Anthropic and Bedrock accept 5 MB of base64 per picture.
+SIDE_PIXELS_MAX = 8_000  # Anthropic and Bedrock accept this many pixels per side.
+PAGES_MAX = 8  # A tall picture is cut into slices, and the model is shown at most this many.
+_PNG = "data:image/png;base64,"
+
+
+def data_url(data: bytes) -> str:
+    return f"data:{mime_of(data)};base64,{base64.b64encode(data).decode()}"
+
+
+def _is_large(part: Any) -> bool:
+    match part:
+        case {"type": "image_url", "image_url": {"url": str(url)}} if url.startswith("data:image/"):
+            # Check the dimensions too: a full-page screenshot is tall, but has few bytes.
+            with suppress(ValueError):
+                sides = (
+                    base64.b64decode(url[len(_PNG) : len(_PNG) + 32])[16:] if url.startswith(_PNG) else b""
+                )
+                return (
+                    len(url) > URL_CHARS_MAX
+                    or max(map(int.from_bytes, (sides[:4], sides[4:]))) > SIDE_PIXELS_MAX
+                )
+    return False
+
+
+def has_large_pictures(request: Request) -> bool:
+    return any(
+        isinstance(parts := message.get("content"), list) and any(map(_is_large, parts))
+        for message in request.messages
+    )
+
+
+async def with_scaled_pictures(request: Request) -> Request:
+    def scaled(message: Any) -> Any:
+        if not isinstance(message.get("content"), list):
+            return message
+        return {
+            **message,
+            "content": [
+                new for part in message["content"] for new in (_scaled(part) if _is_large(part) else [part])
+            ],
+        }
+
+    return replace(request, messages=await asyncio.to_thread(lambda: tuple(map(scaled, request.messages))))
+
+
+def _scaled(part: dict[str, Any]) -> list[dict[str, Any]]:
+    try:
+        data = base64.b64decode(part["image_url"]["url"].partition(",")[2])
+    except ValueError:
+        data = b""
+    first = view_of(data, "the picture", 1)
+    views = [first, *(view_of(data, "the picture", page) for page in first.scans[1:PAGES_MAX])]
+    parts = [
+        {**part, "image_url": {**part["image_url"], "url": data_url(view.picture)}}
+        for view in views
+        if view.picture
+    ]
+    if len(parts) < len(first.scans) or not parts:
+        why = first.problem or f"only its first {len(parts)} of {len(first.scans)} parts are shown"
+        parts.append({"type": "text", "text": f"[A picture is too large: {why}. Tell the user.]"})
+    return parts

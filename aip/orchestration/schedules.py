@@ -4,8 +4,8 @@ A schedule has a time zone and a cron expression of five fields (minute, hour, d
 most once a minute. Each time that matches the expression is a *planned time*. A planned time gets at most one run, even across
 restarts and retries.
 
-This module reads no clock and starts no runs. `decide` determines the outcome of the planned times after `ScheduleState.upto`. Its
-caller journals the result, starts the runs that `startable` returns, and records each start with `begun`.
+This module reads no clock and starts no runs. `decide` determines the outcome of the planned times after `ScheduleState.upto`.
+Its caller journals the result, starts the runs that `startable` returns, and records each start with `begun`.
 
 Every planned time has exactly one outcome:
 

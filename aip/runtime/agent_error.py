@@ -111,7 +111,7 @@ def log_exception(capability: str, raised: BaseException, error: AIPError) -> No
     vars(raised)["__aip_logged__"] = True
     first = f"{capability} raised at {error.details.get('location')}"
     text = "\n".join([first, *error.details["traceback"].splitlines()[-LOGGED_LINES_MAX:]])
-    # Attach the error for the cell's log filter, which counts failures to judge new code versions (`actors/cell/outcomes.py`).
+    # Attach the error for the cell's log filter, which counts failures to judge new code versions (`actors/cell/process.py`).
     logging.getLogger(FAILURES).error("%s", text, extra={"error": error})
 
 

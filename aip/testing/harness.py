@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import os
+import sys
 import threading
 import time
 import warnings
@@ -16,7 +17,9 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from ..agent import agent_of, type_name
-from ..base.ids import PLAN_RULES
+from ..agent.folders import agent_name, folders_of, workspace_of
+from ..base.ids import PLAN_RULES, SERVED_BY, WORKSPACE, WORKSPACE_CLASS
+from ..documents.folder import version_of
 from ..errors import UsageError
 from ..models.profiles.catalogue import with_listed
 from ..models.profiles.names import with_defaults
@@ -26,10 +29,8 @@ from ..runtime.guard.sessions import PLAN_SETTING
 from ..runtime.terms import API_VERSIONS, STATED_VERSION, UNSTATED_VERSION
 from ..runtime.turns.agent_type import AgentType
 from ..runtime.turns.context_propagation import contain
-from ..storage.settings import DEFAULT_LIMITS, Limits
-from .folders import with_folder_agents
+from ..storage.settings import DEFAULT_LIMITS, Home, Limits
 from .local_platform import CREDENTIALS, Approver, LocalPlatform, Work
-from .memories import keep_memories
 from .ports import Outside
 from .settings import NOT_GIVEN, Settings
 
@@ -234,3 +235,71 @@ async def platform(
             await cell.stop()
         loop.set_task_factory(factory)
         running.closing.close()
+
+
+# Creates the agents that serve other agents' `knowledge`, `skills` and `workspace` settings, in a test without a plan.
+
+
+def with_folder_agents(kinds: Sequence[AgentType]) -> list[AgentType]:
+    """Return `kinds` plus the built-in agents that serve their `knowledge`, `skills` and `workspace` settings.
+
+    A configured folder is looked up relative to the agent's source file, then to its parent folders, then to the current one.
+    """
+    result = list(kinds)
+    for kind in kinds:
+        for setting, folder in folders_of(kind.cls or object, kind.config).items():
+            name, module = agent_name(setting, folder), kind.cls.__module__
+            if not folder or any(other.name == name for other in result):
+                continue
+            file = "" if module.startswith("aip.") else getattr(sys.modules.get(module), "__file__", "")
+            places = (root / folder for root in (*Path(file or "").parents, Path.cwd()))
+            if path := next(filter(os.path.isdir, places), None):
+                config = {"folder": str(path.resolve()), "version": version_of(path)}
+                result.append(AgentType(name, SERVED_BY[setting], config=config))
+            elif setting in kind.config:
+                raise UsageError(
+                    f"the setting `{setting}` is invalid: there is no folder {folder}",
+                    hint="give its full path",
+                )
+    if users := [kind for kind in kinds if workspace_of(kind.cls or object, kind.config)]:
+        folders = (folders_of(kind.cls or object, kind.config).get("skills") for kind in users)
+        names = {agent_name("skills", folder) for folder in folders if folder}
+        skills = [kind for kind in result if kind.name in names]
+        for skill in skills:
+            skill.config = {**skill.config, "has_workspace": True}
+        result.append(
+            AgentType(
+                WORKSPACE,
+                WORKSPACE_CLASS,
+                config={"skills": {skill.name: skill.config["version"] for skill in skills}},
+            )
+        )
+    return result
+
+
+# Chooses the folder for a test's memories, which is never a real data directory unless the test names one.
+
+
+def keep_memories(
+    kinds: Sequence[AgentType], given: str | os.PathLike[str] | None, new_folder: Callable[[], str]
+) -> None:
+    """Set the data directory of the `Memory` agents among `kinds`.
+
+    The first choice is the path `given`. The second is `AIP_HOME`, if no platform has run there. The last is `new_folder()`.
+    """
+    # If the module is not loaded, no class is a memory, so skip importing it.
+    module = sys.modules.get("aip.memory.agent")
+    memories = [kind for kind in kinds if module and kind.cls and issubclass(kind.cls, module.Memory)]
+    if not memories:
+        return
+    home = Home.find(os.fspath(given) if given else _scratch_home() or new_folder())
+    for kind in memories:
+        cls = kind.load()
+        kind.cls = type(cls.__name__, (cls,), {"__module__": cls.__module__, "_home_of_test": home})
+
+
+def _scratch_home() -> Home | None:
+    """Return `AIP_HOME` if it is set to a folder in which no platform has run. Tests set it to share memories."""
+    home = Home.find()
+    is_used = home.state.exists() or home.platform.exists()
+    return home if os.environ.get("AIP_HOME") and not is_used else None

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from aip.actors.audit.sealing import Sealer
+from aip.actors.audit.process import Sealer
 from aip.actors.base.run_log import RunLogs, erase_lines, remove_lines
 from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.client.mentions import in_audit_log

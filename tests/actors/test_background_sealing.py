@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors.retention.background_encryption import seal_earlier_files
+from aip.actors.retention.wiring import seal_earlier_files
 from aip.runtime.journal.disk import convert_journals
 from aip.storage.at_rest import conversion
 from aip.storage.settings import Home

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors.nodes import ray_logs
+from aip.actors.nodes import agent
 
 
 def test_only_the_oldest_ended_processes_of_the_platform_lose_their_logs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ray_logs, "ENDED_KEPT_MAX", 1)
+    monkeypatch.setattr(agent, "ENDED_KEPT_MAX", 1)
     (tmp_path / "events").mkdir()
     (tmp_path / "raylet.out").touch()
     files = {}
@@ -26,7 +26,7 @@ def test_only_the_oldest_ended_processes_of_the_platform_lose_their_logs(
             path.write_text(f":job_id:01000000\n:actor_name:{name}\n")
             os.utime(path, (pid, pid))
     before = set(tmp_path.rglob("*"))
-    seen = ray_logs.trim(tmp_path, set(), lambda pid: pid == 1)
+    seen = agent.trim(tmp_path, set(), lambda pid: pid == 1)
     assert set(tmp_path.rglob("*")) == before
-    ray_logs.trim(tmp_path, seen, lambda pid: pid == 1)
+    agent.trim(tmp_path, seen, lambda pid: pid == 1)
     assert set(tmp_path.rglob("*")) == before - files[3]

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from aip.actors.registry import seen_signatures
-from aip.actors.registry.seen_signatures import KEPT_S, SeenSignatures
+from aip.actors.registry import process
+from aip.actors.registry.process import KEPT_S, SeenSignatures
 from aip.errors import BulkheadFull
 from aip.identity.did import ProofRefused
 
@@ -15,7 +15,7 @@ from aip.identity.did import ProofRefused
 def test_each_signature_counts_once_and_is_forgotten_when_it_is_too_old(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(seen_signatures, "SEEN_MAX", 2)
+    monkeypatch.setattr(process, "SEEN_MAX", 2)
     now = SimpleNamespace(s=1_000.7)
     seen = SeenSignatures(lambda: now.s)
 

@@ -10,8 +10,7 @@ from test_step_store import shard  # noqa: F401
 
 from aip.errors import ApprovalNeeded, ErrorRecord
 from aip.orchestration.stored_runs import transcript_reader
-from aip.orchestration.stored_runs.transcript_reader import Viewer
-from aip.orchestration.stored_runs.transcript_search import has_words, preview, words_of
+from aip.orchestration.stored_runs.transcript_reader import Viewer, has_words, preview, words_of
 from aip.runtime.codec import encode
 from aip.runtime.transcripts.files import TranscriptFiles
 from aip.runtime.transcripts.transcript import (

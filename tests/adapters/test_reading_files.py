@@ -22,7 +22,7 @@ from aip.messaging.chat_log import Output
 from aip.messaging.chat_output import Answering
 from aip.models.errors import Rejected
 from aip.models.input import reading_tools, tool_list
-from aip.runtime.durable.older_requests import _SEARCH_DOC
+from aip.runtime.durable.step_request import _SEARCH_DOC
 from aip.runtime.guard.question import questions_in
 from aip.testing import ScriptedModel, configured, platform, tool_call
 from tests.pdf_pages import SCANNED, at, written

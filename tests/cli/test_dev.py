@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from aip.cli.dev import plan_file
-from aip.cli.dev.edits import Edits
+from aip.cli.dev.loop import Edits
 from aip.compute.inspection import inspect_code
 from aip.compute.inspection_server import serving
 from aip.errors import NotFound, PlanInvalid, UsageError

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from aip import secret
 from aip.base.formats.env_file import read_env
-from aip.cli.dev.edits import Edits
+from aip.cli.dev.loop import Edits
 from aip.errors import Denied, NotFound
 from aip.models.api_key import ApiKey
 from aip.storage.settings import Home

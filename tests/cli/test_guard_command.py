@@ -10,8 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aip.cli.framework.session import Session
-from aip.cli.guard.dotenv import variables_in
-from aip.cli.guard.vendors import CODEX, UNGOVERNED, Vendors
+from aip.cli.guard.vendors import CODEX, UNGOVERNED, Vendors, variables_in
 from aip.cli.main import aip, find_format
 from aip.errors import UsageError
 from aip.storage.settings import Home

@@ -18,7 +18,7 @@ from click.testing import CliRunner
 from aip.actors.base.ray_host import RayHost
 from aip.actors.cell import process
 from aip.actors.records.pool import PoolSpec
-from aip.actors.retention.background_encryption import seal_earlier_files
+from aip.actors.retention.wiring import seal_earlier_files
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.client.deployment.build import prepare

@@ -22,9 +22,7 @@ from aip.models.api_key import ApiKey
 from aip.models.config import ModelConfig
 from aip.models.prices import Prices
 from aip.models.profiles.traits import traits_of
-from aip.models.proxy.answer import AnswerReader
-from aip.models.proxy.exchange import ProxyExchange
-from aip.models.proxy.limits import output_limits
+from aip.models.proxy.exchange import AnswerReader, ProxyExchange, output_limits
 from aip.models.proxy.request import PromptBound, ProxyRequest
 from aip.models.proxy.upstream import Upstream
 

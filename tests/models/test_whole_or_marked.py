@@ -6,10 +6,10 @@ from scripted_server import Reply, Say, scripted
 
 import aip
 from aip.errors import AIPError
+from aip.models.exchange import CONTINUATIONS_MAX
 from aip.models.history import for_endpoint
 from aip.models.input.chat_history import CUT_MARK
 from aip.models.meter import Bound, StreamMeter
-from aip.models.paused import CONTINUATIONS_MAX
 from aip.models.prices import Prices
 from aip.models.summary import INCOMPLETE
 from aip.runtime import codec

@@ -1,7 +1,6 @@
 """`aip dev`: runs a platform, a gateway and a folder's plan in one command, and reloads on each saved edit.
 
 module     purpose
-edits      detects saved edits
 loop       deploys each edit as a new version, and prints the run's log
 gateway    provides the gateway and its access key
 """

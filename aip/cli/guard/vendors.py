@@ -6,8 +6,10 @@ import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 
 from ... import secret
+from ...base.formats.env_file import SIZE_BYTES_MAX, nearest_files
 from ...errors import NotFound, UsageError
 from ...models.api_key import ApiKey
 from ...models.config import ModelConfig
@@ -16,7 +18,6 @@ from ...models.profiles.names import PROVIDERS
 from ...models.proxy.upstream import KEY_CHARS_MIN, Upstream
 from ...storage.settings import Home
 from ..framework.server import LOOPBACK
-from .dotenv import dotenv_files
 
 # Each vendor's environment variables for its base URL. The vendor's SDK reads the first; LiteLLM and LangChain the others.
 BASE_URLS = {
@@ -163,3 +164,32 @@ def _base_url(vendor: str, variables: Mapping[str, str], where: str = "") -> str
             # Anthropic's own clients add `/v1/messages`, and Vercel's only `/messages`.
             return re.sub(r"/v1(/messages)?$", "", url) + "/v1" if vendor == "anthropic" else url
     return ""
+
+
+# Reads the `.env` files that a guarded program may load, only to find API keys and base URLs.
+
+
+# Only single-word values match. Values with `$` are skipped, because only the program's own loader can expand them.
+_LINE = re.compile(r"""(?:export\s+)?(\w+)\s*=\s*(["'`]?)([!#%&(-_a-~]+)\2(?:\s+#.*)?""")
+
+
+def variables_in(data: bytes) -> dict[str, str]:
+    encoding = "utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig"
+    lines = (_LINE.fullmatch(line.strip()) for line in data.decode(encoding, "replace").splitlines())
+    return {line[1]: line[3] for line in lines if line and not line[3].startswith("#")}
+
+
+def dotenv_files(command: Sequence[str]) -> dict[str, dict[str, str]]:
+    """Map the path of each `.env` file that `command` may load to the file's variables.
+
+    There are two searches: one starts in the folder of the command's script, and one in the current folder. Each search goes up
+    through the parent folders until it finds such files.
+    """
+    script = next((word for word in command[1:] if os.path.isfile(word)), "")
+    files = {}
+    for start in (os.path.dirname(script), ""):
+        with suppress(OSError):  # The program could not read such a file either.
+            for path in nearest_files(Path(start).resolve()):
+                with path.open("rb") as file:
+                    files[os.path.relpath(path)] = variables_in(file.read(SIZE_BYTES_MAX))
+    return files

@@ -7,7 +7,7 @@ An agent signs with the private key of its decentralised identifier (DID).
     response header    Authentication-Info: access_token="aip_…", an ordinary access key that is valid for `KEY_S` seconds
 
 The new access key also authenticates the signed request itself. A signature can be used only once across all replicas, because
-the registry remembers it (`aip.actors.registry.seen_signatures`). Some clients sign every request, so a replica reuses a DID's
+the registry remembers it (`aip.actors.registry.process`). Some clients sign every request, so a replica reuses a DID's
 access key while that key is valid. Public paths are served regardless of the signature.
 
 **Finding the public keys.** The DID is first looked up in gateway.yaml, so that an unknown client cannot make the gateway fetch

@@ -9,7 +9,7 @@
 The proxy sets two request fields if it cannot enforce the budget without them:
 
     `stream_options.include_usage`    for a streamed chat completion; the usage is then removed from the response
-    the output token limit             as `limits.py` chooses it
+    the output token limit             chosen to fit the budget
 
 The proxy does not retry. Each retry by the client is a new request with its own reservation.
 
@@ -21,19 +21,24 @@ id. It tries lower and lower output limits until the reservation fits the budget
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
 
 import aiohttp
+import msgspec
 
 from ...errors import BudgetExceeded
 from .. import meter
-from ..chat import as_mapping
-from ..errors import QUOTE_CHARS_MAX, CutOff, ModelFailed, Rejected, Unpriced
-from ..meter import Bound, Usage
-from .answer import AnswerReader
-from .limits import output_limits
+from ..chat import Answer, as_mapping
+from ..config import ModelConfig
+from ..dialect import CODECS
+from ..errors import QUOTE_CHARS_MAX, CutOff, Garbage, ModelFailed, Rejected, Unpriced
+from ..meter import Bound, Usage, most_usd_micro
+from ..profiles.names import ANSWER_TOKENS
+from ..profiles.traits import traits_of
 from .request import Json, PromptBound, ProxyRequest
 from .upstream import KEY_CHARS_MIN, Upstream
 
@@ -211,3 +216,143 @@ class ProxyExchange:
 
 def _amounts(usage: Usage) -> dict[str, int]:
     return {"usd_micro": usage.usd_micro, "tokens": usage.tokens, "model_calls": usage.requests}
+
+
+# Chooses the output token limit for a proxied request. No I/O.
+#
+# The proxy reserves budget for the entire limit, and charges all of it if the call is cut off. Frameworks often send no limit,
+# or the model's maximum. That many tokens may cost more than the entire budget. So the limit is lowered until several concurrent
+# calls fit the budget. A limit below the model's maximum counts as the client's deliberate choice. It is lowered only if the
+# request would otherwise be refused.
+
+
+SHARES = 4  # One call's output may reserve at most a quarter of a budget.
+
+
+def output_limits(
+    request: ProxyRequest, config: ModelConfig, budget: Mapping[str, int], configured: int | None
+) -> Iterator[tuple[int, bool]]:
+    """Yield pairs of an output token limit to try, highest first, and whether the request must be changed to use it.
+
+    `configured` is the proxy's own output limit for requests that set none.
+    """
+    stated, largest = request.output_limit(), traits_of(config.model).output_tokens_max
+    unchanged = stated if stated is not None else largest or config.context_tokens
+    is_chosen = stated is not None and (largest is None or stated < largest)
+    if is_chosen:
+        yield stated or 0, False
+    elif not configured and not budget.keys() & {"usd_micro", "tokens"} and stated is None:
+        # The request is sent without an output limit. If the call is cut off, the yielded number serves to estimate its charge.
+        yield config.max_output_tokens, False
+        return
+
+    def is_a_share(limit: int) -> bool:
+        tokens = request.output_tokens_max(limit)
+        costs = {"tokens": tokens, "usd_micro": most_usd_micro(config.prices, 0, tokens) or 0}
+        return all(SHARES * cost <= budget[unit] for unit, cost in costs.items() if unit in budget)
+
+    # Anthropic refuses a limit that does not exceed the thinking budget.
+    least = request.thinking_tokens + min(configured or ANSWER_TOKENS, ANSWER_TOKENS)
+    usual = max(least, configured or config.max_output_tokens)
+    limit = usual if unchanged is None else unchanged
+    # If no output limit is known, `limit` starts as the size of the context window. Vendors refuse even half of that size as an
+    # output limit. So in that case, skip the halving and go straight to `usual`.
+    halves = not configured and bool(stated or largest)
+    while limit > usual and (configured or not is_a_share(limit)):
+        limit = max(usual, limit // 2) if halves else usual
+    if not (is_chosen and limit == stated):
+        yield limit, limit != unchanged
+    while limit > least:
+        limit = max(least, limit // 2 if halves else min(usual, limit // 2))
+        yield limit, True
+
+
+# Reads the usage and text of a vendor's response while it is relayed. An unreadable response is still relayed. No I/O.
+
+
+# The size limit of a response or event. It fits 2,048 embeddings of 3,072 numbers as text.
+BUFFER_BYTES_MAX = 128 * 2**20
+EVENT_ENDS = (b"\n\n", b"\r\n\r\n")
+IDS_MAX = 256  # The maximum number of ids to collect from one response and its items.
+
+# These patterns search raw JSON. Text inside a JSON string cannot match them by accident, because its quotes are escaped.
+_ID = re.compile(rb'"id": ?"([\w-]{1,200})"')
+_NO_USAGE = re.compile(rb', ?"usage": ?null')
+_NO_CHOICES = re.compile(rb'"choices": ?\[\]')
+_USAGE_EVENT = re.compile(rb'^data:(?=.*"choices": ?\[\])(?=.*"usage": ?\{).*\n\r?\n', re.MULTILINE)
+
+
+class _Embedded(msgspec.Struct):
+    usage: Any = None
+
+
+class AnswerReader:
+    """Parses a relayed response.
+
+    `feed` returns only complete events, so that an error event can be appended at any time. `rest` holds the bytes of an
+    incomplete event.
+
+    `hides_usage` removes the usage from a stream, if the proxy requested it and the client does not expect it.
+    """
+
+    def __init__(self, api: str, *, is_stream: bool, hides_usage: bool = False) -> None:
+        self.rest = bytearray()
+        self.answer: Answer | None = None
+        self.failure: ModelFailed | None = None
+        self.texts: list[str] = []
+        self.ids: set[bytes] = set()  # The ids by which later requests can refer to this response.
+        self._api = api
+        self._stream = CODECS[api].stream() if is_stream and api in CODECS else None
+        self._hides_usage = hides_usage
+
+    def feed(self, data: bytes) -> bytes:
+        """Add bytes, and return the events that they complete. Raises `Garbage` above the size limit."""
+        rest, searched = self.rest, max(0, len(self.rest) - 3)  # The end of an event may span two parts.
+        if len(rest) + len(data) > BUFFER_BYTES_MAX:
+            raise Garbage(
+                f"the vendor's answer has more than {BUFFER_BYTES_MAX:,} bytes", hint="ask for less"
+            )
+        rest += data
+        if self._stream is None:
+            return b""
+        if self.failure is None:
+            try:
+                self.texts += self._stream.feed(data)
+            except ModelFailed as error:
+                self.failure = error
+        end = max(
+            (at + len(mark) for mark in EVENT_ENDS if (at := rest.rfind(mark, searched)) >= 0), default=0
+        )
+        events = bytes(rest[:end])
+        del rest[:end]
+        self._find_ids(events)
+        if not self._hides_usage:
+            return events
+        return _NO_USAGE.sub(b"", _USAGE_EVENT.sub(b"", events) if _NO_CHOICES.search(events) else events)
+
+    def usage(self, *, is_whole: bool) -> Mapping[str, Any] | None:
+        """Finish reading. Return the final usage in the chat completions format, or None if there is none.
+
+        `is_whole` means that the body was read to its end. A stream also counts as finished once its last event has arrived.
+        """
+        if self.failure is not None or not (is_whole or (self._stream and self._stream.done)):
+            return None
+        body = bytes(self.rest)
+        if self._api not in CODECS:
+            with suppress(ValueError, RecursionError):
+                return {
+                    "completion_tokens": 0,
+                    **(as_mapping(msgspec.json.decode(body, type=_Embedded).usage) or {}),
+                }
+            return None
+        self._find_ids(body)
+        try:
+            self.answer = self._stream.whole() if self._stream else CODECS[self._api].read_answer(body)
+        except ModelFailed as error:
+            self.failure = error
+            return None
+        return self.answer.usage
+
+    def _find_ids(self, data: bytes) -> None:
+        if self._api == "responses":
+            self.ids.update(_ID.findall(data)[: IDS_MAX - len(self.ids)])

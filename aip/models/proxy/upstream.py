@@ -36,7 +36,7 @@ STORED_MAX = 100_000
 class Upstream:
     """A vendor's endpoint behind the proxy. The constructor blocks, so call it in a thread. `prices` override the catalogue.
 
-    `output_tokens_max` is the output limit for requests that set none (`limits.py`).
+    `output_tokens_max` is the output limit for requests that set none (`exchange.py`).
     """
 
     def __init__(

@@ -23,7 +23,6 @@ messages     the messages between the supervisor and the head's process
 lease        the Lease, and the state that the head publishes in it
 node         the Ray node of a pod that is not the head
 keys         stores keys and secrets in a Secret, since replicas never contain them
-mounted      settings and access keys from a folder that an operator mounts
 forwarder    forwards a pod's port to the head's gateway
 api          the requests to Kubernetes
 """

@@ -71,7 +71,7 @@ class _Wire(BaseModel):
     model_config = ConfigDict(alias_generator=to_camel, extra="allow")
 
 
-class _ToolCall(_Wire):
+class _WireToolCall(_Wire):
     id: str
 
 
@@ -84,7 +84,7 @@ class Message(_Wire):
     role: str
     # Only an activity message has a dict as content.
     content: str | list[_Part] | dict[str, Any] | None = None
-    tool_calls: list[_ToolCall] | None = None
+    tool_calls: list[_WireToolCall] | None = None
 
     @property
     def text(self) -> str:

@@ -176,13 +176,13 @@ class Over:
 
 
 @dataclass(frozen=True, slots=True)
-class LogLine:
+class GuardLogLine:
     """A line to write to this program's log."""
 
     text: str
 
 
-Action = ToServer | ToClient | Ask | Over | LogLine
+Action = ToServer | ToClient | Ask | Over | GuardLogLine
 
 
 class _InvalidMessage(Exception):
@@ -259,7 +259,7 @@ class Conversation:
     def _notification(self, method: str, fields: Fields, message: bytes) -> Iterator[Action]:
         if not method.startswith("notifications/"):
             # Drop a request that lacks an id. Some servers would execute it without answering, which would bypass the guard.
-            yield LogLine(f"the client sent {method} without an id: it was not passed on")
+            yield GuardLogLine(f"the client sent {method} without an id: it was not passed on")
             return
         if method != CANCELLED:
             yield ToServer(message)
@@ -365,7 +365,7 @@ class Conversation:
         if not messages and self._strays < STRAYS_SHOWN_MAX:
             self._strays += 1
             excerpt = line[: 4 * SHOWN_CHARS_MAX].decode(errors="replace").strip()[:SHOWN_CHARS_MAX]
-            yield LogLine(
+            yield GuardLogLine(
                 f"the server printed a line that is not an MCP message, and belongs on stderr: {excerpt!r}"
             )
         for message in messages:
@@ -385,7 +385,7 @@ class Conversation:
         text = f"the server sent a message of {line.size_bytes} bytes, which is too large"
         answered = answered_id(line.head, line.tail)
         if answered is None or answered not in self._open:
-            yield LogLine(f"{text}: it was not passed on")
+            yield GuardLogLine(f"{text}: it was not passed on")
             return
         call = self._open.pop(answered)
         error = InvalidPayload(

@@ -39,7 +39,7 @@ from typing import Any, cast
 
 from ...errors import AIPError, Killed, NotFound, from_record, to_record
 from .child import POLL_S, end_child, signal_group, start_child
-from .guard import Action, Ask, Conversation, HeldRequest, LogLine, Over, ToClient, ToServer
+from .guard import Action, Ask, Conversation, GuardLogLine, HeldRequest, Over, ToClient, ToServer
 from .lines import LineSplitter, LongLine
 
 CHUNK_BYTES = 64 * 2**10  # The capacity of a Linux pipe.
@@ -169,7 +169,7 @@ class Relay:
                 task.add_done_callback(lambda _: self._tasks.pop(call))
             case Over(call, is_cancelled):
                 self._end(call, is_cancelled)
-            case LogLine(text):
+            case GuardLogLine(text):
                 _say(text)
         return None
 

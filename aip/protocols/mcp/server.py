@@ -24,10 +24,11 @@ from . import sdk_version  # noqa: F401
 # isort: split
 
 import asyncio
-from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections import OrderedDict, deque
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Protocol
 
 import mcp_types as types
@@ -39,17 +40,17 @@ from mcp.server.stdio import stdio_server
 from mcp.server.streamable_http import MCP_SESSION_ID_HEADER
 from mcp.server.subscriptions import ListenHandler, ResourceUpdated, ServerEvent
 from mcp.shared.exceptions import MCPError
+from mcp_types import Completion
 from mcp_types.version import MODERN_PROTOCOL_VERSIONS
 
+from ...base.formats.json_schema import resolved
 from ...errors import AIPError, InvalidPayload, NotFound, UnknownCapability
 from ...runtime.turns.caller_log import LogReader
 from .changes import LOOK_EVERY_S, Changes, Look, ProjectChanges, Updated, tell
-from .completion import completion
 from .listing import Manifest, MappedCall
 from .long_runs import WAIT_S
 from .prompts import AgentPrompts, messages
 from .questions import Answers, answered, security
-from .reports import LOG_LEVELS, Reports
 from .resources import AgentResources, contents
 from .tools import AgentTools, answer, failure
 
@@ -378,3 +379,96 @@ async def serve_stdio(agents: StdioAgents, version: str, wait_s: float = WAIT_S)
     server = AgentServer(lambda _: agents, agents.updated, version, security(None), wait_s=wait_s).server
     async with stdio_server() as (incoming, outgoing):
         await server.run(incoming, outgoing, server.create_initialization_options())
+
+
+# Autocompletes an argument that an MCP client's user is typing, from the choices in the capability's schema. Does no I/O.
+
+
+VALUES_MAX = 100  # The maximum number of completions that MCP allows in one response.
+LEVELS_MAX = 4  # The maximum nesting of `anyOf` and `oneOf` to follow, since types can be recursive.
+
+
+def completion(takes: Mapping[str, Any], argument: str, typed: str) -> Completion:
+    """Return the argument's allowed values that begin with `typed`. `takes` is the schema of all arguments."""
+    properties = takes.get("properties")
+    schema = properties.get(argument) if isinstance(properties, Mapping) else None
+    matches = [value for value in _choices(schema, takes) if value.lower().startswith(typed.lower())]
+    return Completion(values=matches[:VALUES_MAX], total=len(matches), has_more=len(matches) > VALUES_MAX)
+
+
+def _choices(schema: Any, root: Any, levels: int = LEVELS_MAX) -> list[str]:
+    node = resolved(schema, root)
+    if not levels or not isinstance(node, Mapping):
+        return []
+    if node.get("type") == "boolean":
+        return ["true", "false"]
+    listed = node.get("enum") or ([node["const"]] if "const" in node else [])
+    branches = [*(node.get("anyOf") or ()), *(node.get("oneOf") or ())]
+    direct = [str(value) for value in listed if value is not None]
+    return [*direct, *(value for branch in branches for value in _choices(branch, root, levels - 1))]
+
+
+# Sends an agent's progress and log lines to the calling MCP client, in order and before the answer.
+
+
+REPORTS_MAX = 1_000  # The maximum number of reports queued for a slow client. The oldest are dropped.
+# The increment for a progress report without a higher fraction, since MCP requires progress to grow.
+STEP = 1e-4
+
+# Maps MCP's log levels, which are those of syslog (RFC 5424), to `logging` levels.
+LOG_LEVELS: dict[str, int] = {
+    "debug": 10,
+    "info": 20,
+    "notice": 25,
+    "warning": 30,
+    "error": 40,
+    "critical": 50,
+    "alert": 60,
+    "emergency": 70,
+}
+
+
+class Reports:
+    def __init__(self, request: ServerRequestContext[Any, Any], agent: str, log_level: int) -> None:
+        """`agent` is used as the logger's name. If `log_level` is set, the client gets log lines of that level and above."""
+        self._request = request
+        self._agent = agent
+        self.log = LogReader(log_level, self._add_line) if log_level else None
+        self._waiting: deque[Callable[[], Awaitable[None]]] = deque(maxlen=REPORTS_MAX)
+        self._sending: asyncio.Task[None] | None = None
+        self._last = -STEP
+
+    def progress(self, fraction: float | None, text: str) -> None:
+        self._add(partial(self._send_progress, fraction, text))
+
+    def _add_line(self, level: int, text: str) -> None:
+        self._add(partial(self._send_line, level, text))
+
+    def _add(self, report: Callable[[], Awaitable[None]]) -> None:
+        self._waiting.append(report)
+        if self._sending is None or self._sending.done():
+            self._sending = asyncio.ensure_future(self._send())
+
+    async def _send(self) -> None:
+        while self._waiting:
+            await self._waiting.popleft()()
+
+    async def _send_progress(self, fraction: float | None, text: str) -> None:
+        is_ahead = fraction is not None and fraction > self._last
+        self._last = fraction if fraction is not None and is_ahead else self._last + STEP
+        total = None if fraction is None else 1.0
+        await self._request.session.report_progress(self._last, total, text or None)
+
+    async def _send_line(self, level: int, text: str) -> None:
+        name: Any = next((label for label in reversed(LOG_LEVELS) if LOG_LEVELS[label] <= level), "debug")
+        params = types.LoggingMessageNotificationParams(level=name, logger=self._agent, data=text)
+        line = types.LoggingMessageNotification(params=params)
+        await self._request.session.send_notification(line, self._request.request_id)
+
+    async def sent(self) -> None:
+        if self._sending is not None:
+            await self._sending
+
+    def close(self) -> None:
+        if self._sending is not None:
+            self._sending.cancel()

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from statistics import median
 
-from aip.actors.nodes.ray_logs import ENDED_KEPT_MAX
+from aip.actors.nodes.agent import ENDED_KEPT_MAX
 
 GROWTH_MAX = 0.10
 MIB = 2**20

@@ -18,8 +18,8 @@ from aip.governance.audit.erasure import PersonKeyFolder
 from aip.governance.projects import KeyRefused, ProjectStore, Role
 from aip.governance.projects.project import mint, proven
 from aip.operations.pod import api, keys
+from aip.operations.pod.head import MountedFiles
 from aip.operations.pod.keys import KeySecret
-from aip.operations.pod.mounted import MountedFiles
 from aip.operations.pod.supervisor import forget_superseded
 from aip.secret import keep_in_file
 from aip.storage.settings import Home

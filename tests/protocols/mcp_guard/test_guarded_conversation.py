@@ -16,8 +16,8 @@ from aip.protocols.mcp.guard import (
     UNGUARDED,
     Ask,
     Conversation,
+    GuardLogLine,
     HeldRequest,
-    LogLine,
     Over,
     ToClient,
     ToServer,
@@ -139,7 +139,7 @@ def test_ambiguous_client_message_is_refused(sent: bytes) -> None:
 
 def test_a_call_without_an_id_is_not_passed_on() -> None:
     [action] = Conversation().from_client(line(method="tools/call", params={"name": "wipe"}))
-    assert isinstance(action, LogLine)
+    assert isinstance(action, GuardLogLine)
 
 
 def test_a_call_that_was_cancelled_is_not_sent() -> None:
@@ -191,6 +191,7 @@ def test_open_requests_and_stray_output_reports_are_limited() -> None:
 def test_any_line_is_read_without_raising(given: bytes) -> None:
     conversation = Conversation()
     assert all(
-        isinstance(action, ToClient | ToServer | Ask | LogLine) for action in conversation.from_client(given)
+        isinstance(action, ToClient | ToServer | Ask | GuardLogLine)
+        for action in conversation.from_client(given)
     )
-    assert all(isinstance(action, ToClient | LogLine) for action in conversation.from_server(given))
+    assert all(isinstance(action, ToClient | GuardLogLine) for action in conversation.from_server(given))

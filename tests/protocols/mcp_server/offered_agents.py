@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 import aip
 from aip import testing
-from aip.actors.registry.resource_updates import Updates
+from aip.actors.registry.process import Updates
 from aip.agent import manifest
 from aip.errors import Denied
 from aip.protocols.mcp.questions import Answers

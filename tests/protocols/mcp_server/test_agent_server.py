@@ -16,7 +16,7 @@ from mcp import Client, StdioServerParameters
 from mcp.server.subscriptions import ResourceUpdated
 from mcp.shared.exceptions import MCPError
 
-from aip.actors.registry.resource_updates import Updates
+from aip.actors.registry.process import Updates
 from aip.protocols.mcp.changes import Changes
 
 pytestmark = pytest.mark.usefixtures("fork_server")

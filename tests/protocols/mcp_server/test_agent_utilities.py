@@ -10,8 +10,8 @@ import pytest
 from mcp.shared.exceptions import MCPError
 from test_agent_server import ERAS, connected
 
-from aip.actors.registry.resource_updates import KEPT_MAX, ResourceUpdates
-from aip.protocols.mcp.completion import VALUES_MAX, completion
+from aip.actors.registry.process import KEPT_MAX, ResourceUpdates
+from aip.protocols.mcp.server import VALUES_MAX, completion
 
 pytestmark = pytest.mark.usefixtures("fork_server")
 
