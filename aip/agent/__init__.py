@@ -30,20 +30,11 @@ from ..base.ids import type_name
 from ..message import Message
 from ..runtime.terms import Approval, Terms
 from .base import Agent, AgentCard, configuration, manifest, unknown_capability
-from .context import (
-    STEP,
-    AgentRef,
-    CapabilityRef,
-    Context,
-    ModelRef,
-    NarrowedContext,
-    Principal,
-    Reservation,
-    Turn,
-    turn_of,
-)
+from .context import AgentRef, CapabilityRef, Context, ModelRef, NarrowedContext, Principal, Turn, turn_of
 from .contract import Capability, capability
+from .effects import STEP
 from .functions import add_functions, agent_of
+from .reservation import Reservation
 
 __all__ = [
     "STEP",

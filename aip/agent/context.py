@@ -4,25 +4,14 @@ from __future__ import annotations
 
 import logging
 import os
-import re
-from collections.abc import (
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Generator,
-    Mapping,
-    Sequence,
-)
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import AbstractContextManager
-from contextvars import ContextVar
-from types import TracebackType
 from typing import (
     TYPE_CHECKING,
     Any,
     Concatenate,
     ParamSpec,
     Self,
-    TypedDict,
     TypeVar,
     TypeVarTuple,
     Unpack,
@@ -32,12 +21,13 @@ from typing import (
 
 from ..base.ids import ACROSS_RUNS, event_queue, is_channel, memory_address, type_name
 from ..errors import AIPError, EventTimeout, InvalidPayload, UsageError
-from ..message import MESSAGE_FIELD, Message, text_message
-from ..runtime.codec import has_objects, validated
+from ..runtime.codec import has_objects
 from ..runtime.terms import seconds_of, timer_of
+from .effects import EffectOptions, bound_function, check_name, performer
 from .references import AgentRef as AgentRef
 from .references import CapabilityRef as CapabilityRef
 from .references import ModelRef as ModelRef
+from .reservation import Reservation, whole_amounts
 from .turn import Principal as Principal
 from .turn import Turn as Turn
 
@@ -49,25 +39,11 @@ if TYPE_CHECKING:
     from uuid import UUID
 
     from ..file import File
-    from ..runtime.durable.turn_keys import TurnKeys
 
 P = ParamSpec("P")
 Args = TypeVarTuple("Args")
 T = TypeVar("T")
 U = TypeVar("U")
-
-# Valid step names. They become part of idempotency keys, which go into headers.
-STEP = re.compile(r"[A-Za-z0-9_.:-]{1,100}\Z")
-# `NAME:IDEMPOTENCY_KEY` of the innermost `ctx.effect` call whose function is running, or "" outside of effects.
-ENCLOSING_EFFECT: ContextVar[str] = ContextVar("aip_enclosing_effect", default="")
-
-
-class EffectOptions(TypedDict, total=False):
-    """The keyword arguments that `Context.effect` consumes itself, instead of passing them to the function."""
-
-    key: str | None
-    idempotent: bool
-    timeout_s: float | None
 
 
 class Context:
@@ -309,14 +285,14 @@ class Context:
         """
         from ..runtime.durable.turn_keys import Scope
 
-        _check_name("step", name)
+        check_name("step", name)
         if not callable(function):
             raise UsageError(
                 f"step({name!r}) takes a function, not its result",
                 hint="write `step(name, function, *arguments)`",
             )
         keys = self._turn.keys
-        function = _bound(keys, f"step({name!r})", function, args, kwargs)
+        function = bound_function(keys, f"step({name!r})", function, args, kwargs)
         numbered = keys.numbered(name)
         with keys.within(Scope(numbered, around=keys.scope().of_effects)), keys.counting():
             return await self._turn.step(numbered, function)
@@ -480,7 +456,7 @@ class Context:
         """
         from ..runtime.durable.step_request import PATCHED
 
-        _check_name("patched", name)
+        check_name("patched", name)
         return await self._turn.patched(self._turn.keys.numbered(PATCHED + name))
 
     def progress(self, fraction: float | None = None, text: str = "") -> Awaitable[None]:
@@ -517,39 +493,9 @@ class Context:
             InputDeclined: The caller declined, or cannot answer.
             UsageError: The schema is unusable, or no caller waits, as in `on_start` or after a `tell`.
         """
-        from ..base.formats.json_schema import SchemaUnusable, UntrustedSchema
-        from ..runtime.guard.question import Question, form, with_defaults
-        from ..runtime.transcripts.message_values import answered
+        from .questions import ask_until_valid
 
-        self._turn.keys.history.answers += 1
-        declared = None
-        if schema is Message:
-            from pydantic import TypeAdapter
-
-            reply = await self._turn.ask_caller(Question(text=text, schema=MESSAGE_FIELD, name=name))
-            whole = text_message(reply) if isinstance(reply, str) else reply
-            return validated(TypeAdapter(Message), whole, "the answer")
-        if not isinstance(schema, Mapping):
-            from pydantic import TypeAdapter
-
-            declared, schema = schema, TypeAdapter(schema).json_schema()
-        fields = form(schema)
-        try:
-            check = UntrustedSchema(fields, patterns=True)
-        except SchemaUnusable as error:
-            raise UsageError(f"the schema of a question cannot be used: {error}") from None
-        prompt = text
-        while True:
-            reply = await self._turn.ask_caller(Question(text=prompt, schema=fields, name=name))
-            answer = with_defaults(fields, reply)
-            problems = "; ".join(check.problems(answer))
-            if not problems:
-                try:
-                    return answer if declared is None else answered(declared, reply, answer)
-                except InvalidPayload as wrong:
-                    problems = wrong.message
-            # Ask again with a new text and no name: otherwise the stored invalid answer would match the question again.
-            prompt, name = f"{text} ({problems})", ""
+        return await ask_until_valid(self._turn, text, schema, name)
 
     async def sample(self, prompt: str, *, system: str = "", tokens_max: int = 1_000, name: str = "") -> str:
         """Ask the caller's model (MCP sampling), as `question` asks a person. Callers without a model decline.
@@ -730,7 +676,7 @@ class Context:
         """
         keys = _unbroken(self._turn).keys
         if callable(action):
-            action = _bound(keys, f"effect({name!r})", action, args, kwargs)
+            action = bound_function(keys, f"effect({name!r})", action, args, kwargs)
         elif args or kwargs:
             raise UsageError(
                 f"effect({name!r}): a request to a connector takes no further arguments",
@@ -738,32 +684,7 @@ class Context:
             )
         given = getattr(action, "digest", b"") if args or kwargs else b""
         given = keys.rules.fingerprint(action) if keys.is_explicit and callable(action) else given
-        own: Any = action
-
-        async def perform(key: str, action: Any = action) -> Any:
-            if not callable(action):
-                return await self._turn.ask_effect(name, action, key, timeout_s)
-
-            is_own = action is own  # False if `action` is a substitute that checks an earlier effect.
-
-            async def record(function: Callable[[], Any]) -> Any:
-                outer = ENCLOSING_EFFECT.get()
-                ENCLOSING_EFFECT.set(f"{name}:{key}")
-                try:
-                    return await self._turn.effect(
-                        name, function, key, idempotent, timeout_s, given if is_own else b"", own
-                    )
-                finally:
-                    ENCLOSING_EFFECT.set(outer)
-
-            if self._turn.is_durable:
-                return await record(action)
-            # An earlier, durable turn may have performed this same effect. Its stored result is then packed with type
-            # information, and must be unpacked.
-            from ..runtime.transcripts.typed_values import unpack
-
-            return unpack(await keys.rules.unrecorded(name, action, key, record))
-
+        perform = performer(self._turn, name, action, idempotent, timeout_s, given)
         with keys.counting():
             return await (perform(key) if key else keys.rules.effect(name, action, perform, idempotent))
 
@@ -777,7 +698,7 @@ class Context:
             BudgetExceeded: The budget has too little left.
             UsageError: An amount is negative, or not an integer.
         """
-        await self._turn.spend(_whole(amounts, "spend"))
+        await self._turn.spend(whole_amounts(amounts, "spend"))
 
     def reserve(self, **amounts: int) -> Reservation:
         """Reserve budget for something whose price is known only afterwards:
@@ -810,7 +731,7 @@ class Context:
         Raises:
             UsageError: The name or amounts are invalid, the turn has 256 shares, or it has neither a budget nor a task.
         """
-        return Context(await self._turn.split(name, _whole(amounts, "split")))
+        return Context(await self._turn.split(name, whole_amounts(amounts, "split")))
 
     def only(self, *capabilities: str) -> NarrowedContext:
         """Restrict this turn's permissions: return a context that may call these capabilities and no others.
@@ -937,25 +858,6 @@ def _unbroken(turn: Turn) -> Turn:
     return turn
 
 
-def _check_name(method: str, name: str) -> None:
-    if not isinstance(name, str) or not STEP.match(name):
-        raise UsageError(
-            f"{method}({name!r}): invalid name",
-            hint="use 1 to 100 letters, digits and `_.:-`, such as `load-prices`",
-        )
-
-
-def _bound(
-    keys: TurnKeys, what: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> Callable[[], Any]:
-    keys.rules.check(what, function)
-    if not args and not kwargs:
-        return function
-    from ..runtime.durable.arguments import with_arguments
-
-    return with_arguments(what, function, args, kwargs)
-
-
 def _has_no_effects(target: str | None, capability: str) -> bool:
     """Return whether a call cannot have side effects: it goes to a model, or to a built-in `aip.*` capability."""
     from ..runtime.durable.step_request import kind_of
@@ -980,34 +882,3 @@ class NarrowedContext(Context):
     def __await__(self) -> Generator[None, None, Self]:
         yield from ()
         return self
-
-
-class Reservation:
-    """Budget that is reserved for the duration of an `async with`."""
-
-    __slots__ = ("_amounts", "_spent", "_turn")
-
-    def __init__(self, turn: Turn, amounts: Mapping[str, int]) -> None:
-        self._turn = turn
-        self._amounts = _whole(amounts, "reserve")
-        self._spent: dict[str, int] | None = None
-
-    def settle(self, **spent: int) -> None:
-        """Charge the actual amounts, even if they exceed the reservation."""
-        self._spent = _whole(spent, "settle")
-
-    async def __aenter__(self) -> Self:
-        await self._turn.hold(self._amounts)
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
-    ) -> None:
-        await self._turn.unhold(self._amounts, self._amounts if self._spent is None else self._spent)
-
-
-def _whole(amounts: Mapping[str, int], what: str) -> dict[str, int]:
-    for unit, amount in amounts.items():
-        if not isinstance(amount, int) or isinstance(amount, bool) or amount < 0:
-            raise UsageError(f"{what}({unit}={amount!r}): the amount must be an integer, 0 or more")
-    return dict(amounts)

@@ -30,7 +30,8 @@ from ..runtime.agent_error import PACKED_ERROR
 from ..runtime.current_turn import current_turn
 from ..runtime.durable import guesses
 from ..runtime.terms import METHOD_CALL, Terms
-from .context import ENCLOSING_EFFECT, Context, turn_of
+from .context import Context, turn_of
+from .effects import ENCLOSING_EFFECT
 
 Capability = Any  # The real class cannot be imported: `contract.py` imports this module.
 

@@ -420,6 +420,7 @@ SPLIT = {
     "aip.actors.kill.process": {"aip.actors.kill.process": "Progress=KillSwitchState"},
     "aip.actors.clients.consensus": {"aip.actors.clients.consensus": "Progress=ReplicationStatus"},
     "aip.actors.guard.recall": {"aip.actors.guard.recall": "Call=RecalledCall"},
+    "aip.agent.context": {"aip.agent.effects": "ENCLOSING_EFFECT STEP"},
 }
 # Renamed members (`Class.FORMER=CURRENT`) and keyword arguments (`function:FORMER=CURRENT`), by current module.
 RENAMED = {

@@ -1,0 +1,46 @@
+"""Asks a person the question of `ctx.question`, and checks the answer against its schema."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from ..base.formats.json_schema import SchemaUnusable, UntrustedSchema
+from ..errors import InvalidPayload, UsageError
+from ..message import MESSAGE_FIELD, Message, text_message
+from ..runtime.codec import validated
+from ..runtime.guard.question import Question, form, with_defaults
+from ..runtime.transcripts.message_values import answered
+from .turn import Turn
+
+
+async def ask_until_valid(turn: Turn, text: str, schema: Any, name: str) -> Any:
+    turn.keys.history.answers += 1
+    declared = None
+    if schema is Message:
+        from pydantic import TypeAdapter
+
+        reply = await turn.ask_caller(Question(text=text, schema=MESSAGE_FIELD, name=name))
+        whole = text_message(reply) if isinstance(reply, str) else reply
+        return validated(TypeAdapter(Message), whole, "the answer")
+    if not isinstance(schema, Mapping):
+        from pydantic import TypeAdapter
+
+        declared, schema = schema, TypeAdapter(schema).json_schema()
+    fields = form(schema)
+    try:
+        check = UntrustedSchema(fields, patterns=True)
+    except SchemaUnusable as error:
+        raise UsageError(f"the schema of a question cannot be used: {error}") from None
+    prompt = text
+    while True:
+        reply = await turn.ask_caller(Question(text=prompt, schema=fields, name=name))
+        answer = with_defaults(fields, reply)
+        problems = "; ".join(check.problems(answer))
+        if not problems:
+            try:
+                return answer if declared is None else answered(declared, reply, answer)
+            except InvalidPayload as wrong:
+                problems = wrong.message
+        # Ask again with a new text and no name: otherwise the stored invalid answer would match the question again.
+        prompt, name = f"{text} ({problems})", ""
