@@ -12,6 +12,7 @@ from replay_kit import NEW, attempt, book, note, wait
 from replay_kit import desks as desks_of_any_version
 
 from aip.errors import AgentFailed, InputNeeded, Sleeping, UsageError
+from aip.runtime.transcripts.transcript import StepsDiverged
 
 desks = functools.partial(desks_of_any_version, api_version="aip/v2")
 DAY_S = 86_400
@@ -257,3 +258,68 @@ async def test_each_round_of_a_loop_keeps_the_deadline_of_its_own_time_out():
     async with desks(skip_time=True) as p:
         p.send_event("bid")
         assert await attempt(p, program) == [0, 1, 2]
+
+
+def reminding(outer_s=None, inner_s=3 * DAY_S, later_s=None):
+    async def program(ctx):
+        try:
+            async with asyncio.timeout(outer_s):
+                if inner_s:
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(inner_s):
+                            await ctx.wait_for_event("paid")
+                async with asyncio.timeout(later_s):
+                    return await ctx.wait_for_event("paid" if not inner_s else "paid-late")
+        except TimeoutError:
+            return await ctx.effect("cancel", note, "cancelled")
+
+    return program
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [({}, {"outer_s": 9 * DAY_S}), ({"later_s": 9 * DAY_S}, {"inner_s": 0, "later_s": 9 * DAY_S})],
+    ids=["added", "removed"],
+)
+async def test_an_update_stops_if_a_time_out_would_get_the_expiry_of_another(before, after):
+    async with desks() as p:
+        for _ in range(2):
+            with pytest.raises(Sleeping):
+                await attempt(p, reminding(**before))
+            await skip(p, 3.1)
+        with pytest.raises(StepsDiverged, match="time-out"):
+            await attempt(p, reminding(**after), NEW)
+        p.send_event("paid-late", "thanks")
+        assert await attempt(p, reminding(**before)) == "thanks"
+
+
+async def test_an_update_may_change_the_length_of_a_time_out_that_has_expired():
+    async with desks() as p:
+        for _ in range(2):
+            with pytest.raises(Sleeping):
+                await attempt(p, reminding())
+            await skip(p, 3.1)
+        p.send_event("paid-late", "thanks")
+        assert await attempt(p, reminding(inner_s=5 * DAY_S), NEW) == "thanks"
+
+
+async def test_a_time_out_that_has_expired_within_one_attempt_is_known_by_its_length_too():
+    def program_with(outer_s):
+        async def program(ctx):
+            async with asyncio.timeout(outer_s):
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(0.01):
+                        await ctx.step("look", never)
+                await ctx.wait_for_event("paid")
+
+        return program
+
+    async with desks() as p:
+        with pytest.raises(Sleeping):
+            await attempt(p, program_with(None))
+        with pytest.raises(StepsDiverged, match="time-out"):
+            await attempt(p, program_with(9 * DAY_S), NEW)
+
+
+async def never():
+    await asyncio.Event().wait()

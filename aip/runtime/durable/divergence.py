@@ -11,6 +11,7 @@ from .record_order import Doubt, RecordOrder
 from .replay import Records
 from .sequencer import Lane, RecordedTurn, Slot
 from .step_request import LIKE, READ_IN_STEPS, StepRequest, difference, lines_of
+from .time_outs import TimeOutLengths
 
 _log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
 DECLARE_THE_CHANGE = (
@@ -27,6 +28,7 @@ class Divergence:
         self._turn, self._id, self._records = turn, id, records
         self.text = ""  # Describes the first point at which the attempt diverged from the records.
         self._orders: dict[Lane, RecordOrder] = {}
+        self._time_outs: dict[Lane, TimeOutLengths] = {}
 
     def _order(self, lane: Lane) -> RecordOrder | None:
         if lane not in self._orders and lane.records.steps and self._keeps_order:
@@ -39,6 +41,18 @@ class Divergence:
             doubt := order.arrive(slot.asked, record, _is_authors(asked))
         ):
             raise self._unsure(doubt, asked)
+
+    def check_time_out(self, slot: Slot) -> StepsDiverged | None:
+        """Return the error that stops the attempt if the time-out in `slot` and another one may have swapped their records."""
+        if slot.lane not in self._time_outs:
+            self._time_outs[slot.lane] = TimeOutLengths(slot.lane.records)
+        if not self._time_outs[slot.lane].is_shifted(slot):
+            return None
+        self.text = self.text or (
+            f"this attempt parts from the records of {self._id}: an asyncio time-out has been added or removed, "
+            f"so the one of {slot.duration_s:g} s cannot be told from another that has expired"
+        )
+        return StepsDiverged(self.text, hint=DECLARE_THE_CHANGE, work=self._id)
 
     def _unsure(self, doubt: Doubt, asked: StepRequest | None = None) -> StepsDiverged:
         step = doubt.step

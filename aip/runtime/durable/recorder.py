@@ -531,6 +531,8 @@ class Recorder:
             )
             slot.due_s, slot.duration_s = due_s, delay_s
             if slot.timer == "timeout":
+                if diverged := self._divergence.check_time_out(slot):
+                    await self._park(slot, diverged)
                 restore_deadline(slot)
             if slot.timer == "wake":
                 # Track the start of the sleep in `events`. If a retry discards the sleep, it then also discards the record of
@@ -559,7 +561,8 @@ class Recorder:
                 return
             if slot.timer != "sleep" or self._timers < SLEEPS_MAX:
                 self._timers += 1
-                lane.unwritten.append((slot, TimerFired(lane.name, name, asked.origin.branch)))
+                length_s = delay_s if slot.timer == "timeout" else None
+                lane.unwritten.append((slot, TimerFired(lane.name, name, asked.origin.branch, 0, length_s)))
                 self._write_timers(lane)
             await sequencer.deliver(slot, None)
 

@@ -87,6 +87,9 @@ class Records:
     steps: list[Step] = field(default_factory=list)  # All records, also the used ones.
     # The recorded deadlines of the time-outs that this attempt has not set again.
     deadlines: dict[str, Deadline] = field(default_factory=dict)
+    time_outs: dict[str, float] = field(
+        default_factory=dict
+    )  # The lengths of the recorded time-outs, by name.
     # The unused records that their asyncio task has got past.
     skipped: dict[Step, None] = field(default_factory=dict)
     # If true, a record of a side effect is never matched inexactly: a step with other values may be a different effect.
@@ -430,8 +433,11 @@ def lanes_of(transcript: Transcript, version: str) -> defaultdict[str, Records]:
     for place, timer in transcript.timers.items():
         lanes[timer.lane].timers[timer.name] = place
         events.append((place, timer.lane, timer.branch))
+        if timer.duration_s is not None:
+            lanes[timer.lane].time_outs[timer.name] = timer.duration_s
     for (lane, name), deadline in transcript.deadlines.items():
         lanes[lane].deadlines[name] = deadline
+        lanes[lane].time_outs.setdefault(name, deadline.duration_s)
     for step in sorted(transcript.steps.values(), key=_order):
         begun = step.begun
         if step.is_dropped:

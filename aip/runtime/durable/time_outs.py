@@ -12,6 +12,7 @@ from collections.abc import Sequence
 
 from ..transcripts.transcript import Deadline
 from .event_claims import CLAIM_FAMILY
+from .replay import Records
 from .sequencer import RecordedTurn, Slot
 
 # A shorter `asyncio.sleep` is not reported, since it is the pause of a loop rather than a deadline.
@@ -41,6 +42,36 @@ def restore_deadline(slot: Slot) -> None:
         if kept.name.partition(" ")[0] == task and abs(kept.duration_s - slot.duration_s) < SAME_LENGTH_S:
             slot.due_s, slot.has_lasted = deadlines.pop(name).due_s, True
             return
+
+
+class TimeOutLengths:
+    """Notices that an update has shifted the names of a lane's time-outs, so that one would get the expiry of another.
+
+    An update may only have changed a length. So the names count as shifted if the lengths also fit in another order.
+    """
+
+    def __init__(self, records: Records) -> None:
+        self._records = records
+        is_edited = any(step.version != records.version for step in records.steps)
+        self._recorded = {_length(*named) for named in records.time_outs.items() if is_edited}
+        self._taken: set[tuple[str, float]] = set()  # The expiries that a time-out of another length has got.
+
+    def is_shifted(self, slot: Slot) -> bool:
+        recorded_s = self._records.time_outs.get(slot.name)
+        if not self._recorded or (
+            recorded_s is not None and abs(recorded_s - slot.duration_s) < SAME_LENGTH_S
+        ):
+            return False
+        own, others = _length(slot.name, slot.duration_s), self._taken
+        if recorded_s is not None and slot.name in self._records.timers:
+            self._taken.add(_length(slot.name, recorded_s))
+            others = self._recorded
+        return own in others
+
+
+def _length(name: str, duration_s: float) -> tuple[str, float]:
+    """Return the asyncio task of the time-out `name`, and its length without the variation between attempts."""
+    return name.partition(" ")[0], round(duration_s, 1)
 
 
 def lasting_deadlines(turn: RecordedTurn, slots: Sequence[Slot]) -> list[Deadline]:

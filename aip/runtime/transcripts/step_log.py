@@ -105,8 +105,9 @@ _snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days])
 # Version 4 adds entries for agent state and for the variables of step functions. Version 5 adds steps for frameworks' nodes,
 # callbacks and handoffs, with their context changes, and entries for ungoverned requests. Version 6 adds work under `aip/v2`,
 # steps that update an agent's state, and digests of the data that a framework's context held before a call. Version 7 adds the
-# deadlines of time-outs, the answers of `ctx.patched`, and the changes to LangGraph's `configurable`.
-FORM = Form((Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), *(Lift(),) * 5))
+# deadlines of time-outs, the answers of `ctx.patched`, and the changes to LangGraph's `configurable`. Version 8 adds the lengths
+# of time-outs that have expired.
+FORM = Form((Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), *(Lift(),) * 6))
 
 
 def joined(filed: Log | None, known: Log) -> Log:

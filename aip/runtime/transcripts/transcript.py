@@ -316,6 +316,9 @@ class TimerFired(msgspec.Struct, frozen=True, array_like=True, tag="t"):
     name: str
     branch: tuple[int, ...]
     place: float = 0
+    duration_s: float | None = (
+        None  # A time-out's length, by which it is known if an update has shifted the names.
+    )
 
 
 class StateNoted(msgspec.Struct, frozen=True, array_like=True, tag="n"):
