@@ -162,7 +162,7 @@ def _recorded(home: Home, plan: str) -> Iterator[list[Guess]]:
 
     from ...orchestration.stored_runs.transcript_reader import LISTED_MAX
     from ...orchestration.stored_runs.transcripts import transcript_reader
-    from ...runtime.inference import guesses_in
+    from ...runtime.inference.recorded_guesses import guesses_in
     from ...runtime.transcripts.transcript import Transcript, decode_entry
 
     @cache

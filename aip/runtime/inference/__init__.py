@@ -1,7 +1,7 @@
 """The frozen rules of `aip/v1`, which infer from source code, frames and closures what authors declare under `aip/v2`.
 
 Released programs depend on each of these inferences, so fix only bugs that lose or repeat a side effect, and prefer stopping
-the work. The package is reached through the three interfaces of `durable/api_versions.py`, not through its modules.
+the work. Running work reaches the package only through the three interfaces of `durable/api_versions.py`.
 
     inferred_steps.py     which step or effect this is: `effects.py`, `repeats.py`, `values.py`, `fingerprints.py`, `source.py`
     state_view.py         an agent's attributes under replay: the other `state_*.py`
@@ -42,9 +42,3 @@ def contexts(ctx: Context) -> ContextRules:
     from .inferred_contexts import InferredContexts
 
     return InferredContexts(ctx)
-
-
-def guesses_in(transcript: Transcript, work_key: str, work: str) -> Iterable[Guess]:
-    from . import recorded_guesses
-
-    return recorded_guesses.guesses_in(transcript, work_key, work)
