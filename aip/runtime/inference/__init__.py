@@ -10,14 +10,14 @@ the work. Running work reaches the package only through the three interfaces of 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from ...agent import Context
-    from ..durable.api_versions import ContextRules, Guess, StateRules, StepRules, Stop
+    from ..durable.api_versions import ContextRules, StateRules, StepRules, Stop
     from ..durable.turn_keys import TurnKeys
-    from ..transcripts.transcript import StateRecords, Transcript
+    from ..transcripts.transcript import StateRecords
 
 
 def steps(keys: TurnKeys) -> StepRules:
