@@ -127,7 +127,7 @@ async def test_an_end_user_sees_and_decides_approvals_of_their_own_conversations
 
     decided, platform = [], app.state.service.platform
     platform._waits = waits
-    platform.broker = SimpleNamespace(decide=lambda id, _, approve, by, role, comment: (id, by, role))
+    platform.broker = SimpleNamespace(decide=lambda id, _, approve, by, role: (id, by, role))
     platform.get = decided.append
     headers = key(home)
     assert [row["id"] for row in (await http.get("/v1/approvals?all=true", headers=headers)).json()] == [
