@@ -18,7 +18,7 @@ from aip.base.ids import sender_of
 from aip.errors import AIPError, ErrorRecord, from_record
 from aip.governance.projects import ProjectStore
 from aip.messaging import Message, NewMessage, State, approvals, views
-from aip.messaging.states import Progress
+from aip.messaging.states import MessageProgress
 from aip.messaging.wait_index import Audience
 from aip.results.approvals import ApprovalRow, WaitPage
 from aip.results.messages import MessageDecision, MessageView, WaitingMessage
@@ -113,7 +113,7 @@ class BrokerApprovals:
         has_more = bool(rows) and len(matches.rows) > len(rows)
         return {"rows": rows, "total": matches.total, "next": cursor(rows[-1]) if has_more else ""}
 
-    def waits(self, message: Message, progress: Progress, by: str, role: str) -> list[WaitingMessage]:
+    def waits(self, message: Message, progress: MessageProgress, by: str, role: str) -> list[WaitingMessage]:
         """Return what a message is waiting for. `mine` marks the approvals and questions that `by` may decide or answer."""
         waits, awaited = views.waiting(message, progress), approvals.awaited(message, progress)
         for wait in waits:

@@ -26,7 +26,7 @@ from aip.messaging.chat_branches import Place
 from aip.messaging.chat_log import OPEN, WAITS, Chat, Turn
 from aip.messaging.chat_output import NAME_CHARS_MAX
 from aip.messaging.message_limits import KEPT_S, RETRY_AFTER_S
-from aip.messaging.states import Progress
+from aip.messaging.states import MessageProgress
 from aip.messaging.turn_log import Cursor
 from aip.models.input.chat_history import Exchange, exchanges
 from aip.results.chat import ConversationRow, ConversationView, Interrupt, TurnEvent, TurnView
@@ -631,7 +631,9 @@ def _name(answer: Answer) -> str:
 def _check_repeated(project: ProjectMessages, turn: Turn, answer: Answer) -> None:
     """Raise `UsageError` if the interrupt was answered differently before, and `NotFound` if it was never answered."""
     name, approves = _name(answer), answer.approve
-    progress = project.messages.get(turn.id)[1] if turn.id in project.messages else Progress(State.DONE, 0.0)
+    progress = (
+        project.messages.get(turn.id)[1] if turn.id in project.messages else MessageProgress(State.DONE, 0.0)
+    )
     answers = decode_answers(progress.answers)
     if any(grant.digest == name for grant in progress.approved):
         correction = next((given for given in corrections(progress.approved) if given.digest == name), None)

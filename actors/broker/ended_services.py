@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from aip.base.ids import type_of
 from aip.messaging.messages import Messages
-from aip.messaging.states import ENDED, Message, Progress, State
+from aip.messaging.states import ENDED, Message, MessageProgress, State
 from aip.runtime.transcripts.lifetime import ServiceEnded
 from aip.storage.settings import Home
 
@@ -65,7 +65,7 @@ class EndedServices:
         return {id: str(state) for id, state in unfinished().items()}
 
 
-def _of_service(messages: Messages, spec: RunSpec) -> Iterator[tuple[Message, Progress]]:
+def _of_service(messages: Messages, spec: RunSpec) -> Iterator[tuple[Message, MessageProgress]]:
     """Yield the messages addressed to this run of a service, from outside or by its own agents."""
     pool = "@" + service_pool_name(spec.project, spec.plan)
     for message, progress in messages.listed():

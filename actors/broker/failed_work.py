@@ -19,7 +19,7 @@ from aip.messaging import views
 from aip.messaging.chat_log import Turn
 from aip.messaging.failures import is_chosen
 from aip.messaging.retries import WOKEN_MAX
-from aip.messaging.states import ENDED, FRESH, Message, Progress, State
+from aip.messaging.states import ENDED, FRESH, Message, MessageProgress, State
 from aip.results.messages import FailureRow, MessageView, Retried
 from aip.runtime.failure_selection import Selection
 from aip.runtime.waits import DIVERGED
@@ -194,7 +194,7 @@ class FailedWork:
             )
         now = again.accepted_at
         since = now if again.cancels else None
-        progress = Progress(
+        progress = MessageProgress(
             State.ACCEPTED, now, answers=before.answers, approved=before.approved, since=since
         )
         await project.commit(*messages.accept(again), messages.continued(again.id, progress), *written)

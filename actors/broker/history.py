@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from aip.messaging.states import Message, Progress, answered
+from aip.messaging.states import Message, MessageProgress, answered
 from aip.runtime.guard.conversations import conversation_owner
 from aip.runtime.guard.credential import person_of
 
@@ -38,7 +38,7 @@ class BrokerHistory:
 def note_answers(
     broker: Process,
     store: MessageStore,
-    before: tuple[Message, Progress],
+    before: tuple[Message, MessageProgress],
     answers: Mapping[str, Any],
     by: str,
 ) -> None:

@@ -12,7 +12,7 @@ from aip.base.ids import QUEUE, TOPIC, base_type, check_address, new_id, type_of
 from aip.errors import AIPError, NotFound, UsageError
 from aip.messaging import NewMessage, Webhook, queues, views
 from aip.messaging.addresses import is_url
-from aip.messaging.states import Message, Progress, State
+from aip.messaging.states import Message, MessageProgress, State
 from aip.messaging.topics import Public, Subscription
 from aip.results.messages import (
     MessagePage,
@@ -285,6 +285,6 @@ class BrokerRequests:
         return views.webhook(hook)
 
 
-def _is_listed(entry: tuple[Message, Progress]) -> bool:
+def _is_listed(entry: tuple[Message, MessageProgress]) -> bool:
     """Return False for a completed clean-up, which needs no attention."""
     return not (entry[0].cancels and entry[1].state is State.DONE)

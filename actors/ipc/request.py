@@ -45,7 +45,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Request(Generic[P, R]):
-    """A declared request. Accessed on a client instance, it yields a `Call`."""
+    """A declared request. Accessed on a client instance, it yields a `BoundRequest`."""
 
     def __init__(self, declaration: Callable[..., Any], is_idempotent: bool) -> None:
         self.name = declaration.__name__
@@ -58,9 +58,9 @@ class Request(Generic[P, R]):
     @overload
     def __get__(self, client: None, owner: type[Client]) -> Request[P, R]: ...
     @overload
-    def __get__(self, client: Client, owner: type[Client]) -> Call[P, R]: ...
-    def __get__(self, client: Client | None, owner: type[Client]) -> Request[P, R] | Call[P, R]:
-        return self if client is None else Call(client, self, None)
+    def __get__(self, client: Client, owner: type[Client]) -> BoundRequest[P, R]: ...
+    def __get__(self, client: Client | None, owner: type[Client]) -> Request[P, R] | BoundRequest[P, R]:
+        return self if client is None else BoundRequest(client, self, None)
 
     def by(self, handler: Callable[P, Awaitable[R]]) -> dict[str, Handler]:
         """Return the entry for an endpoint's method table that serves this request with `handler`."""
@@ -149,7 +149,7 @@ def _decoder(kind: Any) -> Callable[[bytes], Any]:
     return lambda payload: decode(payload or b"\xc0")
 
 
-class Call(Generic[P, R]):
+class BoundRequest(Generic[P, R]):
     """A request bound to one process. It raises its handler's error, or `PlatformUnavailable` if the process stays down."""
 
     __slots__ = ("_client", "_request", "_timeout_s")
@@ -172,9 +172,9 @@ class Call(Generic[P, R]):
             await client.peers.request(client.process, request.name, request.payload(args, kwargs))
         )
 
-    def within(self, timeout_s: float) -> Call[P, R]:
+    def within(self, timeout_s: float) -> BoundRequest[P, R]:
         """Return the same call with this retry timeout instead of the client's."""
-        return Call(self._client, self._request, timeout_s)
+        return BoundRequest(self._client, self._request, timeout_s)
 
 
 def idempotent(declaration: Method[Any, P, R]) -> Request[P, R]:

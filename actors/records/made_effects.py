@@ -46,11 +46,11 @@ def has_made_effects(home: Home, run_id: str) -> bool:
 def repeated_effect(home: Home, run_id: str, retry: ev.RunRetried) -> MadeEffect | None:
     """Return an effect that the run would make again after `retry`, and that no compensation has undone."""
     run, starts = read_journal(home, run_id)
-    again, keeping = {task.name for task in run.again_from(*retry.tasks)}, retry.keeping_items
+    again, keeping = {task.name for task in run.retry_scope.again_from(*retry.tasks)}, retry.keeping_items
     starts = [start for start in starts if start.task in again]
     for effect in effects_of(home, run, starts):
         task, unit = run.tasks[effect["task"]], effect["unit"]
-        if run.is_undone(task):
+        if run.retry_scope.is_undone(task):
             continue
         phases = task.units.phases if task.units else bytearray()
         is_done = DONE in (phases if unit is None else phases[unit : unit + 1])
@@ -67,10 +67,10 @@ def skipped_effect(home: Home, run_id: str) -> tuple[MadeEffect | None, bool]:
     Such an effect has a key that does not follow from its task's key, so the agent would take it for done.
     """
     run, starts = read_journal(home, run_id)
-    if not any(map(run.is_undone, run.order)):
+    if not any(map(run.retry_scope.is_undone, run.order)):
         return None, False
     effects = list(effects_of(home, run, starts))
-    undone = [effect for effect in effects if run.is_undone(run.tasks[effect["task"]])]
+    undone = [effect for effect in effects if run.retry_scope.is_undone(run.tasks[effect["task"]])]
     for effect in undone:
         task = run.tasks[effect["task"]]
         units = [start.unit for start in starts if start.task == task.name]

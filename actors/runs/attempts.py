@@ -188,7 +188,7 @@ class RunAttempts:
         active = self._active
 
         def report_progress(fraction: float | None, text: str) -> None:
-            active.driver.submit(msg.Progress(dispatch.attempt, dispatch.lease, text, fraction))
+            active.driver.submit(msg.AttemptProgress(dispatch.attempt, dispatch.lease, text, fraction))
 
         return report_progress
 

@@ -223,11 +223,11 @@ class ChildRuns:
 
     async def _wait(self, start: msg.StartRun, child: str) -> RunView:
         active, name, lease = self._active, start.attempt, start.lease
-        active.driver.submit(msg.Progress(name, lease, f"run {child}", None))
+        active.driver.submit(msg.AttemptProgress(name, lease, f"run {child}", None))
 
         def on_waiting(is_waiting: bool, reason: str) -> None:
             text = f"run {child}: {reason}" if is_waiting and reason else f"run {child}"
-            active.driver.submit(msg.Progress(name, lease, text, None))
+            active.driver.submit(msg.AttemptProgress(name, lease, text, None))
             active.driver.submit(msg.Waiting(name, lease, is_waiting))
 
         return await outcome(active.peers, active.site.home, child, on_waiting)
@@ -281,7 +281,7 @@ class ChildRuns:
     async def _clean_up(self, start: msg.StartRun, spent: dict[str, int]) -> bytes:
         """Cancel the child of an interrupted task, and return its encoded id, which is "" if it was never submitted."""
         if child := self._latest(start)[1]:
-            self._active.driver.submit(msg.Progress(start.attempt, start.lease, f"run {child}", None))
+            self._active.driver.submit(msg.AttemptProgress(start.attempt, start.lease, f"run {child}", None))
             view = await self._cancel(child)
             self._charge(start, child, view, spent)
             if (error := view["error"]) and (left := error["details"].get("not_undone")):

@@ -173,7 +173,7 @@ class Family:
     async def warn_of_skipped_effect(self) -> None:
         """Write to the run's log if a person's retry will skip an effect that a compensation has undone."""
         active, run = self._active, self._active.machine.run
-        if any(map(run.is_undone, run.order)):
+        if any(map(run.retry_scope.is_undone, run.order)):
             effect, _ = await asyncio.to_thread(skipped_effect, active.site.home, active.run)
             if effect:
                 self._warn(

@@ -25,7 +25,7 @@ import msgspec
 
 from aip.base.formats.amounts import unit_name
 from aip.base.ids import PLAN_RULES, record_name
-from aip.errors import AIPError, BudgetExceeded, NotFound, Unavailable, UsageError, from_record
+from aip.errors import AIPError, BudgetExceeded, UsageError, from_record
 from aip.governance.kill import ENDING, KillOrder
 from aip.governance.kill.check import refusal
 from aip.governance.kill.orders import PLAN
@@ -77,7 +77,14 @@ from .council_gates import CouncilGates
 from .evidence import report_evidence, weighs_reputation
 from .family import Family
 from .people import RunPeople
-from .service import NoCheckpoints, is_clean_up, passed_labels, refuse_begun_before, service_types
+from .service import (
+    NoCheckpoints,
+    check_served,
+    failure_line,
+    passed_labels,
+    refuse_begun_before,
+    service_types,
+)
 from .service_end import has_open_messages
 from .service_update import successions
 from .shared import Shared
@@ -605,16 +612,8 @@ class ActiveRun:
             raise refusal(order)
         self.check_kill_order()
         conditions = refuse_begun_before(envelope, self.spec)
-        run, state = self.run, self.machine.run.state
-        if state is not RunState.SERVING and not (state is RunState.COMPENSATING and is_clean_up(envelope)):
-            hint = f"aip resume {run}" if state is RunState.PAUSED else "see `aip run list`"
-            raise Unavailable(
-                f"the service {self.plan.name} is {state} and answers no calls",
-                hint=hint,
-                is_paused=state is RunState.PAUSED,
-            )
-        if agent not in self.plan.serves:
-            raise NotFound(f"an update has removed the agent {agent} from the service {self.plan.name}")
+        run = self.run
+        check_served(self.plan, run, self.machine.run.state, envelope, agent)
         if unit := self.ledger.used_up():
             raise BudgetExceeded(
                 f"the service {self.plan.name} has spent its budget of {unit_name(unit)}", account=run
@@ -654,16 +653,13 @@ class ActiveRun:
 
     def log_failure(self, call: Envelope, agent: str, error: AIPError) -> None:
         """Write the error of a call from outside to the log: the service has no task that would show it."""
-        place = f" ({location})" if (location := error.details.get("location")) else ""
-        text = f"{call.capability} failed{place}: {error.message} [{error.code}]"
-        text += f"; {error.hint}" if error.hint else ""
         with contextlib.suppress(OSError):  # A failed log write must not hide the call's own error.
             self._shared.logs.append(
                 self.run,
                 call.recipient,
                 agent,
                 "ERROR",
-                text,
+                failure_line(call, error),
                 (*call.chain, call.recipient),
                 person_of(call.credential),
             )

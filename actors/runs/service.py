@@ -31,10 +31,14 @@ from aip.errors import (
     BudgetExceeded,
     Cancelled,
     InputNeeded,
+    NotFound,
     Sleeping,
+    Unavailable,
     Upgraded,
     UsageError,
 )
+from aip.orchestration.machine.run_lifecycle import RunState
+from aip.orchestration.plan import Plan
 from aip.runtime import codec
 from aip.runtime.delivery.frame_auth import BROKER
 from aip.runtime.delivery.mailbox import PASSED_ON
@@ -310,3 +314,22 @@ def _message() -> Envelope:
     turn = CURRENT.get()
     assert turn is not None
     return turn.envelope
+
+
+def check_served(plan: Plan, run: str, state: RunState | None, envelope: Envelope, agent: str) -> None:
+    """Raise unless the service, in this state of its run, takes the call `envelope` for its agent `agent`."""
+    if state is not RunState.SERVING and not (state is RunState.COMPENSATING and is_clean_up(envelope)):
+        hint = f"aip resume {run}" if state is RunState.PAUSED else "see `aip run list`"
+        raise Unavailable(
+            f"the service {plan.name} is {state} and answers no calls",
+            hint=hint,
+            is_paused=state is RunState.PAUSED,
+        )
+    if agent not in plan.serves:
+        raise NotFound(f"an update has removed the agent {agent} from the service {plan.name}")
+
+
+def failure_line(call: Envelope, error: AIPError) -> str:
+    place = f" ({location})" if (location := error.details.get("location")) else ""
+    text = f"{call.capability} failed{place}: {error.message} [{error.code}]"
+    return f"{text}; {error.hint}" if error.hint else text

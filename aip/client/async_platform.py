@@ -21,7 +21,7 @@ from ..errors import InputNeeded, UsageError
 from ..storage.settings import Home
 from .async_transports import Local, Remote, finished
 from .chat import ChatAPI
-from .interface import Call, P, Place, PlatformAPI, TranscriptSource, questions_for
+from .interface import CallRequest, P, Place, PlatformAPI, TranscriptSource, questions_for
 from .lifetime import GRACE_S, survive_forks, within
 from .local import connect
 from .typed_results import converter, outputs_of
@@ -141,14 +141,14 @@ class AsyncPlatform:
         """Return a client that acts as one of an application's own users, like `Platform.as_user`. Its methods are coroutines."""
         return AsyncUserClient(self, NamedUser.of(id, app, role, timeout_s))
 
-    async def _prepared(self, call: Call) -> tuple[Call, Callable[[Any], Any]]:
+    async def _prepared(self, call: CallRequest) -> tuple[CallRequest, Callable[[Any], Any]]:
         # Waiting for a free thread counts against the call's timeout. If the call deploys a class first, this step is
         # unlimited.
         async with within(None if call.deploys else call.remaining_s + GRACE_S):
             return await self._in_thread(lambda client: client._prepared(call))
 
     async def _call(self, *args: Any, **named: Any) -> Any:
-        call, convert = await self._prepared(Call(*args, **named))
+        call, convert = await self._prepared(CallRequest(*args, **named))
         while True:
             try:
                 return convert(await self._client.answer(call))
@@ -156,7 +156,7 @@ class AsyncPlatform:
                 call = await _answered(call, needed)
 
     async def _stream(self, *args: Any, **named: Any) -> Any:
-        call, convert = await self._prepared(Call(*args, **named))
+        call, convert = await self._prepared(CallRequest(*args, **named))
         while True:
             try:
                 parts: Any = self._client._parts(call)
@@ -278,7 +278,7 @@ class AsyncChat:
     delete = _awaited(ChatAPI.delete)
 
 
-async def _answered(call: Call, needed: InputNeeded) -> Call:
+async def _answered(call: CallRequest, needed: InputNeeded) -> CallRequest:
     """Answer the agent's questions and return the call to repeat.
 
     A synchronous `on_question` may block, so it runs in a thread.

@@ -15,7 +15,7 @@ import httpx2
 
 from ..errors import PlatformUnavailable
 from . import remote, retrying_http
-from .interface import Call, Json, T
+from .interface import CallRequest, Json, T
 from .local import Platform
 from .local_connection import close_parts, next_part
 
@@ -33,7 +33,7 @@ async def finished(future: Future[T]) -> T:
 class Local(Platform):
     _blocks = False
 
-    async def answer(self, call: Call) -> Any:
+    async def answer(self, call: CallRequest) -> Any:
         return await finished(self._begin(self._calls.call(call)))
 
     async def _each(self, parts: AsyncGenerator[Any, None]) -> Any:
@@ -50,11 +50,11 @@ class Remote(remote.RemotePlatform):
     def http(self) -> retrying_http.AsyncClient:
         return self._pools.of_this_loop()
 
-    async def answer(self, call: Call) -> Any:
+    async def answer(self, call: CallRequest) -> Any:
         with self._reaching():
             return remote.value_of(await self.http.request(**self._call_request(call)))
 
-    async def _parts(self, call: Call) -> Any:
+    async def _parts(self, call: CallRequest) -> Any:
         with self._reaching():
             async with self.http.stream(**self._call_request(call, streams=True)) as answer:
                 if not remote.has_events(answer):

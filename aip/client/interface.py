@@ -107,7 +107,7 @@ class Sent(msgspec.Struct, frozen=True, gc=False):
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class CallRequest:
     """The arguments of `PlatformAPI.call` and `stream`."""
 
     target: str
@@ -129,7 +129,7 @@ class Call:
         """Whether the call must deploy its target first, because the target is a local class written as `module:Class`."""
         return ":" in self.target.partition("/")[0]
 
-    def repeated(self, needed: InputNeeded, answers: Json) -> Call:
+    def repeated(self, needed: InputNeeded, answers: Json) -> CallRequest:
         check_sent(answers)
         key = needed.details["idempotency_key"]
         return replace(
@@ -585,7 +585,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
             Sleeping: The work sleeps, and continues as a message. Get its outcome as for `ApprovalNeeded`.
             InvalidPayload: The arguments are invalid, or the answer does not fit `result_type`. See `details["result"]` for it.
         """
-        call = Call(
+        call = CallRequest(
             target, capability, arguments, timeout_s, idempotency_key, answers, on_question, result_type
         )
         call, convert = self._prepared(call)
@@ -608,12 +608,12 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         result_type: type[R] | UnionType | None = None,
     ) -> Generator[R, None, None]:
         """Call an agent like `call`, and yield the parts of its answer as they arrive. Closing the generator cancels the call."""
-        call = Call(
+        call = CallRequest(
             target, capability, arguments, timeout_s, idempotency_key, answers, on_question, result_type
         )
         return self._all_parts(*self._prepared(call))
 
-    def _all_parts(self, call: Call, convert: Callable[[Any], R]) -> Generator[R, None, None]:
+    def _all_parts(self, call: CallRequest, convert: Callable[[Any], R]) -> Generator[R, None, None]:
         # After each question the agent starts over, so the chunks that it had streamed are yielded again.
         while True:
             try:
@@ -623,7 +623,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
             except InputNeeded as needed:
                 call = _answered(call, needed)
 
-    def _prepared(self, call: Call) -> tuple[Call, Callable[[Any], Any]]:
+    def _prepared(self, call: CallRequest) -> tuple[CallRequest, Callable[[Any], Any]]:
         check_sent(call.arguments)
         check_sent(call.answers)
         convert = converter(call.result_type, f"{call.target}.{call.capability}")
@@ -631,9 +631,9 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
     def _address(self, target: str) -> str: ...
 
-    def _answer(self, call: Call) -> Any: ...
+    def _answer(self, call: CallRequest) -> Any: ...
 
-    def _parts(self, call: Call) -> Generator[Any, None, None]: ...
+    def _parts(self, call: CallRequest) -> Generator[Any, None, None]: ...
 
     def send(
         self,
@@ -805,12 +805,12 @@ def forwarded(method: Callable[Concatenate[Any, P], T], part: str) -> Callable[C
     return wraps(method)(lambda self, /, *args, **named: find(self)(*args, **named))
 
 
-def _answered(call: Call, needed: InputNeeded) -> Call:
+def _answered(call: CallRequest, needed: InputNeeded) -> CallRequest:
     ask, questions = questions_for(call, needed)
     return call.repeated(needed, {question.id: ask(question) for question in questions})
 
 
-def questions_for(call: Call, needed: InputNeeded) -> tuple[OnQuestion, Iterable[Question]]:
+def questions_for(call: CallRequest, needed: InputNeeded) -> tuple[OnQuestion, Iterable[Question]]:
     """Return the `on_question` callback of `call`, and the open questions that the error `needed` carries.
 
     Re-raises `needed` if there is no callback, or no question.

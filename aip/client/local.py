@@ -15,14 +15,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import (
-    Callable,
-    Generator,
-    Iterable,
-    Iterator,
-    Mapping,
-    Sequence,
-)
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
@@ -40,7 +33,7 @@ from ..runtime.failure_selection import Selection
 from ..runtime.new_message import MADE_UP
 from ..storage import stores
 from ..storage.settings import Home
-from .interface import Call, Json, KillSwitch, PlatformAPI, Sent, TranscriptSource, forwarded
+from .interface import CallRequest, Json, KillSwitch, PlatformAPI, Sent, TranscriptSource, forwarded
 from .interface import whoami as whoami
 from .lifetime import GRACE_S, time_limit
 from .local_connection import LocalConnection, per_start
@@ -588,7 +581,7 @@ class Platform(LocalConnection, PlatformAPI):
         start.leaving.push_async_callback(caller.leave)
         return caller
 
-    def _prepared(self, call: Call) -> tuple[Call, Callable[[Any], Any]]:
+    def _prepared(self, call: CallRequest) -> tuple[CallRequest, Callable[[Any], Any]]:
         # If the call must first deploy its agent class, restart its timeout afterwards: deploying may take minutes.
         if call.deploys:
             call, convert = super()._prepared(call)
@@ -600,10 +593,10 @@ class Platform(LocalConnection, PlatformAPI):
     def _address(self, target: str) -> str:
         return self._full(self.deploy(Path.cwd(), target) if ":" in target.partition("/")[0] else target)
 
-    def _answer(self, call: Call) -> Any:
+    def _answer(self, call: CallRequest) -> Any:
         return self.get(self._calls.call(call))
 
-    def _parts(self, call: Call) -> Generator[Any, None, None]:
+    def _parts(self, call: CallRequest) -> Generator[Any, None, None]:
         return self._each(self._calls.stream(call))
 
     # Messages -------------------------------------------------------------------------------------------------------

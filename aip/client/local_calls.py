@@ -26,7 +26,7 @@ from ..governance.kill import Fence
 from ..runtime.guard.credential import OWNER_ROLE, Claims
 from ..storage import stores
 from ..storage.settings import Home
-from .interface import Call, Sent, whoami
+from .interface import CallRequest, Sent, whoami
 from .lifetime import GRACE_S, within
 from .local_connection import ProgramPeers, has_ended, next_part
 
@@ -80,12 +80,12 @@ class Caller:
         if self._cell is not None:
             await self._cell.leave()
 
-    async def call(self, call: Call) -> Any:
+    async def call(self, call: CallRequest) -> Any:
         self._waiting.add(asyncio.current_task())
         async with within(call.remaining_s + GRACE_S):
             return await _start((await self.joined()).call, call)
 
-    async def stream(self, call: Call) -> AsyncGenerator[Any, None]:
+    async def stream(self, call: CallRequest) -> AsyncGenerator[Any, None]:
         # The timeout of a stream starts when the stream is first read.
         call = replace(call, began_s=time.monotonic())
         async with within(call.remaining_s + GRACE_S):
@@ -148,7 +148,7 @@ class Caller:
             return error
 
 
-def _start(method: Callable[..., Any], call: Call) -> Any:
+def _start(method: Callable[..., Any], call: CallRequest) -> Any:
     fields = {"idempotency_key": call.idempotency_key, "answers": call.answers, **_as_owner(call.target)}
     return method(call.target, call.capability, call.arguments or {}, call.timeout_s, **fields)
 

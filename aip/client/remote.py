@@ -46,7 +46,7 @@ from .chat import ChatAPI
 from .deployment.build import read_plan
 from .deployment.copy_warnings import warn_of_upload
 from .http_values import EVENT, JSON, MSGPACK, encode_body
-from .interface import Call, Json, Place, PlatformAPI, Sent
+from .interface import CallRequest, Json, Place, PlatformAPI, Sent
 from .lifetime import GRACE_S, HEARTBEAT_S, remaining_s, timed_out
 from .remote_chat import RemoteChat
 from .typed_results import check_sent
@@ -335,7 +335,7 @@ class RemotePlatform(PlatformAPI):
             )
         return target
 
-    def _call_request(self, call: Call, *, streams: bool = False) -> Json:
+    def _call_request(self, call: CallRequest, *, streams: bool = False) -> Json:
         headers = {"Idempotency-Key": call.idempotency_key} if call.idempotency_key else {}
         if streams:
             headers["Accept"] = f"{EVENTS}, {self._options['headers']['Accept']}"
@@ -350,11 +350,11 @@ class RemotePlatform(PlatformAPI):
             extensions={retrying_http.WITHIN_S: call.timeout_s},
         )
 
-    def _answer(self, call: Call) -> Any:
+    def _answer(self, call: CallRequest) -> Any:
         with self._reaching():
             return value_of(self._http.request(**self._call_request(call)))
 
-    def _parts(self, call: Call) -> Generator[Any, None, None]:
+    def _parts(self, call: CallRequest) -> Generator[Any, None, None]:
         with self._reaching(), self._http.stream(**self._call_request(call, streams=True)) as answer:
             if not has_events(answer):
                 answer.read()

@@ -26,18 +26,22 @@ def retry_effects(home: Home, run_id: str, task: str, *, all: bool, fresh: bool)
     read_spec(home, run_id)  # This call raises `NotFound` for an unknown run.
     run, starts = read_journal(home, run_id)
     named = task_of(run, task)
-    only_failed = not all and run.can_keep_items(task)
-    again = {other.name for other in run.again_from(task)} - {*(() if fresh else run.diverged_from(task))}
+    only_failed = not all and run.retry_scope.can_keep_items(task)
+    again = {other.name for other in run.retry_scope.again_from(task)} - {
+        *(() if fresh else run.retry_scope.diverged_from(task))
+    }
     # A task with its own idempotency key finds the same child run unless it was undone, so that child repeats nothing.
     keyed = (other for other in run.order if other.spec.plan and other.spec.idempotency_key)
-    again -= {other.name for other in keyed if not run.is_undone(other)}
+    again -= {other.name for other in keyed if not run.retry_scope.is_undone(other)}
     finished = set(named.finished_units() if only_failed else ())
     effects = [
         effect
         for effect in effects_of(home, run, [start for start in starts if start.task in again])
         if not (effect["task"] == task and effect["unit"] in finished)
     ]
-    why_not_kept = run.why_not_continued(task, only_failed) or next(_repeated_anyway(named, effects), "")
+    why_not_kept = run.retry_scope.why_not_continued(task, only_failed) or next(
+        _repeated_anyway(named, effects), ""
+    )
     result: RetryEffects = {
         "effects": effects[:LISTED_MAX],
         "total": len(effects),

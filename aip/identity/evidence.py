@@ -94,7 +94,7 @@ class _MarkCollector:
                 for worker in self._rated(self._run.tasks[event.task], 0):
                     self._mark(worker, Factor.QUALITY, mark)
             case ev.RunRetried():
-                for task in self._run.again_from(*event.tasks):
+                for task in self._run.retry_scope.again_from(*event.tasks):
                     self._workers.pop(task.name, None)
         self._run.apply(event)
 

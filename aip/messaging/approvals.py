@@ -28,7 +28,7 @@ from ..runtime.guard.transitions import TRANSITIONS, Decider, Decision, Ending, 
 from ..runtime.waits import ApprovalWait, DoubtWait, records, wait_in
 from .message_limits import KEPT_S, RETRY_AFTER_S, QueueFull, Written
 from .messages import Messages
-from .states import Decided, Message, Progress, State, Wait, age_from, unanswered, with_decided
+from .states import Decided, Message, MessageProgress, State, Wait, age_from, unanswered, with_decided
 from .timers import AHEAD_S_MAX, wakes_at
 
 HELD_MAX = 200_000  # The limit per project on messages that await an approval or an effect's outcome.
@@ -48,7 +48,7 @@ class TooManyApprovals(QueueFull):
     default_hint = "decide some of those that wait: `aip approve` lists them"
 
 
-def waits_of(message: Message, progress: Progress) -> tuple[Wait, ...]:
+def waits_of(message: Message, progress: MessageProgress) -> tuple[Wait, ...]:
     """Return the open waits of a message. Up to journal version 4, a message has a single wait, stored as its error."""
     if progress.waits or progress.error is None or progress.state not in (State.HELD, State.ASKING):
         return progress.waits
@@ -73,7 +73,7 @@ def _waits_in(error: ErrorRecord, now: float, since: float) -> Iterator[Wait]:
             yield Wait("sleep", "", record, now, due_at)
 
 
-def awaited(message: Message, progress: Progress) -> dict[str, ApprovalWait]:
+def awaited(message: Message, progress: MessageProgress) -> dict[str, ApprovalWait]:
     """Return the open approval requests of a message, by digest."""
     return {wait.name: asked for wait in waits_of(message, progress) if (asked := wait.approval)}
 
@@ -95,7 +95,9 @@ def _is_full(messages: Messages) -> bool:
     return len(messages.held) >= HELD_MAX or messages.pending_bytes >= HELD_BYTES_MAX
 
 
-def hold(messages: Messages, id: str, error: ErrorRecord, began: Progress, now: float) -> Written | None:
+def hold(
+    messages: Messages, id: str, error: ErrorRecord, began: MessageProgress, now: float
+) -> Written | None:
     """Return the journal record that suspends the message `id` until a person responds.
 
     `error` is what the message's attempt raised, and says what the work is waiting for. Return None if nothing in `error` needs
@@ -154,7 +156,7 @@ def hold(messages: Messages, id: str, error: ErrorRecord, began: Progress, now: 
     )
 
 
-def _is_decided(wait: Wait, progress: Progress) -> bool:
+def _is_decided(wait: Wait, progress: MessageProgress) -> bool:
     # Two policy rules may require different approvers for the same effect. So an approval counts only if it came from an
     # approver whom this request lists.
     approvers = asked.approvers if (asked := wait.approval) else ()
@@ -163,7 +165,7 @@ def _is_decided(wait: Wait, progress: Progress) -> bool:
     return is_given or wait.name in decode_answers(progress.answers)
 
 
-def _check_decided(wait: Wait, progress: Progress, began: Progress) -> None:
+def _check_decided(wait: Wait, progress: MessageProgress, began: MessageProgress) -> None:
     """Raise an error if an attempt asks for a decision that it already had.
 
     `wait` is the attempt's request. `began` is the message's progress at the start of the attempt, and `progress` is its

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from .states import ENDED, Message, Progress
+from .states import ENDED, Message, MessageProgress
 
 # A crashed broker may not have written its last state changes to the audit log. So after a restart, the changes from this many
 # final seconds are logged again.
@@ -20,7 +20,7 @@ class AuditTrail:
         # Called when the first row is collected after `take` has emptied the buffer.
         self.on_row: Callable[[], None] = lambda: None
 
-    def begin(self, messages: Mapping[str, Message], progresses: Mapping[str, Progress]) -> None:
+    def begin(self, messages: Mapping[str, Message], progresses: Mapping[str, MessageProgress]) -> None:
         """Start collecting rows.
 
         A crash may have kept the latest changes from being logged. So the journal's last `TRAIL_AGAIN_S` seconds of changes are
@@ -42,7 +42,7 @@ class AuditTrail:
             self._rows = {}
         return rows
 
-    def add(self, message: Message, progress: Progress, *, is_changed: bool = False) -> None:
+    def add(self, message: Message, progress: MessageProgress, *, is_changed: bool = False) -> None:
         if self._rows is not None and (is_changed or message.causes or progress.state in ENDED):
             if not self._rows:
                 self.on_row()

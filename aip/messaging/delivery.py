@@ -18,7 +18,7 @@ from . import approvals, retries, timers, views
 from .message_limits import Written
 from .messages import Messages
 from .poison_messages import PoolLock, Suspects
-from .states import ENDED, Line, Message, Progress, State
+from .states import ENDED, Line, Message, MessageProgress, State
 
 # The key in `_pending` for the task that sleeps until the next held or scheduled message is due.
 ALARM = "alarm"
@@ -92,10 +92,10 @@ class Delivery:
             self._messages.apply(Record(0, 0, kind, payload))
         self.set_alarm()
 
-    def fail(self, id: str, error: AIPError, began: Progress | None = None) -> None:
+    def fail(self, id: str, error: AIPError, began: MessageProgress | None = None) -> None:
         """Handle an attempt that raised `error`: record a failure, or suspend the message if the error requests a wait.
 
-        `began` is the message's `Progress` at the start of the attempt.
+        `began` is the message's `MessageProgress` at the start of the attempt.
         """
         (message, progress), record, now = self._messages.get(id), to_record(error), self._clock()
         if message.cancels and isinstance(error, Cancelled):
@@ -158,7 +158,7 @@ class Delivery:
         )
         self._end_attempt(id, self._messages.stop(id, State.EXPIRED, self._clock(), error=error))
 
-    def _note_clean_up(self, message: Message, progress: Progress) -> None:
+    def _note_clean_up(self, message: Message, progress: MessageProgress) -> None:
         detail = {
             "id": message.id,
             "agent": message.recipient,
@@ -290,7 +290,7 @@ class Delivery:
         finally:
             self._served.discard(line)
 
-    async def _attempt_in_turn(self, message: Message, progress: Progress) -> None:
+    async def _attempt_in_turn(self, message: Message, progress: MessageProgress) -> None:
         try:
             if (turn := self._suspects.enter(message, progress)) is not None:
                 await self._unless_cancelled(message.id, turn)
@@ -314,7 +314,7 @@ class Delivery:
             del self._pending[id]
         return pending
 
-    async def _attempt(self, message: Message, began: Progress) -> None:
+    async def _attempt(self, message: Message, began: MessageProgress) -> None:
         id = message.id
         if self._clock() >= message.deadline:
             self._expire(id)

@@ -26,7 +26,7 @@ from .event_ids import is_trigger
 from .retries import person_waits
 
 if TYPE_CHECKING:
-    from .states import Message, Progress
+    from .states import Message, MessageProgress
 
 # Dead letters are kept as long as transcripts, so they outlast an operator's holiday.
 FAILED_KEPT_S = 30 * 86_400.0
@@ -51,7 +51,7 @@ def _is_under(name: str, wanted: str) -> bool:
     return not wanted or f"{name}.".startswith(f"{wanted}.")
 
 
-def needs_person(message: Message, progress: Progress) -> bool:
+def needs_person(message: Message, progress: MessageProgress) -> bool:
     """Return whether a failed, refused or expired message is a dead letter. This does not check whether it was retried."""
     error = progress.error
     is_denied = error is not None and error.code == ApprovalDenied.code and error.details.get("by")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from ..errors import Refused
-from .states import UNANSWERED, Message, Progress, State
+from .states import UNANSWERED, Message, MessageProgress, State
 
 # The maximum number of queued messages per recipient. A longer queue means that the recipient is too slow.
 WAITING_MAX = 10_000
@@ -44,7 +44,7 @@ class Ahead:
         self.size_bytes = 0  # The bytes that the batch adds, minus those freed by evicting old messages.
 
 
-def size_of(message: Message, progress: Progress | None = None) -> int:
+def size_of(message: Message, progress: MessageProgress | None = None) -> int:
     size_bytes = OVERHEAD_BYTES + len(message.payload) + len(message.credential)
     if message.said:
         size_bytes += sum(map(len, message.said))

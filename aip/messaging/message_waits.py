@@ -13,7 +13,7 @@ from ..runtime.guard.correction import corrections
 from ..runtime.guard.question import decode_answers
 from ..runtime.waits import OF_DURABLE_WORK, approval_in
 from .chat_log import Decision, Turn, call_of
-from .states import WAITING, Progress, State, unheld
+from .states import WAITING, MessageProgress, State, unheld
 
 
 def is_of_durable_work(wait: ErrorRecord) -> bool:
@@ -28,7 +28,7 @@ def is_of_durable_work(wait: ErrorRecord) -> bool:
     return wait.code == Sleeping.code and "order" not in wait.details
 
 
-def decisions_between(turn: Turn, before: Progress, after: Progress) -> Iterator[Decision]:
+def decisions_between(turn: Turn, before: MessageProgress, after: MessageProgress) -> Iterator[Decision]:
     """Yield a `Decision` for each approval of `turn` that was open in `before` and is no longer open in `after`."""
     for wait in () if after.before else unheld(before).waits:
         if any(left.name == wait.name for left in after.waits) or (asked := wait.approval) is None:
@@ -48,7 +48,7 @@ def decisions_between(turn: Turn, before: Progress, after: Progress) -> Iterator
             yield Decision("withdrawn", "", *about)
 
 
-def is_timed(progress: Progress) -> bool:
+def is_timed(progress: MessageProgress) -> bool:
     """Return whether a message waits outside its delivery queue until `due_at`."""
     if progress.before:
         return False

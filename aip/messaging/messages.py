@@ -75,7 +75,7 @@ from .states import (
     Cancels,
     Line,
     Message,
-    Progress,
+    MessageProgress,
     State,
     age_from,
     answered,
@@ -99,15 +99,15 @@ _MESSAGE, _PROGRESS, _FORGOTTEN, _SAID, _CLEAN_UP, _RELEASED = 1, 2, 3, 4, 5, 6
 
 _encode = msgspec.msgpack.Encoder().encode
 _message = msgspec.msgpack.Decoder(Message)
-_progress = msgspec.msgpack.Decoder(tuple[str, Progress])
-_stop = msgspec.msgpack.Decoder(tuple[str, Progress, str])
-_released = msgspec.msgpack.Decoder(tuple[str, Progress, float])
+_progress = msgspec.msgpack.Decoder(tuple[str, MessageProgress])
+_stop = msgspec.msgpack.Decoder(tuple[str, MessageProgress, str])
+_released = msgspec.msgpack.Decoder(tuple[str, MessageProgress, float])
 _said = msgspec.msgpack.Decoder(tuple[str, tuple[bytes, ...]])
 _id, _key = attrgetter("id"), attrgetter("key")
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True):
-    kept: list[tuple[Message, Progress]]
+    kept: list[tuple[Message, MessageProgress]]
     # The ids of ended, queued and waiting messages, in the order in which to re-index them on load.
     order: list[str]
     webhooks: webhooks.Snapshot = webhooks.Snapshot()
@@ -130,7 +130,7 @@ def folder(home: Home, tenant: str, partition: int = 0) -> Path:
 class Messages:
     def __init__(self) -> None:
         self._messages: dict[str, Message] = {}  # By id, in the order in which they were accepted.
-        self._progress: dict[str, Progress] = {}
+        self._progress: dict[str, MessageProgress] = {}
         self._lines: dict[Line, dict[str, None]] = {}  # The ids of accepted and working messages, by queue.
         self._waiting: Counter[str] = Counter()  # The number of queued messages, by recipient.
         self._ended: dict[str, None] = {}  # Ended messages other than dead letters, in the order of ending.
@@ -170,10 +170,10 @@ class Messages:
         # The latest timer, by the sender's address without its version and the timer's key.
         self._timers: dict[tuple[str, str], str] = {}
         self.size_bytes = 0
-        self.on_change: Callable[[str, Progress], None] = lambda id, progress: None
+        self.on_change: Callable[[str, MessageProgress], None] = lambda id, progress: None
         self._clean_ups: dict[str, str] = {}  # The id of each message's latest clean-up.
         # Called when a clean-up message, which runs the `finally` blocks of cancelled work, is created or ends.
-        self.on_clean_up: Callable[[Message, Progress], None] = lambda *_: None
+        self.on_clean_up: Callable[[Message, MessageProgress], None] = lambda *_: None
         self.may_be_durable: Callable[[Message], bool] | None = None  # If None, no clean-ups are created.
         # Returns the current resolver, which knows the twins of a service's agents. If None, no agent has a twin.
         self.addresses: Callable[[], AddressBook] | None = None
@@ -189,17 +189,17 @@ class Messages:
     def __contains__(self, id: str) -> bool:
         return id in self._messages
 
-    def listed(self, state: str = "") -> Iterator[tuple[Message, Progress]]:
+    def listed(self, state: str = "") -> Iterator[tuple[Message, MessageProgress]]:
         """Yield the messages in this state, or all messages, newest first."""
         return (self.get(id) for id in reversed(self._messages) if state in ("", self._progress[id].state))
 
-    def of_sender(self, sender: str) -> Iterator[tuple[Message, Progress]]:
+    def of_sender(self, sender: str) -> Iterator[tuple[Message, MessageProgress]]:
         return (self.get(id) for id in self._by_sender.get(sender, ()))
 
-    def get(self, id: str) -> tuple[Message, Progress]:
+    def get(self, id: str) -> tuple[Message, MessageProgress]:
         return self._messages[id], self._progress[id]
 
-    def clean_up_of(self, id: str) -> tuple[Message, Progress] | None:
+    def clean_up_of(self, id: str) -> tuple[Message, MessageProgress] | None:
         clean_up = self._clean_ups.get(id)
         return None if clean_up is None else self.get(clean_up)
 
@@ -231,7 +231,7 @@ class Messages:
         """Return the ids of a queue's waiting and leased messages, in order."""
         return self._lines.get(("", queue), ())
 
-    def head(self, line: Line) -> tuple[Message, Progress] | None:
+    def head(self, line: Line) -> tuple[Message, MessageProgress] | None:
         """Return the first message of the delivery queue `line` with its progress, even if its backoff has not ended.
 
         Return None if the queue has no deliverable message, or if the first is in the state `scheduled`.
@@ -274,12 +274,12 @@ class Messages:
     def timers_set(self, sender: str) -> int:
         return len(self._set.get(unversioned(sender), ()))
 
-    def last_timer(self, message: Message) -> tuple[Message, Progress] | None:
+    def last_timer(self, message: Message) -> tuple[Message, MessageProgress] | None:
         """Return the latest timer that has the same sender and timer key as this message."""
         id = self._timers.get(_timer_key(message))
         return None if id is None else self.get(id)
 
-    def timers_of(self, sender: str, key: str) -> list[tuple[Message, Progress]]:
+    def timers_of(self, sender: str, key: str) -> list[tuple[Message, MessageProgress]]:
         """Return the sender's latest timer with this key or, if it has none, all its timers that are set."""
         id = self._timers.get((unversioned(sender), key)) if key else None
         return [self.get(id) for id in ([id] if id else sorted(self._set.get(unversioned(sender), ())))]
@@ -462,14 +462,14 @@ class Messages:
             return self.move(id, State.ACCEPTED, now, due_at=0.0, is_stalled=True, **changes)
         return self.move(id, State.ACCEPTED, now, error=None, due_at=0.0, since=now, **changes)
 
-    def continued(self, id: str, progress: Progress) -> Written:
-        """Return the journal record that sets the `Progress` of the message `id`.
+    def continued(self, id: str, progress: MessageProgress) -> Written:
+        """Return the journal record that sets the `MessageProgress` of the message `id`.
 
         This lets a new timer take over the progress of the timer that it replaces.
         """
         return _PROGRESS, _encode((id, progress))
 
-    def released(self, id: str, progress: Progress, held_s: float) -> Written:
+    def released(self, id: str, progress: MessageProgress, held_s: float) -> Written:
         """Return the journal record that releases a message restored from a backup, and gives it this `progress`.
 
         Its time limits are extended by `held_s`, the time for which it was held.
@@ -528,7 +528,7 @@ class Messages:
 
     def release_event(self, id: str, now: float) -> Written:
         """Return a claimed outside event to its queue (`outside_events.py`)."""
-        return self.continued(id, Progress(State.ACCEPTED, now))
+        return self.continued(id, MessageProgress(State.ACCEPTED, now))
 
     def dismiss(self, id: str) -> Written:
         """Remove a message from the list of dead letters."""
@@ -571,7 +571,7 @@ class Messages:
         return _FORGOTTEN, id.encode()
 
     def move(self, id: str, state: State, now: float, **changes: Any) -> Written:
-        """Return the journal record that puts the message `id` into `state`, and applies `changes` to its `Progress`."""
+        """Return the journal record that puts the message `id` into `state`, and applies `changes` to its `MessageProgress`."""
         progress = self._progress[id]
         assert state in NEXT[progress.state], f"{id}: {progress.state} -> {state}"
         if progress.waits and (state in ENDED or state is State.SCHEDULED):
@@ -673,19 +673,19 @@ class Messages:
         return self.chats.map.named_pages()
 
     def _enter(self, alike: list[Message]) -> None:
-        """Add new messages that have the same sender, recipient and acceptance time. They share one immutable `Progress`."""
+        """Add new messages that have the same sender, recipient and acceptance time. They share one immutable progress."""
         first, now = alike[0], alike[0].accepted_at
         if first.timer is None:
-            self._add(alike, Progress(State.ACCEPTED, now))
+            self._add(alike, MessageProgress(State.ACCEPTED, now))
             self._join(alike)
             return
         assert len(alike) == 1, "timers are accepted one by one"
         state = State.DONE if first.timer.cancels else State.SCHEDULED
-        progress = Progress(state, now, due_at=first.timer.first_due_at(now))
+        progress = MessageProgress(state, now, due_at=first.timer.first_due_at(now))
         self._add(alike, progress)
         self._place(first, progress)
 
-    def _add(self, alike: list[Message], progress: Progress) -> None:
+    def _add(self, alike: list[Message], progress: MessageProgress) -> None:
         sent = self._by_sender.setdefault(alike[0].sender, {})
         for message in alike:
             id = message.id
@@ -705,7 +705,7 @@ class Messages:
             if message.cancels is not None:
                 self._clean_ups[message.cancels.id] = id
 
-    def _begin_clean_up(self, id: str, ended: Progress, own_id: str) -> None:
+    def _begin_clean_up(self, id: str, ended: MessageProgress, own_id: str) -> None:
         message, now = self._messages[id], ended.at
         cancels = Cancels(id, message.first_due_at, id in self.chats)
         work = message.work or id
@@ -715,7 +715,9 @@ class Messages:
         clean_up = msgspec.structs.replace(
             clean_up, attempts=0, within_s=0.0, event="", causes=message.as_cause, held_s=0.0
         )
-        progress = Progress(State.ACCEPTED, now, answers=ended.answers, approved=ended.approved, since=now)
+        progress = MessageProgress(
+            State.ACCEPTED, now, answers=ended.answers, approved=ended.approved, since=now
+        )
         self._add([clean_up], progress)
         self._join([clean_up])
         self.size_bytes += size_of(clean_up, progress)
@@ -730,7 +732,7 @@ class Messages:
         self._change(id, ended)
         self.on_clean_up(clean_up, progress)
 
-    def _change(self, id: str, progress: Progress) -> None:
+    def _change(self, id: str, progress: MessageProgress) -> None:
         message, before = self.get(id)
         self.size_bytes += size_of(message, progress) - size_of(message, before)
         self._progress[id] = progress
@@ -760,7 +762,7 @@ class Messages:
         if len(queue := self._lines[message.line]) > 1:
             self._lines[message.line] = dict.fromkeys(filter(queue.__contains__, self._messages))
 
-    def _place(self, message: Message, progress: Progress) -> None:
+    def _place(self, message: Message, progress: MessageProgress) -> None:
         """Update the indexes for a message. Only accepted, working and stalled messages are in their delivery queue."""
         id, line = message.id, message.line
         if progress.stalls or id in self.delayed:
@@ -797,7 +799,7 @@ class Messages:
             self._answered[id] = size_of(message, progress)
             self._answered_bytes += self._answered[id]
 
-    def _place_pending(self, message: Message, progress: Progress) -> None:
+    def _place_pending(self, message: Message, progress: MessageProgress) -> None:
         id = message.id
         self.pending_bytes -= self.pending.pop(id, 0)
         if progress.waits or progress.state in (State.HELD, State.ASKING):
@@ -810,7 +812,7 @@ class Messages:
                 ids.pop(id, None)
         self.on_wait(id)
 
-    def _place_ended(self, message: Message, progress: Progress) -> None:
+    def _place_ended(self, message: Message, progress: MessageProgress) -> None:
         id = message.id
         if (
             progress.state in UNANSWERED
@@ -822,7 +824,7 @@ class Messages:
             self.dead_letters.discard(id)
             self._ended[id] = None
 
-    def _place_waiting(self, message: Message, progress: Progress) -> None:
+    def _place_waiting(self, message: Message, progress: MessageProgress) -> None:
         """Update the indexes for a message that begins or ends a wait outside its delivery queue."""
         id = message.id
         for state, ids in zip(WAITING, (self.held, self.asking, self.scheduled), strict=True):

@@ -29,7 +29,7 @@ from typing import Any
 
 from ..base.ids import type_of
 from ..errors import AgentLost
-from .states import Message, Progress
+from .states import Message, MessageProgress
 
 APART_S = 15.0  # Long enough for a process to restart and a short turn to end.
 LOOK_S = 0.05
@@ -58,7 +58,7 @@ class _Pool:
     release: Callable[[], None] | None = None  # Releases the pool's lock; None unless the lock is held.
 
 
-def _suspicion(progress: Progress) -> Suspicion:
+def _suspicion(progress: MessageProgress) -> Suspicion:
     error = progress.error
     # "returned" means that the process sent the call back without starting it, so the call cannot have caused the crash.
     if error is None or error.code != AgentLost.code or "returned" in error.details:
@@ -85,7 +85,7 @@ class Suspects:
         self._start_task = start_task
         self._pools: dict[str, _Pool] = {}
 
-    def enter(self, message: Message, progress: Progress) -> asyncio.Future[None] | None:
+    def enter(self, message: Message, progress: MessageProgress) -> asyncio.Future[None] | None:
         """Admit an attempt at `message`. Return None if it may begin now, or else a future to await first.
 
         In both cases, call `leave` after the attempt.

@@ -38,7 +38,7 @@ from ..runtime.outages import CALLEE, COSTLY, PROBE, PROBED, RESTARTS, outside_c
 from .addresses import is_url
 
 if TYPE_CHECKING:
-    from .states import Message, Progress
+    from .states import Message, MessageProgress
 
 FAILURES_MAX = 5  # The number of failed attempts after which a message becomes a dead letter.
 BACKOFF = Backoff(initial_s=1.0, factor=4.0)  # Pauses of 1, 4, 16 and 60 s outlast a process restart.
@@ -81,7 +81,7 @@ def person_waits(message: Message) -> bool:
 
 def retry_after(
     message: Message,
-    progress: Progress,
+    progress: MessageProgress,
     error: ErrorRecord,
     rng: random.Random,
     *,
@@ -119,9 +119,9 @@ def retry_after(
 
 
 def counted(
-    message: Message, progress: Progress, error: ErrorRecord, is_stall: bool, now: float
+    message: Message, progress: MessageProgress, error: ErrorRecord, is_stall: bool, now: float
 ) -> dict[str, Any]:
-    """Return the updated counters of `Progress` after a failed attempt."""
+    """Return the updated counters of `MessageProgress` after a failed attempt."""
     counts = {"failures": progress.failures + (not is_stall), "stalls": progress.stalls + is_stall}
     if not (is_stall and _is_start(message, error)):
         return counts
@@ -138,7 +138,7 @@ def _is_start(message: Message, error: ErrorRecord) -> bool:
     return RESTARTS in error.details and PROBED not in error.details and not message.attempts
 
 
-def probe_labels(progress: Progress, now: float) -> list[tuple[str, str]]:
+def probe_labels(progress: MessageProgress, now: float) -> list[tuple[str, str]]:
     """Return the labels that make the next attempt first check whether the outage is over, if that check is due."""
     if progress.error is None or RESTARTS not in progress.error.details or now >= progress.probes_until:
         return []
@@ -146,7 +146,7 @@ def probe_labels(progress: Progress, now: float) -> list[tuple[str, str]]:
     return [(PROBE, json.dumps(cause, default=str)[:PROBE_CHARS_MAX])]
 
 
-def keeps_place(message: Message, progress: Progress) -> bool:
+def keeps_place(message: Message, progress: MessageProgress) -> bool:
     """Return whether a message in the state `scheduled` blocks the later messages in its delivery queue.
 
     It blocks them only while it waits out an outage, so that the order is preserved. There are two exceptions. It never blocks
@@ -177,7 +177,7 @@ class Stalls:
     def __len__(self) -> int:
         return len(self._causes)
 
-    def place(self, message: Message, progress: Progress) -> None:
+    def place(self, message: Message, progress: MessageProgress) -> None:
         if (before := self._causes.pop(message.id, None)) is not None:
             del self._crowds[before][message.id]
             if not self._crowds[before]:

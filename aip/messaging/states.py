@@ -222,7 +222,7 @@ class Decided(msgspec.Struct, frozen=True, array_like=True):
         return self.asked.size_chars + len(self.asked.question) + len(self.answer)
 
 
-class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class MessageProgress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     state: State
     at: float  # The time at which the message entered this state.
     failures: int = 0
@@ -247,18 +247,18 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     probes_until: float = 0.0
     decided: tuple[Decided, ...] = ()
     left_out: tuple[str, ...] = ()  # The parts of the message's files that the model did not receive.
-    before: bytes = b""  # While a restored message is on hold: its encoded `Progress` from the backup.
+    before: bytes = b""  # While a restored message is on hold: its encoded `MessageProgress` from the backup.
 
 
-def unheld(progress: Progress) -> Progress:
+def unheld(progress: MessageProgress) -> MessageProgress:
     """Return the progress that a message had in a backup, if the message is on hold after that backup's restore.
 
     For any other message, return `progress` unchanged.
     """
-    return msgspec.msgpack.decode(progress.before, type=Progress) if progress.before else progress
+    return msgspec.msgpack.decode(progress.before, type=MessageProgress) if progress.before else progress
 
 
-def with_decided(progress: Progress, *more: Decided) -> tuple[Decided, ...]:
+def with_decided(progress: MessageProgress, *more: Decided) -> tuple[Decided, ...]:
     """Return a message's decisions with `more` appended, dropping the oldest to fit `DECIDED_CHARS_MAX`."""
     latest = list(progress.decided)
     for decided in more:
@@ -269,7 +269,7 @@ def with_decided(progress: Progress, *more: Decided) -> tuple[Decided, ...]:
     return tuple(latest)
 
 
-def answered(progress: Progress, answers: Mapping[str, Any]) -> Iterator[Decided]:
+def answered(progress: MessageProgress, answers: Mapping[str, Any]) -> Iterator[Decided]:
     """Yield a `Decided` for each open question in `progress` that has an entry in `answers`. Login requests are skipped."""
     for wait in progress.waits:
         for question in questions_in(from_record(wait.error)):
@@ -279,7 +279,7 @@ def answered(progress: Progress, answers: Mapping[str, Any]) -> Iterator[Decided
                 yield Decided(asked, b"" if answers[key] is None else codec.encode(answers[key]))
 
 
-def age_from(message: Message, progress: Progress) -> float:
+def age_from(message: Message, progress: MessageProgress) -> float:
     """Return the time from which a message's age counts: the end of its last wait, or else its acceptance.
 
     Time spent on hold after a restore from backup is excluded.
@@ -298,15 +298,15 @@ def unanswered(wait: Wait, answers: Mapping[str, Any]) -> Wait | None:
     return msgspec.structs.replace(wait, error=error) if left else None
 
 
-_decode_progress = msgspec.msgpack.Decoder(Progress).decode
+_decode_progress = msgspec.msgpack.Decoder(MessageProgress).decode
 
 
-def without_answer(progress: Progress) -> bytes:
+def without_answer(progress: MessageProgress) -> bytes:
     """Encode `progress` for a webhook notification, omitting the answer, which may be large and is stored with the message."""
     return msgspec.msgpack.encode(msgspec.structs.replace(progress, answer=b"", left_out=()))
 
 
-def progress_then(state: bytes, now: Progress) -> Progress:
+def progress_then(state: bytes, now: MessageProgress) -> MessageProgress:
     """Decode `state`, an earlier progress that `without_answer` encoded.
 
     If it is `done`, its omitted answer is copied from `now`, the message's current progress.

@@ -23,7 +23,7 @@ from ..errors import ErrorRecord, Sleeping, UsageError
 from ..runtime.new_message import Timer
 from .message_limits import RETRY_AFTER_S, QueueFull, Written
 from .messages import Messages
-from .states import ENDED, Message, Progress, State
+from .states import ENDED, Message, MessageProgress, State
 
 # The maximum number of timers per agent. Timers also count towards the project's `SIZE_BYTES_MAX`.
 TIMERS_MAX = 10_000
@@ -73,7 +73,9 @@ def accept(messages: Messages, message: Message) -> tuple[str, list[Written]]:
     return id, [*ended, *written]
 
 
-def _of_twins(messages: Messages, message: Message, timer: Timer) -> Iterator[tuple[Message, Progress]]:
+def _of_twins(
+    messages: Messages, message: Message, timer: Timer
+) -> Iterator[tuple[Message, MessageProgress]]:
     """Yield the timers that the sender's twins have set, and that `message` sets again or cancels."""
     twins = messages.addresses().twins(message.sender) if timer.key and messages.addresses else []
     for twin in {unversioned(twin): twin for twin in twins}.values():
@@ -86,7 +88,7 @@ def _of_twins(messages: Messages, message: Message, timer: Timer) -> Iterator[tu
 
 
 def _replace(
-    messages: Messages, message: Message, last: tuple[Message, Progress] | None
+    messages: Messages, message: Message, last: tuple[Message, MessageProgress] | None
 ) -> tuple[str, list[Written]]:
     timer, now = message.timer, message.accepted_at
     assert timer is not None

@@ -16,7 +16,7 @@ import msgspec
 
 from ..errors import Undelivered
 from .messages import Messages
-from .states import ENDED, Progress, State
+from .states import ENDED, MessageProgress, State
 
 # The maximum number of updates buffered per message, for a watcher that reads more slowly than the agent writes.
 UPDATES_MAX = 10_000
@@ -38,7 +38,7 @@ class Update(msgspec.Struct, frozen=True, array_like=True):
     """An update of a message: a new state, a progress text from the agent, or a part of its answer."""
 
     number: int
-    progress: Progress | None = None
+    progress: MessageProgress | None = None
     text: str = ""
     part: bytes = b""
 
@@ -67,7 +67,7 @@ class Updates:
         self._first = self._number = int(clock() * 1e6)
         messages.on_change = self._changed
 
-    def _changed(self, id: str, progress: Progress) -> None:
+    def _changed(self, id: str, progress: MessageProgress) -> None:
         self._parts.pop(id, None)  # The next attempt streams its answer from the beginning.
         self._add(id, progress=progress)
         if is_settled(progress):
@@ -85,7 +85,9 @@ class Updates:
         """Return the parts of an answer that have been streamed so far."""
         return self._parts.get(id, [])
 
-    def _add(self, id: str, progress: Progress | None = None, text: str = "", part: bytes = b"") -> None:
+    def _add(
+        self, id: str, progress: MessageProgress | None = None, text: str = "", part: bytes = b""
+    ) -> None:
         self._number += 1
         if (feed := self._feeds.get(id)) is None:
             return
@@ -127,7 +129,7 @@ class Updates:
         self._settling = defaultdict(set, {id: waiting for id, waiting in self._settling.items() if waiting})
 
 
-def is_settled(progress: Progress) -> bool:
+def is_settled(progress: MessageProgress) -> bool:
     """Return whether a message has ended or is waiting for a person."""
     return progress.state in ENDED or progress.state in (State.ASKING, State.HELD)
 

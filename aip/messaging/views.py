@@ -34,7 +34,7 @@ from .approvals import waits_of
 from .failures import FAILED_KEPT_S, STALLED_AFTER_S, is_chosen
 from .message_limits import KEPT_S
 from .messages import Messages
-from .states import ENDED, Message, Progress, State, Wait, age_from, unheld
+from .states import ENDED, Message, MessageProgress, State, Wait, age_from, unheld
 from .topics import Subscription
 from .wait_index import asks, open_waits
 from .webhooks import Webhook
@@ -44,7 +44,7 @@ ERROR_CHARS_MAX = 500
 _DUE = State.ACCEPTED, State.HELD, State.SCHEDULED
 
 
-def listed(message: Message, progress: Progress) -> MessageRow:
+def listed(message: Message, progress: MessageProgress) -> MessageRow:
     row: MessageRow = {
         "message": message.id,
         "state": str(progress.state),
@@ -65,7 +65,7 @@ def listed(message: Message, progress: Progress) -> MessageRow:
     return row
 
 
-def whole(message: Message, progress: Progress) -> MessageView:
+def whole(message: Message, progress: MessageProgress) -> MessageView:
     error, waits = progress.error, waiting(message, progress)
     if len(progress.waits) > 1 and progress.state in (State.HELD, State.ASKING):
         error = to_record(combined([from_record(wait.error) for wait in progress.waits]))
@@ -155,7 +155,7 @@ def _failure(
 
 
 def row(
-    message: Message, progress: Progress, id: str, is_mine: bool, *, sees_all: bool = False
+    message: Message, progress: MessageProgress, id: str, is_mine: bool, *, sees_all: bool = False
 ) -> ApprovalRow:
     """Return the row `id` of the approval inbox, which describes one of the waits of `message`.
 
@@ -189,7 +189,7 @@ def row(
     return row_of(id, "event" if isinstance(asked, ExternalEventWait) else wait.kind, fields)
 
 
-def _next_act(message: Message, held: Progress, *, is_readable: bool) -> dict[str, Any]:
+def _next_act(message: Message, held: MessageProgress, *, is_readable: bool) -> dict[str, Any]:
     """Describe the next call of `message`, which was restored from a backup and is on hold.
 
     If the message's work was awaiting approval for a call, describe that call. Otherwise describe the call that delivers the
@@ -225,7 +225,7 @@ def _next_act(message: Message, held: Progress, *, is_readable: bool) -> dict[st
     }
 
 
-def waiting(message: Message, progress: Progress) -> list[WaitingMessage]:
+def waiting(message: Message, progress: MessageProgress) -> list[WaitingMessage]:
     """Return a view of each approval, question and unknown effect outcome that a message is waiting for."""
     return [_waiting(message, wait) for wait in waits_of(message, progress) if wait.kind != "sleep"]
 
@@ -273,7 +273,7 @@ def audited(message: Message, asked: ApprovalWait) -> dict[str, Any]:
     return {**detail, "tenant": message.tenant} if message.tenant else detail
 
 
-def taken(message: Message, progress: Progress) -> TakenMessage:
+def taken(message: Message, progress: MessageProgress) -> TakenMessage:
     return {
         "message": message.id,
         "sender": message.sender,

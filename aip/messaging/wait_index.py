@@ -39,7 +39,7 @@ from ..runtime.waits import (
 from .approvals import waits_of
 from .event_ids import is_trigger
 from .messages import Messages
-from .states import Message, Progress, State, Wait
+from .states import Message, MessageProgress, State, Wait
 from .timers import wakes_at
 
 Entry = tuple[float, str]  # The time of the request, and the id of its row.
@@ -78,7 +78,7 @@ class Found(NamedTuple):
     total: int
 
 
-def open_waits(message: Message, progress: Progress) -> tuple[Wait, ...]:
+def open_waits(message: Message, progress: MessageProgress) -> tuple[Wait, ...]:
     """Return a message's open waits. For a sleeping message, return its waits for outside events, parsed from its error."""
     if progress.state is not State.SCHEDULED or progress.error is None:
         return waits_of(message, progress)

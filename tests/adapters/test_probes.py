@@ -13,7 +13,7 @@ from vendor_kit import running, vendors
 import aip
 from aip.errors import AIPError, to_record
 from aip.messaging import State, retries
-from aip.messaging.states import Progress
+from aip.messaging.states import MessageProgress
 from aip.models.errors import Rejected, Unreachable
 from aip.runtime.outages import PROBE
 from aip.runtime.turns.probe import PROMPT
@@ -42,7 +42,7 @@ class Model(ScriptedModel):
 
 async def attempt(p: TestPlatform, capability: str, last: AIPError | None = None) -> Any:
     """The answer or the error, with the labels that the broker gives it after `last`."""
-    progress = Progress(State.WORKING, 0.0, error=last and to_record(last), probes_until=1.0)
+    progress = MessageProgress(State.WORKING, 0.0, error=last and to_record(last), probes_until=1.0)
     fields = {"idempotency_key": "work", "labels": tuple(retries.probe_labels(progress, 0.0))}
     try:
         return await p.call("app/a", capability, fields=fields)

@@ -12,7 +12,7 @@ import pytest
 from aip.errors import AgentFailed, AIPError, Denied, InputNeeded
 from aip.messaging import ENDED, Delivery, Message, Messages, State
 from aip.messaging.messages import _PROGRESS, _progress
-from aip.messaging.states import Progress
+from aip.messaging.states import MessageProgress
 from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.journal.state_journal import StateJournal
 
@@ -99,7 +99,7 @@ class World:
         await self.end()
         self.start()
 
-    def progress(self) -> list[tuple[str, Progress]]:
+    def progress(self) -> list[tuple[str, MessageProgress]]:
         return [
             _progress.decode(one.payload) for one in self.journal.journal.replay() if one.kind == _PROGRESS
         ]

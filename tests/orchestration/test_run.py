@@ -588,7 +588,7 @@ def test_large_outputs_are_handed_over_under_their_reference() -> None:
 def test_progress_is_shown_and_not_journaled() -> None:
     world = World(plan(task("a")))
     one, before = world.asked("a"), len(world.journal)
-    world.tell(inp.Progress(one.attempt, one.lease, "half way", 0.5))
+    world.tell(inp.AttemptProgress(one.attempt, one.lease, "half way", 0.5))
     assert view(world.machine)["tasks"]["a"]["progress"] == {"text": "half way", "fraction": 0.5}
     assert len(world.journal) == before
 

@@ -192,7 +192,7 @@ def test_an_attempt_that_falls_silent_is_lost_and_made_again() -> None:
     first = world.asked("a")
     assert world.issued(cmd.SetTimer)[0].at_s == 130.0
     world.wait(20.0)
-    world.tell(inp.Progress(first.attempt, first.lease, "half"))
+    world.tell(inp.AttemptProgress(first.attempt, first.lease, "half"))
     world.wait(29.0)
     assert not world.issued(cmd.CancelAttempt)
     world.wait(1.0)
@@ -207,7 +207,7 @@ def test_progress_of_one_attempt_is_no_heartbeat_of_another() -> None:
     world = World(plan(task("m", for_each=[1, 2], heartbeat_s=10.0, retry=ONCE)))
     world.wait(5.0)
     alive = world.asked("m", 1)
-    world.tell(inp.Progress(alive.attempt, alive.lease))
+    world.tell(inp.AttemptProgress(alive.attempt, alive.lease))
     world.wait(5.0)
     assert [one.unit for one in world.machine.run.in_flight.values()] == [1]
 

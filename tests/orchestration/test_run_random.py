@@ -382,7 +382,7 @@ def test_a_retry_from_any_task_of_an_ended_run_ends_again(a_plan: Plan, seed: in
     world = World(a_plan)
     drive(world, rng, crashes=True)
     name = rng.choice(list(a_plan.tasks))
-    again = {one.name for one in world.machine.run.again_from(name)}
+    again = {one.name for one in world.machine.run.retry_scope.again_from(name)}
     assert again >= _downstream(a_plan, name)
     kept = {one: world.machine.output(one) for one in set(a_plan.tasks) - again}
     world.tell(inp.RetryFrom(name, "ada", only_failed=rng.random() < 0.7))

@@ -182,7 +182,7 @@ def test_failed_items_that_keep_their_records_have_their_keys_and_replicas() -> 
 def test_records_are_not_kept_for_work_that_has_succeeded_or_rests_on_undone_work() -> None:
     world = World(fan())
     world.run_through(failing(1))
-    assert "has succeeded" in world.machine.run.why_not_continued("m", only_failed=False)
+    assert "has succeeded" in world.machine.run.retry_scope.why_not_continued("m", only_failed=False)
     world = World(plan(task("seat", compensate=undo()), task("m", "seat", retry=ONCE)))
     world.run_through(failing(0))
     (refusal,) = world.machine.handle(inp.RetryFrom("m", "ada", keep=True), 10**6).refusals

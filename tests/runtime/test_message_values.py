@@ -13,7 +13,7 @@ import pytest
 from pydantic import AfterValidator, BaseModel, Field
 
 import aip
-from aip.client.interface import Call, PlatformAPI, Sent
+from aip.client.interface import CallRequest, PlatformAPI, Sent
 from aip.errors import InputNeeded, InvalidPayload
 from aip.models.structured_output import Output
 from aip.runtime.transcripts.message_values import _warn
@@ -101,7 +101,9 @@ async def test_the_receiver_warns_of_a_union_and_the_sender_of_a_validator(caplo
     [
         lambda values: Sent("till/a", values),
         lambda values: PlatformAPI.submit(SimpleNamespace(_submit=lambda *_: "run"), "plan.yaml", values),
-        lambda values: Call("till/a", "ask").repeated(InputNeeded("Price?", idempotency_key="k"), values),
+        lambda values: CallRequest("till/a", "ask").repeated(
+            InputNeeded("Price?", idempotency_key="k"), values
+        ),
     ],
     ids=["message", "inputs", "answers"],
 )

@@ -421,6 +421,12 @@ SPLIT = {
     "aip.actors.clients.consensus": {"aip.actors.clients.consensus": "Progress=ReplicationStatus"},
     "aip.actors.guard.recall": {"aip.actors.guard.recall": "Call=RecalledCall"},
     "aip.agent.context": {"aip.agent.effects": "ENCLOSING_EFFECT STEP"},
+    "aip.messaging.states": {"aip.messaging.states": "Progress=MessageProgress"},
+    "aip.orchestration.machine.run_messages": {
+        "aip.orchestration.machine.run_messages": "Progress=AttemptProgress"
+    },
+    "aip.client.interface": {"aip.client.interface": "Call=CallRequest"},
+    "aip.actors.ipc.request": {"aip.actors.ipc.request": "Call=BoundRequest"},
 }
 # Renamed members (`Class.FORMER=CURRENT`) and keyword arguments (`function:FORMER=CURRENT`), by current module.
 RENAMED = {

@@ -384,7 +384,7 @@ class RunMachine:
     # Reports of agents
 
     def _attempt_of(
-        self, report: msg.Succeeded | msg.Failed | msg.AgentFound | msg.Progress | msg.Waiting
+        self, report: msg.Succeeded | msg.Failed | msg.AgentFound | msg.AttemptProgress | msg.Waiting
     ) -> Attempt | None:
         attempt = self.run.in_flight.get(report.lease)
         if attempt is not None and attempt.id == report.attempt:
@@ -432,7 +432,7 @@ class RunMachine:
         if (attempt := self._attempt_of(report)) is not None:
             attempt.found = report.address
 
-    def _on_progress(self, report: msg.Progress) -> None:
+    def _on_progress(self, report: msg.AttemptProgress) -> None:
         if (attempt := self._attempt_of(report)) is not None:
             attempt.progress_at_s = self._step.now_s
             text = report.text[:PROGRESS_CHARS_MAX]
@@ -510,7 +510,7 @@ class RunMachine:
                     False,
                 )
                 text = f"waits for the lift of a kill order: {error.message}"[:PROGRESS_CHARS_MAX]
-                self.progress[task.name] = msg.Progress(attempt.id, attempt.lease, text)
+                self.progress[task.name] = msg.AttemptProgress(attempt.id, attempt.lease, text)
             else:
                 again = again_at_s(task.spec.retry, attempt.number, error, self._step.now_s, self._rng)
         if again is None:
@@ -836,7 +836,7 @@ _HANDLERS: dict[type, Any] = {
     msg.Succeeded: RunMachine._on_succeeded,
     msg.Failed: RunMachine._on_failed,
     msg.AgentFound: RunMachine._on_agent_found,
-    msg.Progress: RunMachine._on_progress,
+    msg.AttemptProgress: RunMachine._on_progress,
     msg.Waiting: RunMachine._on_waiting,
     msg.Decide: RunMachine._on_decide,
     msg.Resolved: lambda machine, news: run_gates.resolve(machine._step, news),

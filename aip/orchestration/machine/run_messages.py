@@ -52,7 +52,7 @@ class AgentFound(msgspec.Struct, frozen=True):
     address: str
 
 
-class Progress(msgspec.Struct, frozen=True):
+class AttemptProgress(msgspec.Struct, frozen=True):
     """An attempt's progress report, for display. It is never journaled, so a crash loses it."""
 
     attempt: str
@@ -179,7 +179,7 @@ Input = (
     | Succeeded
     | Failed
     | AgentFound
-    | Progress
+    | AttemptProgress
     | Waiting
     | Decide
     | Resolved

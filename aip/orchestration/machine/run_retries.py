@@ -38,12 +38,12 @@ def retry_from(step: RunStep, task: TaskRun, act: msg.RetryFrom) -> None:
         )
     if is_ending(run):
         raise UsageError(f"run {run.id} is ending", hint="retry when it has ended")
-    only_failed = act.only_failed and run.can_keep_items(act.task)
-    if act.keep and (reason := run.why_not_continued(act.task, only_failed)):
+    only_failed = act.only_failed and run.retry_scope.can_keep_items(act.task)
+    if act.keep and (reason := run.retry_scope.why_not_continued(act.task, only_failed)):
         raise UsageError(
             f"the retry cannot keep the records of completed steps and effects, so it would repeat them: {reason}"
         )
-    continued = () if act.fresh else run.diverged_from(act.task)
+    continued = () if act.fresh else run.retry_scope.diverged_from(act.task)
     if act.keep and act.task not in continued:
         continued = (act.task, *continued)
     _retry(step, ev.RunRetried(step.now_s, act.task, act.by, only_failed, continued))
@@ -69,11 +69,11 @@ def going_on(
     run: Run, tasks: Sequence[str], by: str, now_s: float, *, follows: bool = False
 ) -> ev.RunRetried:
     """Return the event with which the run goes on from `tasks`, with the keys of all work that has not succeeded."""
-    again = run.again_from(*tasks)
+    again = run.retry_scope.again_from(*tasks)
     continued = tuple(
         task.name for task in again if task.state is not TaskState.SUCCEEDED and task.spec.gate is None
     )
-    behind_undone = {task.name for task in run.again_from()}
+    behind_undone = {task.name for task in run.retry_scope.again_from()}
     keeping = {name for name in tasks if name not in behind_undone and run.tasks[name].finished_units()}
     first, *others = tasks or [""]
     others_keeping = tuple(name for name in others if name in keeping)
@@ -103,7 +103,7 @@ def follow_child(step: RunStep, act: msg.FollowChild) -> None:
 
 def _retry(step: RunStep, event: ev.RunRetried) -> None:
     run = step.run
-    again = run.again_from(*event.tasks)
+    again = run.retry_scope.again_from(*event.tasks)
     numbers = {other.number for other in again}
     for attempt in run.in_flight.values():
         if attempt.task.number in numbers:

@@ -31,7 +31,7 @@ from typing import Any, NamedTuple, NoReturn
 import msgspec
 
 from ...errors import BudgetExceeded, Corrupt, ErrorRecord, Sleeping
-from ...runtime.waits import DIVERGED, AnyWait, ApprovalWait, QuestionWait
+from ...runtime.waits import AnyWait, ApprovalWait, QuestionWait
 from ..artifact import ArtifactRef
 from ..budget import AMOUNT_MAX, UNITS_MAX, Ledger, account_of, add, positive
 from ..parse.plan_file import added_entries
@@ -39,6 +39,7 @@ from ..plan import Plan, Role, TaskSpec
 from . import run_events as ev
 from .added_tasks import added_specs
 from .replica_loads import ReplicaLoads
+from .retry_scope import RetryScope
 from .run_children import Children
 from .run_lifecycle import RUN_TRANSITIONS, TASK_TRANSITIONS, RunState, TaskState
 from .run_tasks import (
@@ -54,7 +55,6 @@ from .run_tasks import (
     approval_task,
     clean_up_task,
     compensation_task,
-    downstream_with_added,
     messages_task,
     task_snapshot,
     with_bids,
@@ -407,50 +407,9 @@ class Run:
 
     # Retries that a person requests
 
-    def again_from(self, *names: str) -> list[TaskRun]:
-        """Return the tasks that must run again if a person retries the tasks in `names`.
-
-        These are those tasks, every task that a compensation has undone, and all their dependants.
-        """
-        return downstream_with_added([*(self.tasks[name] for name in names), *self._undone()])
-
-    def can_keep_items(self, name: str) -> bool:
-        """Return whether a retry can keep the task's finished items. It cannot if the task or a dependency was compensated."""
-        task = self.tasks[name]
-        return bool(task.finished_units()) and task not in downstream_with_added(self._undone())
-
-    def diverged_from(self, name: str) -> tuple[str, ...]:
-        """Return the tasks in `again_from(name)` that failed because their agent's replay diverged from its recorded steps.
-
-        These tasks keep their recorded steps, unless the retry sets `fresh`.
-        """
-        again = self.again_from(name)
-        return tuple(
-            task.name for task in again if task.error and task.error.code == DIVERGED and not task.spec.plan
-        )
-
-    def why_not_continued(self, name: str, only_failed: bool) -> str:
-        """Return why a retry of the task `name` cannot keep its idempotency keys and its completed steps, or "" if it can."""
-        task = self.tasks[name]
-        if task in downstream_with_added(self._undone()):
-            return f"a compensation has undone {name}, or a task that it depends on"
-        if task.spec.agent is None and task.spec.plan is None:
-            return f"{name} names no single agent, so the retry may go to an agent without its records"
-        if task.units and task.units.done > (len(task.finished_units()) if only_failed else 0):
-            return f"work of {name} that has succeeded would run again"
-        return ""
-
-    def is_undone(self, task: TaskRun) -> bool:
-        """Return whether the task's compensation has succeeded."""
-        undo = self.tasks.get(task.name + COMPENSATION_SUFFIX)
-        return undo is not None and undo.state is TaskState.SUCCEEDED
-
-    def _undone(self) -> list[TaskRun]:
-        return [
-            self.tasks[task.name.removesuffix(COMPENSATION_SUFFIX)]
-            for task in self.order
-            if task.spec.role is Role.UNDO and task.started_at_s is not None and not task.is_clean_up
-        ]
+    @property
+    def retry_scope(self) -> RetryScope:
+        return RetryScope(self.tasks, self.order)
 
     def _run_retried(self, event: ev.RunRetried) -> None:
         kept = {
@@ -459,11 +418,11 @@ class Run:
             for gate in self.tasks[name].added
             if gate.spec.role is Role.APPROVAL
         }
-        again = [task for task in self.again_from(*event.tasks) if task.number not in kept]
+        again = [task for task in self.retry_scope.again_from(*event.tasks) if task.number not in kept]
         keeping, continued, has_ended = event.keeping_items, set(event.continued), self.has_ended
         names = {*(task.name for task in again), *self.plan.closing}
         self.children.start_over(names, resumes=not event.follows, has_ended=has_ended)
-        for task in filter(self.is_undone, self._undone()):
+        for task in filter(self.retry_scope.is_undone, self.retry_scope.undone()):
             self.times_undone[task.name] = self.times_undone.get(task.name, 0) + 1
         self._remove_last_phases()
         self.generation += bool(again)

@@ -58,7 +58,9 @@ class RunStep:
         self.expiry = ResultExpiry(run.plan)
         # Tasks whose new state has not been acted on yet.
         self.changed: deque[TaskRun] = deque()
-        self.progress: dict[str, msg.Progress] = {}  # Each task's latest progress report, for display only.
+        self.progress: dict[
+            str, msg.AttemptProgress
+        ] = {}  # Each task's latest progress report, for display only.
         self.gates: list[TaskRun] = []  # Gates that are ready to open.
         # Artifacts to release after this step, if still unreferenced.
         self.unneeded: set[ArtifactRef] = set()

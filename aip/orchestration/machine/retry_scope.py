@@ -1,0 +1,63 @@
+"""Finds the tasks that a person's retry runs again, and the work that it can keep. `run_retries.py` carries the retry out."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from ...runtime.waits import DIVERGED
+from ..plan import Role
+from .run_lifecycle import TaskState
+from .run_tasks import COMPENSATION_SUFFIX, TaskRun, downstream_with_added
+
+
+class RetryScope(NamedTuple):
+    """Answers for a retry from a run's tasks, by name and in order."""
+
+    tasks: Mapping[str, TaskRun]
+    order: Sequence[TaskRun]
+
+    def again_from(self, *names: str) -> list[TaskRun]:
+        """Return the tasks that must run again if a person retries the tasks in `names`.
+
+        These are those tasks, every task that a compensation has undone, and all their dependants.
+        """
+        return downstream_with_added([*(self.tasks[name] for name in names), *self.undone()])
+
+    def can_keep_items(self, name: str) -> bool:
+        """Return whether a retry can keep the task's finished items. It cannot if the task or a dependency was compensated."""
+        task = self.tasks[name]
+        return bool(task.finished_units()) and task not in downstream_with_added(self.undone())
+
+    def diverged_from(self, name: str) -> tuple[str, ...]:
+        """Return the tasks in `again_from(name)` that failed because their agent's replay diverged from its recorded steps.
+
+        These tasks keep their recorded steps, unless the retry sets `fresh`.
+        """
+        again = self.again_from(name)
+        return tuple(
+            task.name for task in again if task.error and task.error.code == DIVERGED and not task.spec.plan
+        )
+
+    def why_not_continued(self, name: str, only_failed: bool) -> str:
+        """Return why a retry of the task `name` cannot keep its idempotency keys and its completed steps, or "" if it can."""
+        task = self.tasks[name]
+        if task in downstream_with_added(self.undone()):
+            return f"a compensation has undone {name}, or a task that it depends on"
+        if task.spec.agent is None and task.spec.plan is None:
+            return f"{name} names no single agent, so the retry may go to an agent without its records"
+        if task.units and task.units.done > (len(task.finished_units()) if only_failed else 0):
+            return f"work of {name} that has succeeded would run again"
+        return ""
+
+    def is_undone(self, task: TaskRun) -> bool:
+        """Return whether the task's compensation has succeeded."""
+        undo = self.tasks.get(task.name + COMPENSATION_SUFFIX)
+        return undo is not None and undo.state is TaskState.SUCCEEDED
+
+    def undone(self) -> list[TaskRun]:
+        return [
+            self.tasks[task.name.removesuffix(COMPENSATION_SUFFIX)]
+            for task in self.order
+            if task.spec.role is Role.UNDO and task.started_at_s is not None and not task.is_clean_up
+        ]
