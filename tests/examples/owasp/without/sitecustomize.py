@@ -71,7 +71,7 @@ def anybody_approves(original: Function) -> Function:
 
         def by_approver(act: Any) -> Any:
             gate = machine.run.tasks[act.task].spec.gate if hasattr(act, "decision") else None
-            return replace(act, by=gate.approvers[0]) if gate else act
+            return replace(act, decider=act.decider._replace(by=gate.approvers[0])) if gate else act
 
         return original(machine, [*map(by_approver, acts)], now_s)
 
