@@ -25,23 +25,11 @@ from typing import Any
 import msgspec
 
 from aip.base.ids import TOPIC, type_of
-from aip.errors import (
-    AIPError,
-    BudgetExceeded,
-    DeadlineExceeded,
-    InvalidPayload,
-    Killed,
-    PlatformUnavailable,
-)
+from aip.errors import AIPError, BudgetExceeded, DeadlineExceeded, InvalidPayload, Killed, PlatformUnavailable
 from aip.file import LEFT_OUT
 from aip.governance.effects.connector import KeyedSemaphore
-from aip.messaging import (
-    Message,
-    NewMessage,
-    Updates,
-    joined,
-    queues,
-)
+from aip.governance.projects import DEFAULT
+from aip.messaging import Message, NewMessage, Updates, joined, queues, restored
 from aip.messaging.addresses import is_url
 from aip.messaging.chat_output import LEFT_OUT_MAX
 from aip.messaging.delivery import PartlyRead
@@ -50,8 +38,9 @@ from aip.models.input import history_refs
 from aip.runtime import codec
 from aip.runtime.delivery.calls import RECEIPTS
 from aip.runtime.envelope import WAITED_S_MAX, causes_label
-from aip.runtime.guard.approval import Grant, Grants, digest
+from aip.runtime.guard.approval import COMMENT_CHARS_MAX, Grant, Grants, digest
 from aip.runtime.guard.credential import person_of
+from aip.runtime.guard.restore_record import Action, last_restore
 from aip.runtime.guard.sessions import PLAN_SETTING
 from aip.runtime.hosting.drain import Step, Work
 from aip.runtime.journal.disk_space import with_room
@@ -62,7 +51,7 @@ from aip.runtime.waits import CANCEL
 from aip.storage.settings import Home
 from aip.telemetry.metrics import Measure
 
-from ..base.process import Process
+from ..base.process import Process, only_clients
 from ..clients.broker import BrokerClient
 from ..clients.shard import ShardClient
 from ..clients.worker import WorkerClient
@@ -82,7 +71,6 @@ from .partitions import Partitions
 from .project import ProjectMessages, has_ended
 from .rebalance import rebalance, until_balanced
 from .requests import BrokerRequests
-from .restored import RestoredMessages
 from .store import MessageStore
 from .triggers import BrokerTriggers
 from .webhooks import request
@@ -392,3 +380,52 @@ def check_payer(home: Home, message: Message) -> None:
             f"run {run} has ended, and with it the budget that pays for this message",
             hint="`aip messages retry` sends it at your own expense",
         )
+
+
+# Releases, resolves or cancels the messages that were put on hold by a restore (`aip/messaging/restored.py`).
+#
+# Each decision is audited first.
+
+
+class RestoredMessages:
+    def __init__(self, broker: Process, store: MessageStore) -> None:
+        self._broker = broker
+        self._store = store
+
+    @handles(BrokerClient.end_hold)
+    async def _end_hold(
+        self, ids: Sequence[str], action: Action, by: str, comment: str = "", until_s: float = 0.0
+    ) -> list[str]:
+        only_clients("decide on restored work")
+        ended = []
+        for project in self._store.projects_of(None):
+            if held := _held(project, ids):
+                detail = {"act": action, "by": by, "rows": held, "comment": comment[:COMMENT_CHARS_MAX]}
+                await self._broker.feed.record("restored.decided", project.tenant or DEFAULT, detail)
+                ended += self._apply(project, _held(project, held), action, until_s)
+                await project.journal.durable()
+        return ended
+
+    def _apply(self, project: ProjectMessages, ids: list[str], action: Action, until_s: float) -> list[str]:
+        messages, delivery = project.messages, project.delivery
+        now = last_restore(self._broker.site.home).released_at_s(self._broker.clock())
+        for id in ids:
+            if action == "cancel":
+                delivery.cancel(id)
+            elif action == "resolve":
+                delivery.write(restored.resolve(messages, id, now, until_s or now))
+            else:
+                delivery.write(restored.release(messages, id, now))
+        # The next turn of a conversation may have been waiting for a turn that has just ended.
+        lines = {messages.get(id)[0].line for id in ids}
+        delivery.serve(*lines)
+        for _, recipient in lines:
+            project.look_at_events(recipient)
+        return ids
+
+
+def _held(project: ProjectMessages, ids: Sequence[str]) -> list[str]:
+    """Return the ids in `ids` whose messages are on hold, in the order of their acceptance."""
+    messages = project.messages
+    held = (id for id in dict.fromkeys(ids) if id in messages and messages.get(id)[1].before)
+    return sorted(held, key=lambda id: messages.get(id)[0].accepted_at)

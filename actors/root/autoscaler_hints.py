@@ -5,7 +5,7 @@ Ray itself sees only the cells that are already waiting for a slot. The orchestr
     need                                              why Ray cannot see it yet
     a plan's agents will fill more cells than exist   the next cell starts only once the previous one is full
     a pool's cells are busy (`spreading.py`)          its next cell needs a node with a free processor
-    a run is queued for slots (`run_queue.py`)        a queued run has no cells yet. (A long queue first causes a
+    a run is queued for slots (`admission.py`)        a queued run has no cells yet. (A long queue first causes a
                                                       request for up to twice the cluster's current slots.)
 
 A request names the *total* number of slots that the cluster should have, as Ray's `request_resources` expects. The total

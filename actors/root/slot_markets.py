@@ -1,7 +1,7 @@
 """Queues runs for slots on special kinds of node, and charges the runs for those slots.
 
 Runs can bid money for these slots (`aip/governance/projects/slot_market.py` has the rules). A run first gets its slots on
-ordinary nodes (`run_queue.py`), and then arrives here. It starts at once if no run is bidding for its kind of node. Otherwise
+ordinary nodes (`admission.py`), and then arrives here. It starts at once if no run is bidding for its kind of node. Otherwise
 it waits. Once a second, this module starts the waiting runs that fit.
 
 Before a bidding run starts, AIP's bank reserves the money for its slots. If that fails, the run keeps waiting. A run queues

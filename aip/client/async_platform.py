@@ -1,7 +1,7 @@
 """The asyncio client for a platform on this machine or behind a gateway.
 
 Each method takes its signature and docstring from `interface.py`. Short requests run the synchronous client in this client's
-thread pool. Waiting for an agent or a run uses no thread (`async_transports.py`) and can be cancelled.
+thread pool. Waiting for an agent or a run uses no thread and can be cancelled.
 """
 
 from __future__ import annotations
@@ -9,21 +9,23 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import aclosing
 from functools import wraps
 from pathlib import Path
 from typing import Any, Concatenate, Self
 
+import httpx2
 from typing_extensions import TypeVar
 
-from ..errors import InputNeeded, UsageError
+from ..errors import InputNeeded, PlatformUnavailable, UsageError
 from ..storage.settings import Home
-from .async_transports import Local, Remote, finished
+from . import remote, retrying_http
 from .chat import ChatAPI
-from .interface import CallRequest, P, Place, PlatformAPI, TranscriptSource, questions_for
+from .interface import CallRequest, Json, P, Place, PlatformAPI, TranscriptSource, questions_for
 from .lifetime import GRACE_S, survive_forks, within
-from .local import connect
+from .local import Platform, connect
+from .local_connection import close_parts, next_part
 from .typed_results import converter, outputs_of
 from .users import NamedUser, UserClient, UserId, UserRole
 
@@ -289,3 +291,81 @@ async def _answered(call: CallRequest, needed: InputNeeded) -> CallRequest:
         answer = ask(question) if inspect.iscoroutinefunction(ask) else await asyncio.to_thread(ask, question)
         answers[question.id] = await answer if inspect.isawaitable(answer) else answer
     return call.repeated(needed, answers)
+
+
+# Variants of the local and remote clients for `AsyncPlatform`. They wait for an agent or a run without blocking a thread.
+#
+# Their streaming methods return an async generator or a plain generator. A plain generator must not sleep in its thread. To
+# pause, it yields a float, and `AsyncPlatform` then sleeps for that many seconds.
+
+
+async def finished(future: Future[T]) -> T:
+    """Await a future that runs in another thread. Cancelling the caller also cancels the future."""
+    try:
+        return await asyncio.wrap_future(future)
+    except asyncio.CancelledError:
+        if (task := asyncio.current_task()) and task.cancelling():
+            raise
+        raise PlatformUnavailable("the client was closed during this request") from None
+
+
+class Local(Platform):
+    _blocks = False
+
+    async def answer(self, call: CallRequest) -> Any:
+        return await finished(self._begin(self._calls.call(call)))
+
+    async def _each(self, parts: AsyncGenerator[Any, None]) -> Any:
+        try:
+            while taken := await finished(self._begin(next_part(parts))):
+                yield taken[0]
+        finally:
+            if not self._is_closed:
+                await asyncio.shield(asyncio.wrap_future(self._begin(close_parts(parts))))
+
+
+class Remote(remote.RemotePlatform):
+    @property
+    def http(self) -> retrying_http.AsyncClient:
+        return self._pools.of_this_loop()
+
+    async def answer(self, call: CallRequest) -> Any:
+        with self._reaching():
+            return remote.value_of(await self.http.request(**self._call_request(call)))
+
+    async def _parts(self, call: CallRequest) -> Any:
+        with self._reaching():
+            async with self.http.stream(**self._call_request(call, streams=True)) as answer:
+                if not remote.has_events(answer):
+                    await answer.aread()
+                    yield remote.value_of(answer)
+                    return
+                async for event in httpx2.EventSource(answer, remote.PART_BYTES_MAX):
+                    if event.event == "end":
+                        return
+                    yield remote.event_value(event)
+            raise httpx2.ReadError(remote.CUT_OFF)
+
+    async def _follow(
+        self, path: str, after: int | str, last: str, parameters: Json, options: Json, outage: remote.Outage
+    ) -> Any:
+        while True:
+            wanted = {**parameters, **({"after": after} if after else {})}
+            try:
+                async with self.http.stream("GET", path, params=wanted, **options) as answer:
+                    if answer.status_code != 200:
+                        await answer.aread()
+                        remote.value_of(answer)
+                    async for event in httpx2.EventSource(answer, remote.PART_BYTES_MAX):
+                        if event.event == "end":
+                            return
+                        outage.end()
+                        after, value = event.id or after, remote.event_value(event)
+                        is_last = last and value["type"] == last
+                        yield value
+                        if is_last:
+                            return
+            except httpx2.TransportError as error:
+                if self._pools.is_closed or outage.is_too_long(error):
+                    raise self._unreachable(error) from error
+            await asyncio.sleep(remote.PAUSE_S)

@@ -236,7 +236,7 @@ class LiveRuns(StoredRuns):
             time.sleep(CHANGES_PAUSE_S)
 
     def _is_queued(self, run_id: str) -> bool:
-        """Return whether the run needs slots on a node, and so may be waiting in a queue (`actors/root/run_queue.py`)."""
+        """Return whether the run needs slots on a node, and so may be waiting in a queue (`actors/root/admission.py`)."""
         from aip.actors.records.run_spec import ownership
 
         return bool(ownership(self._home, run_id).demand.slots)

@@ -7,7 +7,7 @@
     pause       a person has paused the service                                         with `aip resume`
 
 A lost process and a missed deadline do not count as external, since the work may have caused them. Nor does a denial, or a
-budget that the work set for itself (`ctx.split`). Kill orders have their own wait (`actors/broker/kill_orders.py`).
+budget that the work set for itself (`ctx.split`). Kill orders have their own wait (`actors/broker/store.py`).
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from aip.actors.records.run_spec import RunSpec, folder, write_spec
-from aip.actors.root.run_queue import RunQueue
+from aip.actors.root.admission import RunQueue
 from aip.governance.projects import Demand, RunQueued
 from aip.storage.settings import Home
 
@@ -86,7 +86,7 @@ async def test_a_resumed_run_joins_the_queue_and_keeps_its_place_while_claimed(
     await turns.claim("old")
     await turns.ended("old")
     assert started == ["old", "new", "last"]
-    monkeypatch.setattr("aip.actors.root.run_queue.CLAIM_S", -1.0)
+    monkeypatch.setattr("aip.actors.root.admission.CLAIM_S", -1.0)
     with pytest.raises(RunQueued):
         await turns.claim("old")
     await turns.start_fitting()

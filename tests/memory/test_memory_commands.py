@@ -26,7 +26,7 @@ from aip.cli.main import aip as command
 from aip.errors import InvalidPayload, PlatformUnavailable
 from aip.memory import Memory, importing
 from aip.memory.files import csv_lines
-from aip.memory.written_times import iso_time
+from aip.memory.importing import iso_time
 
 NOW_S = 1.79e9
 SURFACE = Path(__file__).parents[1] / "surface"

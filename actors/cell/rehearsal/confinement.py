@@ -7,17 +7,22 @@ A rehearsal reruns recorded turns. The cell's whole process is confined, so no t
     workspaces                            replaced by an in-memory copy of the files as they were before the turn
     other calls, tells, effects           answered from the recording (`player.py`), or else refused by the guard
     messages, timers, checkpoints, files  dropped instead of being sent or stored
-    the plan's code                       run in a sandbox (`sandbox.py`), unless side effects are allowed
+    the plan's code                       run in a sandbox, unless side effects are allowed
     the data folder                       replaced by a copy, which is deleted when the cell exits
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
+import random
 import shutil
 import sys
 import threading
+import weakref
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any, ClassVar
 
 import msgspec
 from msgspec.structs import replace
@@ -33,18 +38,10 @@ from aip.base.ids import (
     served_key,
     type_of,
 )
+from aip.compute.sandbox import Demand, Sandbox, playback
 from aip.compute.sandbox.playback import DATA_BYTES_MAX
 from aip.compute.workspace.steps import BEFORE, MemoryWorkspaces
-from aip.errors import (
-    AgentLost,
-    AIPError,
-    BudgetExceeded,
-    Denied,
-    Killed,
-    NotFound,
-    UsageError,
-    to_record,
-)
+from aip.errors import AgentLost, AIPError, BudgetExceeded, Denied, Killed, NotFound, UsageError, to_record
 from aip.governance.kill.check import refusal
 from aip.governance.kill.orders import Level
 from aip.governance.policy import rollout
@@ -98,10 +95,9 @@ from ...guard.principal import OPEN, PrincipalCheck
 from ...records.pool import REHEARSER_TYPE, PoolSpec
 from ...records.run_spec import address_of, read_spec
 from ...runs.people import RunPeople
-from ...sandboxed import sandboxed_entry
+from ...sandboxed import Sandboxed, host_features, sandboxed_entry
 from .player import RehearsalPlayer
 from .rule_history import NoMemory, RuleHistory
-from .sandbox import Rehearsed, SharedSandbox
 
 WORKSPACES_MAX = 64  # The maximum number of cached workspaces, far more than the turns rehearsed at a time.
 KEYS_TRIED_MAX = 1_000  # The maximum number of keys tried to find an address that maps to this cell.
@@ -501,3 +497,54 @@ def _message(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Envel
         chain=() if levels is None else (f"{kind}/{key}",),
         labels=tuple({**here.labels, **labels, "task": turn.labels["task"], REHEARSAL: here.side}.items()),
     )
+
+
+# Sandboxes the rehearsed agents that have no sandbox in their plan. They share one sandbox, as they would share a cell.
+#
+# Their modules are therefore imported once, and never by the cell. Each turn still gets a new agent.
+
+
+class SharedSandbox:
+    """The sandbox that rehearsed agents share. `data` returns the data folder to copy into it."""
+
+    def __init__(self, code_root: str, data: Callable[[], Path | None]) -> None:
+        self._code_root, self._data = code_root, data
+        self._sandbox: Sandbox | None = None
+        self._loading = asyncio.Lock()
+
+    async def with_agent(self, address: str, entry: str, config: dict[str, Any]) -> Sandbox:
+        async with self._loading:
+            if self._sandbox is None or not self._sandbox.alive:
+                features, data = await asyncio.to_thread(lambda: (host_features(), self._data()))
+                playback.require(features, Demand(), "a rehearsal")
+                rng, given = random.Random(os.urandom(16)), playback.of_this_process(data)
+                self._sandbox = await Sandbox.open(
+                    features, Demand(), playback.LIMITS, self._code_root, rng, playback=given
+                )
+            try:
+                await self._sandbox.load(entry, config, address, playback.IMPORT_S)
+            except asyncio.CancelledError:
+                # Close the sandbox, or its late reply to the cancelled load would be mistaken for a reply to the next agent.
+                await self.close()
+                raise
+            return self._sandbox
+
+    async def close(self) -> None:
+        if self._sandbox is not None:
+            await self._sandbox.close()
+
+
+class Rehearsed(Sandboxed):
+    shared: ClassVar[SharedSandbox]
+    _is_trusted = True  # Lets the agent make the restricted sandbox calls in `host_calls.py`.
+
+    async def on_stop(self, ctx: Context) -> None:
+        if self._sandbox.alive:
+            await self._sandbox.turn(ctx, "stop")
+
+    async def _open(self, ctx: Context) -> Sandbox:
+        sandbox = await self.shared.with_agent(ctx.agent, self.config.entry, self.config.config)
+        # Use a finalizer that does nothing (`int()`), since the shared sandbox must outlive this agent.
+        self._last_will = weakref.finalize(self, int)
+        await sandbox.turn(ctx, "start")
+        return sandbox

@@ -264,6 +264,17 @@ MODULES = {
     "aip.runtime.turns.earlier_acts": "aip.runtime.turns.acts",
     "aip.testing.folders": "aip.testing.harness",
     "aip.testing.memories": "aip.testing.harness",
+    "aip.actors.cell.rehearsal.sandbox": "aip.actors.cell.rehearsal.confinement",
+    "aip.actors.root.run_queue": "aip.actors.root.admission",
+    "aip.actors.broker.kill_orders": "aip.actors.broker.store",
+    "aip.memory.bert": "aip.memory.transformer",
+    "aip.orchestration.expressions.cel_functions": "aip.orchestration.expressions.expression",
+    "aip.protocols.mcp.server_questions": "aip.protocols.mcp.tool_server",
+    "aip.runtime.inference.context_guesses": "aip.runtime.inference.inferred_contexts",
+    "aip.client.async_transports": "aip.client.async_platform",
+    "aip.memory.written_times": "aip.memory.importing",
+    "aip.protocols.mcp.changes": "aip.protocols.mcp.server",
+    "aip.actors.broker.restored": "aip.actors.broker.process",
     **{f"{old}.{name}": f"{new}.{name}" for (old, new), names in _MOVED.items() for name in names.split()},
 }
 # Maps each module that was split to the modules that hold its classes and functions. A renamed class or function is written

@@ -78,7 +78,7 @@ _HABITS = {
 WORK_MAX = 5_000_000
 # The maximum number of values (or 64-character pieces of text) in a result, so that it fits in a cell's memory.
 SIZE_MAX = 2_000_000
-CALL_STEPS = 20  # The cost in steps of calling a Python function (`cel_functions.py`).
+CALL_STEPS = 20  # The cost in steps of calling a Python function (`expression.py`).
 TEXT_PIECE = 64  # The number of characters of text that cost as much as one value.
 
 _INT_MIN, _INT_MAX = -(2**63), 2**63 - 1

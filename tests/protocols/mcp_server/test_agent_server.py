@@ -17,7 +17,7 @@ from mcp.server.subscriptions import ResourceUpdated
 from mcp.shared.exceptions import MCPError
 
 from aip.actors.registry.process import Updates
-from aip.protocols.mcp.changes import Changes
+from aip.protocols.mcp.server import Changes
 
 pytestmark = pytest.mark.usefixtures("fork_server")
 
