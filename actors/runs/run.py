@@ -38,7 +38,7 @@ from aip.orchestration.machine.run_driver import RunDriver
 from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, RunState
 from aip.orchestration.plan import Plan
 from aip.orchestration.stored_runs import VIEW_FILE, stored_run
-from aip.orchestration.views.run_view import short_view, view
+from aip.orchestration.views.run_view import short_view
 from aip.results.runs import RunView, Waiting
 from aip.runtime import codec
 from aip.runtime.delivery.mailbox import PASSED_ON
@@ -90,7 +90,7 @@ from .service_update import successions
 from .shared import Shared
 from .spending import SpendReporter
 from .sub_run import plan_of
-from .values import RunValues
+from .values import RunValues, whole_view
 
 LINGER_S = 1.0  # How long an ended run stays in its process, so that clients can read its final status.
 COMMAND_S = 30.0  # How long an ended run that was brought back waits for the command that has asked for it.
@@ -709,17 +709,7 @@ class ActiveRun:
             return self._journaled_view()
         result, version = self._last_view, self._version
         if result is None or result["version"] != version:
-            outputs = self.machine.outputs() if self.machine.run.state is RunState.SUCCEEDED else None
-            result = {
-                **view(self.machine),
-                "outputs": outputs,
-                "plan_file": self.spec.plan_file,
-                "version": version,
-            }
-            if not self.machine.run.has_ended and (folders := self.spec.folders()):
-                result["folders"] = folders
-            if self.spec.rehearsal:
-                result["rehearsal"] = self.spec.rehearsal.view
+            result = whole_view(self.machine, self.spec, version)
             if self._waiting and not self.driver.over:
                 result["waiting"] = self._waiting
             self._last_view = result if self.machine.run.has_ended else None

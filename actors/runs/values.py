@@ -1,4 +1,7 @@
-"""Stores a run's inputs and results. Small values go into the run's journal, and large ones into the artifact store."""
+"""Stores a run's inputs and results, and adds the results to its view.
+
+Small values go into the run's journal, and large ones into the artifact store.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +9,14 @@ from typing import Any
 
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.machine import run_events as ev
+from aip.orchestration.machine.run import RunMachine
+from aip.orchestration.machine.run_lifecycle import RunState
+from aip.orchestration.views.run_view import view
+from aip.results.runs import RunView
 from aip.runtime import codec
 from aip.storage.settings import DEFAULT_LIMITS
 
+from ..records.run_spec import RunSpec
 from .full_disk import across_full_disk
 from .shared import Shared
 
@@ -40,3 +48,19 @@ class RunValues:
                 del self._loaded[next(iter(self._loaded))]
             self._loaded[ref] = codec.decode(self._store.get(ref))
         return self._loaded[ref]
+
+
+def whole_view(machine: RunMachine, spec: RunSpec, version: int) -> RunView:
+    """Return the view of a run, with its outputs and what its specification adds."""
+    outputs = machine.outputs() if machine.run.state is RunState.SUCCEEDED else None
+    result: RunView = {
+        **view(machine),
+        "outputs": outputs,
+        "plan_file": spec.plan_file,
+        "version": version,
+    }
+    if not machine.run.has_ended and (folders := spec.folders()):
+        result["folders"] = folders
+    if spec.rehearsal:
+        result["rehearsal"] = spec.rehearsal.view
+    return result

@@ -528,8 +528,8 @@ def _known(tree: Any, unknown: Any) -> Any:
 # Every expression can use `lowerAscii` and `upperAscii`, from CEL's string extension. A condition on a call's arguments also
 # departs from standard CEL in two ways, so that a caller cannot change the result by writing the same value differently:
 #
-#     all numbers are exact decimals          `3 * 0.1 == 0.3`, `5 / 2 == 2.5`
-#     null counts as missing                  `has(args.cc)` is false if `cc` is null, unless the condition compares `cc` with null
+#     all numbers are exact decimals   `3 * 0.1 == 0.3`, `5 / 2 == 2.5`
+#     null counts as missing           `has(args.cc)` is false if `cc` is null, unless the condition compares `cc` with null
 #
 # The library prints any exception that a function raises. To avoid that, each function returns its value in a map, and signals
 # failure with an empty map.

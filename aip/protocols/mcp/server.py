@@ -62,6 +62,7 @@ from .questions import Answers, answered, security
 from .resources import AgentResources, contents
 from .tools import AgentTools, answer, failure
 
+LOOK_EVERY_S = 1.0
 # The maximum number of cached tool lists. Callers that may use the same agents share a list, of up to a few hundred kB.
 SCOPES_MAX = 256
 SESSIONS_MAX = 2_000  # The number of sessions that one gateway replica allows for older clients.
@@ -488,7 +489,6 @@ class Reports:
 # explicit request; older clients listen from the moment they send `initialized`.
 
 
-LOOK_EVERY_S = 1.0
 OF_AGENTS = (ToolsListChanged(), ResourcesListChanged(), PromptsListChanged())
 
 

@@ -341,7 +341,7 @@ def _progress_of(ctx: Context) -> ProgressFnT:
 # The turn that called the server answers them:
 #
 # - A question for a person is passed to the caller, as with `Context.question`: a run waits for the answer, and a chat shows a
-#   form. The turn ends with `InputNeeded` while the server waits (`open_call.py`), and the message is redelivered with the answer.
+#   form. The turn ends with `InputNeeded` while the server waits (`open_call.py`), and the message is resent with the answer.
 # - A question for a model goes to the model that the plan names (`sampling: writer`), and is charged to the turn's budget.
 #
 # If nobody answers, or the question is not a form, the answer is "decline". If the plan names no model, sampling is not
