@@ -126,9 +126,9 @@ class Reader:
         section = Section(
             self, node, what, {key: value for key, value in entries.items() if key in known}, known
         )
-        for key, declaration in known.items():
-            if isinstance(declaration.required, str):
-                section.require(key, declaration.required)
+        for key in declared.schema.get("required", ()):
+            if isinstance(missing := known[key].required, str):
+                section.require(key, missing)
         return section
 
     def not_yet(self, place: Place, what: str) -> None:
@@ -426,8 +426,10 @@ class Section:
 
     def read(self, key: str, **changes: Any) -> Any:
         """Return the value of `key`, or its default if it is absent or wrong."""
-        value = self.written(key, **changes)
-        return self.keys[key].default_in(is_explicit=self.reader.is_explicit) if value is None else value
+        if key in self.entries and (value := self.written(key, **changes)) is not None:
+            return value
+        declared = self.keys[key]
+        return None if declared.default is None else declared.default_in(is_explicit=self.reader.is_explicit)
 
     def values(self, key: str, entries: Mapping[str, Node] | None) -> dict[str, Any]:
         """Read the values of `entries`, which a key of the type `named` has returned. Leave out the wrong ones."""

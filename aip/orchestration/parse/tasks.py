@@ -104,7 +104,7 @@ def task(
     """Parse an entry of `tasks:`, or of `finally:` if `role` is CLOSE."""
     declared, what = (TASK, f"tasks.{name}") if role is Role.WORK else (CLOSING_TASK, f"finally.{name}")
     # The keys that a `finally` task cannot have are refused here, and then read as if they were left out.
-    fields = replace(reader.section(node, declared, what), keys=TASK.keys)
+    fields = Section(reader, node, what, reader.section(node, declared, what).entries, TASK.keys)
     references: list[LocatedReference] = []
     item_references: list[LocatedReference] = []
     late_references: list[LocatedReference] = []
@@ -279,7 +279,7 @@ def _labels(found: Section) -> dict[str, str]:
     if len(entries := found.read("labels") or {}) > v.LABELS_MAX:
         message = f"{found.what} has {len(entries)} labels; the limit is {v.LABELS_MAX}"
         found.reader.problem("plan.value", found["labels"], message)
-    return found.values("labels", entries)
+    return found.values("labels", entries) if entries else {}
 
 
 def _output(found: Section) -> OutputRule | None:
