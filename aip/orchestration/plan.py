@@ -335,7 +335,7 @@ class Plan:
     description: str = ""
     # (schedule, inputs for its runs) pairs. In these, `Schedule.plan` is the name of the plan file to run.
     schedules: tuple[tuple[Schedule, Mapping[str, Any]], ...] = ()
-    triggers: tuple[Trigger, ...] = ()
+    typed_triggers: tuple[Trigger, ...] = ()
     trigger_positions: Mapping[str, Position] = field(default_factory=dict)
     is_explicit: bool = False  # True if the plan has `apiVersion: aip/v2`, whose defaults are stricter.
     refuses_ungoverned: bool = False
@@ -345,6 +345,11 @@ class Plan:
     environment: EnvironmentSpec | None = None
     chat_approvals: str = "blocking"
     rules: RulesSpec | None = None
+
+    @property
+    def triggers(self) -> tuple[dict[str, Any], ...]:
+        """The triggers in their stored form."""
+        return tuple(trigger.stored for trigger in self.typed_triggers)
 
     @property
     def serves(self) -> tuple[str, ...]:

@@ -105,12 +105,16 @@ class WaitRequest(_Wait, frozen=True, kw_only=True):
 
     def typed(self) -> AnyWait:
         """Return the wait that this form stores. It is an approval only if it has no mark of another type."""
-        kind: type[AnyWait] = DoubtWait if self.digest.startswith(DOUBT) else ApprovalWait
+        kind: type[AnyWait] = DoubtWait if self.is_doubt else ApprovalWait
         if self.schema is not None:
             kind = LoginWait if LOGIN_FIELD in self.schema else QuestionWait
         elif self.event or self.digest == RESTORED:
             kind = ExternalEventWait if self.event else RestoredWait
         return kind(**{name: getattr(self, name) for name in kind.__struct_fields__})
+
+    @property
+    def is_doubt(self) -> bool:
+        return self.digest.startswith(DOUBT)
 
     @property
     def size_chars(self) -> int:

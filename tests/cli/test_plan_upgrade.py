@@ -60,7 +60,7 @@ def test_pay():
 
 def settings(text):
     plan = parse(text, "plan.yaml")
-    roles = [trigger.role for trigger in plan.triggers]
+    roles = [trigger.role for trigger in plan.typed_triggers]
     return (
         plan.refuses_ungoverned,
         dict(plan.labels),

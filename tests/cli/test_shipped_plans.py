@@ -38,7 +38,7 @@ def test_a_shipped_plan_limits_what_strangers_can_cause(path: Path) -> None:
         assert any(not name.startswith("triggers.") for name in plan.limits.budget), (
             "its callers can spend without end"
         )
-    for trigger in plan.triggers:
+    for trigger in plan.typed_triggers:
         assert any(name.startswith(f"triggers.{trigger.name}.") for name in plan.limits.budget)
         assert trigger.kind == "cron" or trigger.role == "user"
 

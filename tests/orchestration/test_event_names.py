@@ -46,7 +46,7 @@ def test_a_name_has_texts_and_whole_numbers_of_the_event() -> None:
     ],
 )
 def test_a_trigger_that_cannot_deliver_is_refused(written: str) -> None:
-    assert parse((PLAN % "delivers: paid").encode(), "plan.yaml").triggers[0].delivers == "paid"
+    assert parse((PLAN % "delivers: paid").encode(), "plan.yaml").triggers[0]["delivers"] == "paid"
     with pytest.raises(PlanInvalid, match="delivers"):
         parse((PLAN % written).encode(), "plan.yaml")
 

@@ -83,7 +83,7 @@ def test_a_trigger_is_stored_as_earlier_releases_stored_it() -> None:
         "agents": {"clerk": {"use": "agents:Clerk"}},
         "triggers": {"paid": written | {"agent": "clerk"}},
     }
-    (trigger,) = parse(yaml.dump(plan).encode(), "plan.yaml").triggers
+    (trigger,) = parse(yaml.dump(plan).encode(), "plan.yaml").typed_triggers
     assert list(trigger.stored.items()) == [
         *(("name", "paid"), ("agent", "clerk"), ("webhook", "stripe"), ("secret", "secret:HOOK")),
         *(

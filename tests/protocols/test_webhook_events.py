@@ -33,7 +33,7 @@ triggers:
 
 
 def trigger_of(text):
-    return parse(text, "plan.yaml").triggers[0]
+    return parse(text, "plan.yaml").typed_triggers[0]
 
 
 def signed(body, type=""):

@@ -271,7 +271,7 @@ def prepare(
             templates += [(_encode(schedule), None) for schedule in of_triggers(plan, spec, project, by, now)]
     return msgspec.structs.replace(
         spec,
-        triggers=tuple(trigger.stored for trigger in plan.triggers),
+        triggers=plan.triggers,
         schedules=templates,
         inputs=_encode(resolved),
         submitted_by=by,

@@ -59,7 +59,7 @@ def of_triggers(plan: Plan, spec: RunSpec, project: str, by: str, now: float) ->
     Raises `UsageError` if a trigger's call does not match its agent's capabilities. It is also an error if a trigger has the
     same name as one of the plan's schedules.
     """
-    for trigger in plan.triggers:
+    for trigger in plan.typed_triggers:
         try:
             if not trigger.delivers:
                 call_of(trigger, spec.manifests()[trigger.agent], {})

@@ -43,7 +43,7 @@ def upgraded(data: bytes, file: str, rules: str | list[Any] | None = None) -> Up
     if rules is not None and "rules" not in root.value:
         settings["rules"] = rules
     editor.add(root, settings, max(("apiVersion", "kind"), key=root.keys.__getitem__))
-    for trigger in plan.triggers:
+    for trigger in plan.typed_triggers:
         if former := unwritten_defaults(trigger, is_explicit=False):
             editor.add(root.value["triggers"].value[trigger.name], former)
             settings |= {f"triggers.{trigger.name}.{key}": value for key, value in former.items()}

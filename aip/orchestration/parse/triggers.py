@@ -77,7 +77,7 @@ def with_triggers(plan: Plan, written: Section) -> Plan:
                 section.problem("budget", "plan.value", message, "remove some")
     return replace(
         plan,
-        triggers=tuple(triggers),
+        typed_triggers=tuple(triggers),
         trigger_positions=positions,
         limits=replace(plan.limits, budget=limits),
     )
@@ -106,7 +106,7 @@ def dead_filters(plan: Plan, *, refused: bool) -> Iterator[Problem]:
     AIP's lists. Such a name is a warning in `aip/v1`, and an error in `aip/v2`. This check is separate from parsing, because
     the plans of running services must still parse.
     """
-    for trigger in (trigger for trigger in plan.triggers if isinstance(trigger, WebhookTrigger)):
+    for trigger in (trigger for trigger in plan.typed_triggers if isinstance(trigger, WebhookTrigger)):
         for pattern in trigger.events:
             fault = trigger.sender.fault_of(pattern)
             if fault and (fault.is_mistake or plan.is_explicit) is refused:
@@ -117,7 +117,7 @@ def dead_filters(plan: Plan, *, refused: bool) -> Iterator[Problem]:
 def trigger_warnings(plan: Plan, *, policy_tracks: bool) -> Iterator[Problem]:
     """Yield warnings about triggers with risky defaults. `policy_tracks` is true if the policy always labels untrusted text."""
     yield from dead_filters(plan, refused=False)
-    for trigger in plan.triggers:
+    for trigger in plan.typed_triggers:
         what, unwritten = f"triggers.{trigger.name}", unwritten_defaults(trigger, is_explicit=False)
         if "role" in unwritten:
             message = f"{what} has no role, so its work passes the rules as an operator's"
