@@ -13,6 +13,7 @@ from aip.runtime.turns.turn import CURRENT
 from ..ipc.peers import RUN
 from .host import HostedProcess
 
+# The maximum length of a log message or of a traceback's tail. Log collectors cut longer lines arbitrarily.
 TEXT_CHARS_MAX = 8_000
 
 

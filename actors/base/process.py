@@ -371,7 +371,6 @@ def _limit_waiting(handler: Handler, payload: bytes) -> Awaitable[bytes]:
     return within_patience(handler, payload) if PEER.get() == VISITOR else handler(payload)
 
 
-# The maximum length of a log message or of a traceback's tail. Log collectors cut longer lines arbitrarily.
 def only_clients(what: str, besides: str | None = None) -> None:
     """Raise `SenderNotAllowed` if the request comes from a platform process, such as a cell, other than `besides`."""
     peer = PEER.get()

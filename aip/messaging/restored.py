@@ -1,6 +1,6 @@
 """Puts the unfinished messages of a restored backup on hold, until each is released, resolved or cancelled (semantics H3).
 
-A held message waits outside its delivery queue, without a time limit. `Progress.before` stores the progress that the message
+A held message waits outside its delivery queue, without a time limit. Its `before` stores the progress that the message
 had in the backup.
 
     action    effect on the message

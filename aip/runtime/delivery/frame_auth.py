@@ -9,7 +9,7 @@ trust each other. Any other peer may send items only in its own name:
                           peer's pool. The paying account must belong to the message's run or project
     a forwarded message   the peer is in the recipient's pool. For a one-way message, an older version's pool also counts
     `Reply`, `Part`,      the call was sent to the peer, or the peer is in the called agent's pool
-    `Taken`, `Progress`
+    `Taken`, `ProgressUpdate`
     `Cancel`, `Credit`    the peer made the call. A cell of the called agent's pool may also forward a `Cancel`
     `Claim`, `HandOver`   the peer is in the agent's pool. A `Claim` must name the peer as the agent's new owner
     `Follow`, `Text`      the item has the secret ticket of the streamed text (`live_text.py`)

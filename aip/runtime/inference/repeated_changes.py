@@ -2,7 +2,7 @@
 
 A tool reruns from its start after a wait or a crash, and so repeats its changes to the context. A concurrent call may have
 finished and recorded the same value. The replay restores that record, and must do so at the right moment. For this purpose, the
-record stores how far the tool had got when the concurrent call ended (`Progress.position`).
+record stores how far the tool had got when the concurrent call ended (`FunctionProgress.position`).
 
     the tool first made its change             so the concurrent call's record must be restored
     before the concurrent call ended           after the change is repeated, since the recorded value includes that change
@@ -27,7 +27,7 @@ from .context_snapshots import Place
 class Repeated:
     """A change to the context that was made while calls were rerunning.
 
-    Any of those calls may have made the change. `positions` maps their names to how far each had got (`Progress.position`).
+    Any of those calls may have made the change. `positions` maps their names to each call's `FunctionProgress.position`.
     """
 
     shown: str
@@ -43,7 +43,7 @@ class RepeatedChanges:
         self.named: set[str] = set()  # The calls that the restored records list as concurrent.
         self._changes: defaultdict[Place, list[Repeated]] = defaultdict(list)
         # A restored record stores how far its concurrent calls had got. This maps each restored context location to {name of a
-        # concurrent call: its `Progress.position`}.
+        # concurrent call: its `FunctionProgress.position`}.
         self._reached: dict[Place, dict[str, float]] = {}
 
     def add(self, place: Place, change: Repeated) -> None:
