@@ -51,7 +51,7 @@ def test_each_private_name_that_an_adapter_uses_is_listed():
         set(),
         {"_getframe", "_get_running_loop", "_replace", "_asdict", "_saver", "_run", "_arun", "_stream"},
     )
-    for path in Path(aip.adapters.__file__).parent.glob("*.py"):
+    for path in Path(aip.adapters.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
             match node:
                 case ast.Attribute(value=ast.Name("self"), ctx=ast.Store()):

@@ -153,7 +153,7 @@ def test_head_request_does_not_start_an_event_stream(app: Starlette) -> None:
 def test_no_code_of_the_gateway_takes_a_path_or_query_from_the_url_that_starlette_builds() -> None:
     """Before Starlette 1.0.1, a Host header could change both (CVE-2026-48710). The ASGI scope has the real ones."""
     package = Path(aip.__file__).parent
-    sources = [*package.glob("gateway/*.py"), *package.glob("protocols/*/server.py")]
+    sources = [*package.glob("gateway/**/*.py"), *package.glob("protocols/*/server.py")]
     assert [path.name for path in sources if re.search(r"\.url\.(path|query)", path.read_text())] == []
 
 

@@ -25,6 +25,9 @@ def main(release: Path) -> None:
         for former, name in MOVED.items():
             sys.modules[name] = importlib.import_module(former)
         sys.modules["aip.runtime.waits"] = ModuleType("aip.runtime.waits")
+    if not (release / "aip/runtime/state/memory_checkpoints.py").exists():
+        checkpoint = importlib.import_module("aip.runtime.state.checkpoint")
+        sys.modules["aip.runtime.state.memory_checkpoints"] = checkpoint
     if (release / "aip/simulation").exists():  # Until c647e968, the simulator was a part of the package.
         for name in ("simulation.clock", "simulation.invariants", "simulation.simulate"):
             sys.modules[name] = importlib.import_module(f"aip.{name}")
