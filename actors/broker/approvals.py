@@ -135,11 +135,11 @@ class BrokerApprovals:
         approve: bool,
         by: str,
         role: str = "",
-        *,
+        comment: str = "",
         tenant: str | None = None,
         **decision: Any,
     ) -> MessageDecision:
-        return await self.decide(id, approval, Decision(approve, **decision), by, role, tenant)
+        return await self.decide(id, approval, Decision(approve, comment, **decision), by, role, tenant)
 
     async def decide(
         self, id: str, approval: str, decision: Decision, by: str, role: str, tenant: str | None

@@ -442,15 +442,17 @@ class BrokerClient(OnDemandClient):
     @idempotent
     async def decide(
         self,
-        /,
         id: str,
         approval: str,
         approve: bool,
         by: str,
         role: str = ...,
-        *,
+        comment: str = ...,
         tenant: str | None = ...,
-        **decision: Any,
+        *,
+        answer: Any = ...,
+        arguments: Any = ...,
+        totals: dict[str, int] = ...,
     ) -> MessageDecision:
         """Approve or deny the action for which a message is held, with the `fields` of a `Decision`.
 

@@ -55,7 +55,6 @@ class RunClient(Client):
     @idempotent
     async def act(
         self,
-        /,
         verb: str,
         by: str,
         *,
@@ -67,8 +66,10 @@ class RunClient(Client):
         keep: bool = ...,
         approve: bool = ...,
         comment: str = ...,
+        answer: Any = ...,
         role: str = ...,
-        **decision: Any,
+        arguments: Any = ...,
+        totals: dict[str, int] = ...,
     ) -> RunView:
         """Perform a person's command durably: cancel, pause, resume, decide or retry. A refusal states its reason.
 

@@ -106,7 +106,7 @@ class Request(Generic[P, R]):
     @cached_property
     def _whole(self) -> str:
         """Return the name of the argument that forms the entire payload, or "" if there is none."""
-        return self._names[0] if self.declaration.__code__.co_posonlyargcount > 1 else ""
+        return self._names[0] if self.declaration.__code__.co_posonlyargcount else ""
 
     @cached_property
     def _is_encoded(self) -> bool:
