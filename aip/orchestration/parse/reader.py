@@ -55,7 +55,7 @@ Schema = dict[str, Any]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ValueType:
-    """What a key accepts. The functions at the end of this module make the usual types."""
+    """The type of a plan key's value. The functions at the end of this module make the usual types."""
 
     name: str  # The reference page shows this, such as "an integer from 1 to 100".
     schema: Schema  # A JSON Schema, in which a `ValueType` or a `Key` may stand for a subschema.

@@ -389,7 +389,7 @@ class Respondent:
         text = clean(f"{self._server} asks: {form.message}", TEXT_CHARS_MAX)
         try:
             answer = await self._ctx.question(text, form.requested_schema)
-        except (InputDeclined, UsageError) as error:  # Nobody answered, or nobody could be asked.
+        except (InputDeclined, UsageError) as error:  # The caller declined, or the turn has no caller.
             _log.info("%s: a question was declined: %s", self._server, error.message)
             return types.ElicitResult(action="decline")
         return types.ElicitResult(action="accept", content=answer)
