@@ -5,10 +5,12 @@
     3  hand over   the owner's `command` gets the file
 
 Guarantees
-    Never missed    A backup is due if a scheduled time has passed since the last backup, or if that backup's file is missing.
+    Never missed    A backup is due if a scheduled time has passed since the last backup, or if `folder` has changed. A file
+                    that was handed over may be moved or deleted, and is not made again.
     Never fewer     Files are pruned only after a new backup is complete, and only if the audit log in it verifies.
     Repeated        A step that fails is tried again after `RETRY_S`, and when the settings change. A failing command gets the
-                    same file until the next backup is due, so its retries cause no older backup to be pruned.
+                    same file until the next backup is due, so its retries cause no older backup to be pruned. If it has
+                    removed the file, each retry needs a new backup, and the pause doubles each time.
 
 The progress is stored in a replicated file, so a replacement control node on Kubernetes continues the schedule.
 """
@@ -73,7 +75,7 @@ class ScheduledBackups:
         self._clock = clock
         self._settings = LiveSettings(home, NAME, BackupSettings(), note)
         self._progress = read_progress(home)
-        self._retry_s = 0.0
+        self._retry_s, self._pause_s = 0.0, RETRY_S
         self._measures: list[Measure] = []
 
     @property
@@ -102,9 +104,9 @@ class ScheduledBackups:
     async def look(self) -> None:
         """Do the steps that are due."""
         if self._settings.poll():
-            self._retry_s = 0.0
+            self._retry_s, self._pause_s = 0.0, RETRY_S
         settings, now_s = self._settings.value, self._clock()
-        if not settings.folder or 0 < self._retry_s - now_s <= RETRY_S:
+        if not settings.folder or 0 < self._retry_s - now_s <= self._pause_s:
             return
         progress = self._progress or await self._record(BackupState(secrets.token_hex(4), now_s))
         try:
@@ -112,12 +114,15 @@ class ScheduledBackups:
                 progress = await self._record(await self._write(settings, progress, now_s))
             if not progress.is_handed_over:
                 await self._finish(settings, progress)
+                self._pause_s = RETRY_S
             elif progress.failure:  # Clear the old failure, since the changed settings leave no backup due.
                 await self._record(replace(progress, failure=""))
         # uvloop raises RuntimeError on concurrent spawns.
         except (Unavailable, OSError, RuntimeError) as error:
             failure = error.message if isinstance(error, Unavailable) else str(error)
-            self._retry_s = min(self._clock() + RETRY_S, settings.next_s(now_s))
+            has_lost_file = progress.written_s == now_s and not await asyncio.to_thread(_has_file, progress)
+            self._pause_s = 2 * self._pause_s if has_lost_file else RETRY_S
+            self._retry_s = min(self._clock() + self._pause_s, settings.next_s(now_s))
             # Log only the first line: the audit log is permanent, and a command's output may contain secrets.
             self._note("backup.failed", NAME, {"error": failure.partition("\n")[0][:FAILURE_CHARS_MAX]})
             await self._record(replace(progress, failure=failure.replace("\n", ": ")))
@@ -187,9 +192,13 @@ def _is_due(settings: BackupSettings, progress: BackupState, now_s: float) -> bo
 
     If the last backup is dated in the future, the clock was wrong, and that date causes no delay.
     """
-    file = Path(progress.file)
-    is_there = file.parent == Path(settings.folder) and file.exists()
-    return not is_there or not progress.written_s - RETRY_S <= now_s < settings.next_s(progress.written_s)
+    is_in_folder = Path(progress.file).parent == Path(settings.folder)
+    is_made = is_in_folder and (progress.is_handed_over or _has_file(progress))
+    return not is_made or not progress.written_s - RETRY_S <= now_s < settings.next_s(progress.written_s)
+
+
+def _has_file(progress: BackupState) -> bool:
+    return os.path.exists(progress.file)
 
 
 def _is_of_series(name: str, series: str) -> bool:

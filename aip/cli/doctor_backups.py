@@ -31,7 +31,7 @@ def check_backups(home: Home, now_s: float) -> BackupCheck:
         is_missing = status.age_s is None and _has_work(home)
         return BackupCheck(f"{age}, and none is scheduled", not (is_missing or status.is_late), SCHEDULE_THEM)
     if status.problem:
-        hint = "remove the cause: the platform tries again within ten minutes, or when `backups` changes"
+        hint = "remove the cause: the platform tries again by itself, and at once when `backups` changes"
         return BackupCheck(f"{age}, and the schedule fails: {line(status.problem)}", False, hint)
     if status.is_late or status.age_s is None:
         hint = "only a running platform makes backups: see `aip status`"

@@ -117,6 +117,37 @@ async def test_a_failing_backup_command_is_retried_with_the_same_file_and_prunes
     assert (schedule.status(), schedule.count("backup.written")) == ((False, ""), 1)
 
 
+@pytest.mark.parametrize(
+    "command", [["mv", "{file}", "../far"], ["mv", "{folder}", "../far"], ["rm", "{file}"], []]
+)
+async def test_a_backup_that_is_moved_or_deleted_is_not_made_again_before_its_time(
+    schedule: Schedule, command: list[str]
+) -> None:
+    schedule.set(command=command)
+    await schedule.after(0)
+    for path in schedule.folder.glob("*"):  # Without a command, another program takes the file.
+        path.unlink()
+    await schedule.after(5)
+    schedule.restart()
+    await schedule.after(14 * 3_600)
+    assert (schedule.status(), schedule.count("backup.written")) == ((False, ""), 1)
+    await schedule.after(3_600)
+    assert schedule.count("backup.written") == 2
+
+
+async def test_a_command_that_removes_the_file_and_fails_gets_ever_fewer_new_backups(
+    schedule: Schedule, tmp_path: Path
+) -> None:
+    schedule.set(command=["sh", "-c", 'rm "$0"; test -e "$1"', "{file}", str(mended := tmp_path / "mended")])
+    for pauses, backups in ((0, 1), (1, 1), (1, 2), (3, 2), (1, 3), (7, 3)):
+        await schedule.after(pauses * RETRY_S)
+        assert schedule.count("backup.written") == backups
+    assert "exit code 1" in schedule.status()[1]
+    mended.touch()
+    await schedule.after(RETRY_S)
+    assert (schedule.status(), schedule.count("backup.handed_over")) == ((False, ""), 1)
+
+
 async def test_a_command_that_hangs_or_is_missing_is_a_failure(schedule: Schedule, tmp_path: Path) -> None:
     schedule.set(command=["no-such-program", "{file}"])
     await schedule.after(0)
