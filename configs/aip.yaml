@@ -20,6 +20,7 @@
 #  idle_pool_s: 120                       # Processes that have no agents this long end. [1 to 31622400]
 #  idle_run_s: 15                         # A run that only waits for a person or a call this long has no process. [1 to 86400]
 #  update_watch_s: 3600                   # An update whose work fails within this time is rolled back; 0: never. [0 to 86400]
+#  code_grace_s: 600                      # `aip gc` spares newer code. It must outlast a submission. [1 to 86400]
 #  run_hosts: 2                           # Processes that runs share, up to 4,000 runs each. [1 to 64]
 #  broker_partitions: 1                   # Processes of the broker, among which people's chats are divided. [1 to 16]
 #  idle_stop_s: 1800                      # A platform without work this long ends; 0: never. `aip up --idle-stop` overrides it. [0 to 31622400]

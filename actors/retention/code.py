@@ -29,18 +29,19 @@ from aip.base.ids import base_type, is_standing, is_well_known, pool_of, project
 from aip.base.system.listing import files_in, run_ids
 from aip.base.system.private_file import sync_folder
 from aip.compute.environment import remove_values
+from aip.compute.imported_code import HeldCode
 from aip.documents.encrypted import SUFFIX, file_of
 from aip.governance.kill.fence import Lineage
 from aip.storage import stores
 from aip.storage.at_rest import held
 from aip.storage.settings import Home
 
+from ..ipc.paths import NodePaths
 from ..records.declarations import Kind
 from ..records.pool import PoolSpec, run_of
 from .catalog import CatalogKeeper, bundles_of, code_of_run, size_of
 from .removal import Root, used_by_messages
 
-GRACE_S = 600.0  # The time allowed between packing a bundle and its first use by a run, schedule or pool.
 TEMPLATES = stores.SCHEDULES, stores.PUBLISHED  # These stores contain run specifications too.
 ASIDE = ".gone-"
 
@@ -67,13 +68,13 @@ class CodeRemover:
         keeper: CatalogKeeper,
         has_cells: Callable[[str], bool],
         changed: Callable[[], None],
-        update_watch_s: float,
+        site: NodePaths,
     ) -> None:
         self._root = root
         self._keeper = keeper
         self._has_cells = has_cells
         self._changed = changed
-        self._update_watch_s = update_watch_s
+        self._site = site
         self._removing = asyncio.Lock()
         self._declared: set[str] | None = None  # The types declared since the current sweep began.
 
@@ -93,7 +94,7 @@ class CodeRemover:
         If `going` lists runs, only report what would be removed once those runs are gone.
         """
         root, catalog = self._root, self._keeper.catalog
-        before_s = min(before_s, root.clock() - GRACE_S)
+        before_s = min(before_s, root.clock() - self._site.limits.code_grace_s)
         self._declared = declared = set[str]()
         try:
             named = await self._keeper.call(self._named_by_runs)
@@ -135,16 +136,18 @@ class CodeRemover:
     def _named_by_runs(self) -> set[str]:
         """Return the types and bundle digests that schedules, published plans and open runs use.
 
-        Raises `Corrupt` if a run is damaged, since its code is then unknown.
+        The bundle of an application that embeds the platform counts too. The application stores it only at its start, and may
+        submit a plan at any time. Raises `Corrupt` if a run is damaged, since its code is then unknown.
         """
         home = self._root.home
-        names: set[str] = set()
+        imported = HeldCode.of(home, self._site.platform_id)
+        names = {imported.digest} if imported else set()
         for templates in (Home(store.at(home)) for store in TEMPLATES):
             for template in run_ids(templates.runs):
                 names.update(code_of_run(templates, template))
         opened = set(self._keeper.catalog.open_runs())
         for run in opened:
-            names.update(code_of_run(home, run, self._root.clock() - self._update_watch_s))
+            names.update(code_of_run(home, run, self._root.clock() - self._site.limits.update_watch_s))
         spawned = (
             child
             for children in Lineage(_lineage(home)).children().values()

@@ -103,6 +103,7 @@ class Remover:
         self._lock = asyncio.Lock()
         self._continuing: Counter[str] = Counter()
         self._continued: set[str] | None = None  # Runs resumed while a removal is being checked.
+        self._audited: Removal | None = None  # The latest removal whose audit entries were written.
         self.is_purge_due = False  # Whether the journals still contain bytes of removed data.
 
     def is_removing(self, run: str) -> bool:
@@ -239,12 +240,9 @@ class Remover:
         if removal is None:
             return 0
         await root.durable()
-        detail = {"by": removal.by, "ended_before_s": removal.before_s}
-        for run in removal.runs:
-            root.note("run.removed", run, detail)
-        if removal.conversations:
-            idle = {"by": removal.by, "idle_since_s": removal.before_s}
-            root.note("conversations.expired", "retention", {"count": len(removal.conversations), **idle})
+        # A removal that keeps failing is repeated every few seconds, and must not fill the audit log.
+        if removal is not self._audited:
+            self._audit(removal)
         await root.flush_notes()
         gone = await self._delete_conversations(removal) if removal.conversations else 0
         for start in range(0, len(removal.runs), BATCH_RUNS):
@@ -259,6 +257,14 @@ class Remover:
         self.is_purge_due = True
         await root.durable()
         return gone
+
+    def _audit(self, removal: Removal) -> None:
+        self._audited, note = removal, self._root.note
+        for run in removal.runs:
+            note("run.removed", run, {"by": removal.by, "ended_before_s": removal.before_s})
+        if removal.conversations:
+            idle = {"by": removal.by, "idle_since_s": removal.before_s}
+            note("conversations.expired", "retention", {"count": len(removal.conversations), **idle})
 
     async def purge(self) -> None:
         """Erase removed data from the journal files. If this fails, as on a full disk, `is_purge_due` stays set."""

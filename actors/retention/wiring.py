@@ -92,15 +92,15 @@ class Retention:
         )
         self.keeper = CatalogKeeper(home, declarations, write)
         self.remover = Remover(root, self.keeper)
-        self.code = CodeRemover(
-            root, self.keeper, self._has_cells, self._follow_declarations, process.site.limits.update_watch_s
-        )
+        self.code = CodeRemover(root, self.keeper, self._has_cells, self._follow_declarations, process.site)
         self._sweeper = Sweeper(root, self.keeper, self.remover, self.code)
         self._may_remove = asyncio.Event()
         self._has_work = asyncio.Event()
         self._swept_s: float | None = None
         # The last problem of each kind that was written to the audit log.
         self._problems: dict[str, str] = {}
+        # No cell of a removed pool had this generation or a higher one.
+        self.next_generation = 0
 
     def service_ended(self, run: str) -> None:
         """Schedule the deletion of the stored agents of the ended service `run`. They are deleted once they have stopped."""
@@ -209,7 +209,9 @@ class Retention:
                 self._pools[name].spec = declared[name]
             else:
                 del self._pools[name]
-                self._supervisors.pop(name).drop()
+                supervisor = self._supervisors.pop(name)
+                self.next_generation = max(self.next_generation, supervisor.next_generation)
+                supervisor.drop()
 
 
 def give_defaults_if_new(home: Home, declarations: Declarations) -> None:

@@ -307,8 +307,12 @@ class Orchestrator(Process):
 
         A supervisor gives each start of a child a generation number, which must never be reused. `after` is the supervisor that
         the new one replaces, if any. The new supervisor continues counting from the numbers of `after`.
+
+        Any other supervisor begins above the numbers of the pools that retention has removed. The same code gives its cells the
+        same names again, and the other processes and the audit log remember each name's generation.
         """
-        first = self.generation * GENERATIONS_PER_TERM if after is None else after.next_generation
+        unused = max(self.generation * GENERATIONS_PER_TERM, self.retention.next_generation)
+        first = unused if after is None else after.next_generation
         ordered = strategy is not Strategy.ONE_FOR_ONE
         return Branch(
             name,
@@ -358,7 +362,7 @@ class Orchestrator(Process):
             home.root / FILE,
             home.root / f"{POLICY_SECTION}.yaml",
         )
-        seen = None
+        seen, problem = None, ""
         while True:
             try:
                 if (stamps := [stamp(path) for path in inputs]) == seen:
@@ -375,9 +379,10 @@ class Orchestrator(Process):
                         "number": logged,
                     }
                     self.feed.note(kind, "policy", detail)
-                seen = stamps
+                seen, problem = stamps, ""
             except (AIPError, OSError) as error:
-                self.feed.note("policy.rejected", "policy", {"error": str(error)[:1_000]})
+                if problem != (problem := str(error)[:1_000]):  # A lasting error is audited once.
+                    self.feed.note("policy.rejected", "policy", {"error": problem})
                 await asyncio.sleep(POLICY_AGAIN_S)
             await next_tick(WATCH_EVERY_S)
 
@@ -524,7 +529,9 @@ class Orchestrator(Process):
             is_due = self._ended_children >= self.site.limits.ended_processes_max and not is_busy
             # The restart frees Ray's memory, and an embedded platform has no Ray.
             is_due &= not self.host.is_embedded
-            if is_due or self.run_supervisors.generations_used > GENERATIONS_PER_TERM // 2:
+            # Generations and epochs must stay below those with which the next orchestrator begins.
+            epochs_used = self.membership.epoch - self.generation * GENERATIONS_PER_TERM
+            if is_due or max(self.run_supervisors.generations_used, epochs_used) > GENERATIONS_PER_TERM // 2:
                 await self._restart()
 
     async def _restart(self) -> None:

@@ -139,7 +139,7 @@ class Aging:
 
     def _pool(self, spec: PoolSpec) -> None:
         self.pools[spec.pool] = Pool(spec, 0.0)
-        self.supervisors[spec.pool] = SimpleNamespace(names=frozenset(), drop=lambda: None)
+        self.supervisors[spec.pool] = SimpleNamespace(names=frozenset(), drop=lambda: None, next_generation=1)
 
     async def deploy(self, number: int, days: float = 40, *, in_plans_only: bool = True) -> PoolSpec:
         """A version of one class with its bundle, as it was submitted so many days ago."""

@@ -163,6 +163,22 @@ async def test_nothing_is_deleted_while_the_audit_log_is_away(
     assert files_of(old.home, "runs") == before
 
 
+async def test_a_removal_that_keeps_failing_is_audited_once(
+    old: Aging, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(home: Home, run: str) -> None:
+        raise PermissionError(run)
+
+    run = a_run(old.home)
+    with monkeypatch.context() as broken:
+        broken.setattr(removal, "_empty", refuse)
+        for _ in range(3):
+            with pytest.raises(PermissionError):
+                await old.rm(run)
+    await old.rm(run)
+    assert (old.runs(), old.log.kinds["run.removed"]) == (set(), 1)
+
+
 # What goes
 
 

@@ -93,6 +93,8 @@ class Limits:
     workspace_commands_max: int = 8  # The maximum number of commands that one cell runs at a time.
     # The broker
     broker_partitions: int = 1  # The number of broker processes among which people's chats are divided.
+    # Retention spares code for this long after its submission, since a bundle is packed before a run or a pool uses it.
+    code_grace_s: float = 600.0
 
     def but(self, **changes: float) -> Limits:
         """Return a copy with some limits changed.

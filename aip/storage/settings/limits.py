@@ -100,6 +100,10 @@ class LimitSettings(Section):
             description="An update whose work fails within this time is rolled back; 0: never.",
         ),
     ] = BY_DEFAULT.update_watch_s
+    code_grace_s: Annotated[
+        float,
+        Field(ge=1, le=DAY_S, description="`aip gc` spares newer code. It must outlast a submission."),
+    ] = BY_DEFAULT.code_grace_s
     run_hosts: Annotated[
         int, Field(ge=1, le=64, description="Processes that runs share, up to 4,000 runs each.")
     ] = BY_DEFAULT.run_hosts
