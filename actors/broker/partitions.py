@@ -32,11 +32,13 @@ import msgspec
 
 from aip.base.system.private_file import try_lock
 from aip.messaging import views
+from aip.messaging.backlog import by_service
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.guard.waiting import WaitQuery, page
 from aip.runtime.partitions import OtherPartition, partition_of, partition_of_digest, process_of
 
 from ..base.process import Process, check_sender
+from ..clients.backlog import BacklogClient
 from ..clients.broker import BrokerClient
 from ..clients.broker_partition import PartitionClient
 from ..ipc.link import Handler
@@ -90,6 +92,7 @@ MERGED: Mapping[Request[..., Any], Merge] = {
     B.messages: _newest,
     B.sent: _sent,
     B.failures: lambda parts, _: views.merged_failures(chain(*parts)),
+    BacklogClient.backlog: lambda parts, _: by_service(chain(*parts)),
     B.retry_failed: _retried,
     B.dismiss_failed: _sum,
     B.waiting: lambda parts, _: sorted(chain(*parts), key=lambda row: row["asked_at"]),

@@ -57,6 +57,7 @@ from ..clients.shard import ShardClient
 from ..clients.worker import WorkerClient
 from ..ipc.request import handlers_of, handles
 from .approvals import BrokerApprovals
+from .backlog import BrokerBacklog
 from .chat import BrokerChat
 from .ended_services import EndedServices
 from .erasure import BrokerErasure
@@ -97,7 +98,7 @@ class Broker(Process):
         await store.open()
         self._places = KeyedSemaphore(AT_ONCE)
         approvals, self._kept_effects = BrokerApprovals(self, store), KeptEffects(self, store)
-        self._failed_work = FailedWork(self, store)
+        self._failed_work, self._backlog = FailedWork(self, store), BrokerBacklog(self, store)
         requests = BrokerRequests(self, store)
         self._events = OutsideEvents(self, store, requests.hand_out)
         parts = requests, self._events, BrokerChat(self, store, approvals), BrokerExpiry(store)
@@ -110,6 +111,7 @@ class Broker(Process):
             BrokerWorkspaces(store, files.owner),
             BrokerHistory(store),
             self._failed_work,
+            self._backlog,
             BrokerTriggers(store, self._failed_work),
             EndedServices(store, self.site.home),
             RestoredMessages(self, store),
@@ -118,7 +120,7 @@ class Broker(Process):
         partitions.route(self.methods, store.holds)
 
     def measures(self) -> Iterable[Measure]:
-        return *self._kept_effects.measures(), *self._failed_work.measures()
+        return *self._kept_effects.measures(), *self._failed_work.measures(), *self._backlog.measures()
 
     def begin(self) -> None:
         self.task(with_room(self._upkeep))

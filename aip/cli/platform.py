@@ -293,8 +293,8 @@ def _end_consoles(session: Session) -> None:
 def status(session: Session) -> None:
     """Show the platform's processes, nodes and runs, and their cost.
 
-    Also shows the supervision tree and the kill orders in force. A node that does not respond is shown with its last values. Exit
-    code 7 if no platform is running.
+    Also shows each service's backlog, the supervision tree and the kill orders in force. A node that does not respond is shown
+    with its last values. Exit code 7 if no platform is running.
     """
     with session.platform() as platform:
         report = platform.status()
@@ -334,6 +334,7 @@ def show_status(session: Session, status: Json) -> None:
         write("replicas", headline(group))
     if site := status.get("headquarters"):
         write("site", headquarters_line(site))
+    show_backlog(session, status.get("backlog", ()))
     if "tree" not in status:
         return  # A gateway shows processes to the platform's owner only.
     session.write("")
@@ -345,6 +346,30 @@ def show_status(session: Session, status: Json) -> None:
         show_rows(session, status.get("processes") or [], PROCESS_COLUMNS, nothing="no processes")
     if not session.is_remote:
         session.say(platform_cost(status))
+
+
+def show_backlog(session: Session, services: Sequence[Json] | None) -> None:
+    """Print a table of the open messages, with a row for each agent, after a total for a service that has several."""
+    if services is None:
+        session.write("backlog  unknown: the broker does not answer")
+    rows = []
+    for service in services or ():
+        name = f"{service['project']}/{service['service'] or '-'}".removeprefix("default/")
+        agents = [("(all)", service)] * (len(service["agents"]) > 1) + sorted(service["agents"].items())
+        rows += [{**counts, "service": name, "agent": agent} for agent, counts in agents]
+    if rows:
+        session.write("")
+        show_rows(session, rows, BACKLOG_COLUMNS, nothing="")
+
+
+BACKLOG_COLUMNS = (
+    Column("SERVICE", lambda row: row["service"]),
+    Column("AGENT", lambda row: row["agent"]),
+    Column("READY", lambda row: row["ready"], right=True),
+    Column("OLDEST", lambda row: text.duration(row["oldest_s"]) if row["ready"] else "", right=True),
+    Column("RUNNING", lambda row: row["running"], right=True),
+    Column("WAITING", lambda row: row["waiting"], right=True),
+)
 
 
 def headquarters_line(site: Json) -> str:

@@ -270,7 +270,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """Return whether the platform responds."""
 
     def status(self) -> Status:
-        """Return the supervision tree, nodes, kill orders, and counts of agents and runs, as `aip status` shows them."""
+        """Return what `aip status` shows: the supervision tree, nodes, kill orders, backlogs, and counts of agents and runs."""
 
     def submit(
         self,

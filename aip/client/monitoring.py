@@ -15,12 +15,13 @@ if TYPE_CHECKING:
     from aip.actors.clients.node import NodeTotals
 
     from ..results.agents import AgentView, BreakerView
-    from ..results.status import Status
+    from ..results.status import ServiceBacklog, Status
     from .connection import Connection
 
 T = TypeVar("T")
 
 CELL_TIMEOUT_S = 2.0
+BROKER_TIMEOUT_S = 2.0  # A status must come even while the broker is down.
 # Long enough for a busy node to answer. A frozen or unreachable node delays a report by at most this time.
 NODE_TIMEOUT_S = 5.0
 
@@ -59,7 +60,19 @@ class Monitor:
                 for use in process_costs(home)
             ],
             "runs": self._platform._run_list.counts(),
+            "backlog": self.backlog(),
         }
+
+    def backlog(self, tenant: str | None = None) -> list[ServiceBacklog] | None:
+        """Return the open messages of one project or of all, by service. Return None if the broker does not answer."""
+        from aip.actors.clients.backlog import BacklogClient
+
+        if not stores.has_messages(self._platform.home, *(() if tenant is None else (tenant or "default",))):
+            return []
+        with suppress(PlatformUnavailable):
+            broker = BacklogClient(self._platform.peers, timeout_s=BROKER_TIMEOUT_S)
+            return self._get(broker.backlog(tenant))
+        return None
 
     def agents(self, run: str) -> list[AgentView]:
         return [agent for agents in self._each_cell(lambda cell: cell.agents(run)) for agent in agents]

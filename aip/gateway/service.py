@@ -663,11 +663,15 @@ class Service:
             "checks": full["checks"],
             "project": caller.project.name,
             "runs": counts,
+            "backlog": full["backlog"]
+            and [row for row in full["backlog"] if row["project"] == caller.project.name],
             "agents": len(await self.agents(caller, None)),
             "kill_orders": [order for order in full["kill_orders"] if concerns(order["target"], tenant)],
         }
         if caller.project.name == DEFAULT and caller.role is Role.ADMIN:
-            return {**full, **visible, "agents": full["agents"], "kill_orders": full["kill_orders"]}
+            return {**full, **visible} | {
+                key: dict(full)[key] for key in ("agents", "kill_orders", "backlog")
+            }
         return visible
 
     async def project(self, caller: Caller, *, with_stored: bool = True) -> Json:

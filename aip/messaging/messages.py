@@ -46,6 +46,7 @@ from ..storage.settings import Home
 from . import topics, webhooks
 from .addresses import unversioned
 from .audit_trail import AuditTrail
+from .backlog import BacklogIndex
 from .chat_log import Chat
 from .chats import CHAT, Chats, Stored
 from .event_ids import EventIds
@@ -134,6 +135,7 @@ class Messages:
         self._lines: dict[Line, dict[str, None]] = {}  # The ids of accepted and working messages, by queue.
         self._waiting: Counter[str] = Counter()  # The number of queued messages, by recipient.
         self._ended: dict[str, None] = {}  # Ended messages other than dead letters, in the order of ending.
+        self.backlog = BacklogIndex()
         self.dead_letters = Groups()
         # The open messages whose last error has an external cause, such as an outage.
         self.delayed = Groups()
@@ -686,6 +688,7 @@ class Messages:
         self._place(first, progress)
 
     def _add(self, alike: list[Message], progress: MessageProgress) -> None:
+        self.backlog.count(alike[0], progress, len(alike))
         sent = self._by_sender.setdefault(alike[0].sender, {})
         for message in alike:
             id = message.id
@@ -736,6 +739,8 @@ class Messages:
         message, before = self.get(id)
         self.size_bytes += size_of(message, progress) - size_of(message, before)
         self._progress[id] = progress
+        self.backlog.count(message, progress, 1)
+        self.backlog.count(message, before, -1)
         self._place(message, progress)
         if progress.state in ENDED or before.state in ENDED:
             self.trail.add(message, progress, is_changed=True)
@@ -853,6 +858,7 @@ class Messages:
     def _forget(self, id: str) -> None:
         message, progress = self._messages.pop(id), self._progress.pop(id)
         self.size_bytes -= size_of(message, progress)
+        self.backlog.count(message, progress, -1)
         self._ended.pop(id, None)
         self.dead_letters.discard(id)
         if (event := message.event_key) and self._by_key.get(event) == id:

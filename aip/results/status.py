@@ -18,10 +18,32 @@ class ProcessCost(TypedDict):
     ray: bool
 
 
+class Backlog(TypedDict):
+    """Counts of open messages.
+
+    `ready` counts those that could run but do not, also if they wait for a retry, and `oldest_s` is the age of the oldest of
+    them. `waiting` counts timers, sleeping work, and work that waits for a person or an outside event.
+    """
+
+    ready: int
+    oldest_s: float
+    running: int
+    waiting: int
+
+
+class ServiceBacklog(Backlog):
+    """The open messages of a service, in total and by agent. `service` is "" for queues and for agents outside of services."""
+
+    project: str
+    service: str
+    agents: dict[str, Backlog]
+
+
 class Status(TypedDict):
     """A platform's status.
 
-    `runs` counts runs by state. A gateway shows the optional keys only to admins of the owner's project.
+    `runs` counts runs by state. `backlog` lists the services that have open messages, and is None if the broker does not answer.
+    A gateway shows the optional keys only to admins of the owner's project.
     """
 
     platform_id: str
@@ -30,6 +52,7 @@ class Status(TypedDict):
     idle_stop_s: float
     agents: int
     runs: dict[str, int]
+    backlog: list[ServiceBacklog] | None
     checks: list[str]
     kill_orders: list[dict[str, Any]]
     not_ready: NotRequired[dict[str, str] | None]

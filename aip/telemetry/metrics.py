@@ -131,6 +131,8 @@ METRICS: Mapping[str, Metric] = {
         Metric("aip_effects_total", _C, "Effects by outcome; `unknown` is in doubt.", "outcome", _OUTCOMES),
         Metric("aip_effects_under_way", _G, "Effects in progress at the effect gateway."),
         Metric("aip_effects_kept", _G, "Effects queued for an unreachable receiver, or behind others.", "connector"),
+        Metric("aip_backlog_messages", _G, "Messages that are ready and do not run, by PROJECT/SERVICE.", "service"),
+        Metric("aip_backlog_oldest_seconds", _G, "Age of the oldest message that is ready.", "service", greatest=True),
         Metric("aip_messages_failed", _G, "Dead letters that nobody has retried or dismissed."),
         Metric("aip_messages_stalled", _G, "Messages that wait out an outage, a refused key, a budget or a pause."),
         Metric("aip_speakers_refused_total", _C, "Requests between processes that failed authentication."),

@@ -17,6 +17,7 @@ from test_chat import ADA, Desk, Json, Model, Scene, scene  # noqa: F401
 import aip
 from aip import File
 from aip.actors.broker import partitions, rebalance
+from aip.actors.clients.backlog import BacklogClient
 from aip.actors.clients.broker import BrokerClient
 from aip.actors.clients.broker_partition import PartitionClient
 from aip.actors.ipc.request import Client, Request
@@ -100,7 +101,9 @@ def on_disk(scene: Scene, text: bytes) -> bool:
 
 
 def test_each_request_has_one_route() -> None:
-    declared = {one for one in vars(BrokerClient).values() if isinstance(one, Request)}
+    declared = {one for one in vars(BrokerClient).values() if isinstance(one, Request)} | {
+        BacklogClient.backlog
+    }
     routed = [*partitions.BY_PERSON, *partitions.BY_ID, *partitions.MERGED, *partitions.OF_FIRST]
     routed.remove(BrokerClient.dismiss_failed)  # With an id, or without.
     assert sorted(one.name for one in routed) == sorted(one.name for one in declared)
@@ -168,6 +171,16 @@ async def test_approvers_see_and_decide_the_waits_of_all_partitions(scene: Scene
     for id, tenant in (("m-unknown", None), (ids[1], "acme")):
         with pytest.raises(NotFound):
             await broker.message(id, tenant)
+
+
+async def test_the_open_messages_of_all_partitions_add_up_within_their_project(scene: Scene) -> None:
+    broker = BacklogClient((await divide(scene, 3)).peers)
+    for person, at in PEOPLE.items():
+        await waits(of(scene, person), ("pay", {"usd": at}))
+    await scene.restart()
+    (row,) = await broker.backlog()
+    assert [counts["waiting"] for counts in (row, *row["agents"].values())] == [3, 3]
+    assert await broker.backlog("acme") == []
 
 
 async def test_requests_that_need_an_unavailable_partition_fail(

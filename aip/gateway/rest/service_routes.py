@@ -12,6 +12,7 @@ from starlette.responses import Response
 
 from aip.actors.records.run_spec import RunSpec, read_spec
 
+from ...client.monitoring import Monitor
 from ...errors import NotFound
 from ...governance.projects import Role
 from ...orchestration.machine.run_lifecycle import ENDED
@@ -25,14 +26,22 @@ Json = dict[str, Any]
 
 # The maximum number of services in a listing that get a health report, since one report reads up to 200 files.
 HEALTHS_MAX = 50
+NO_BACKLOG: Json = {"ready": 0, "oldest_s": 0.0, "running": 0, "waiting": 0, "agents": {}}
 
 
 async def services(request: Request) -> Response:
-    service = service_of(request)
-    runs = await service.unfinished_runs(caller_of(request, "runs", Role.VIEWER))
+    service, caller = service_of(request), caller_of(request, "runs", Role.VIEWER)
+    runs = await service.unfinished_runs(caller)
     rows = await asyncio.to_thread(lambda: list(_services(service.home, runs)))
     for row in rows[:HEALTHS_MAX] if bool_parameter(request, "health") else ():
         row["health"] = await asyncio.to_thread(health, service.home, row["run"], time.time())
+    if bool_parameter(request, "backlog"):
+        backlogs = await asyncio.to_thread(Monitor(service.platform).backlog, caller.project.tenant)
+        by_name = {backlog["service"]: backlog for backlog in backlogs or ()}
+        rows = [
+            {**row, "backlog": None if backlogs is None else by_name.get(row["plan"], NO_BACKLOG)}
+            for row in rows
+        ]
     return json_response(rows)
 
 
@@ -85,7 +94,12 @@ SERVICE_ROUTES = [
         parameters=[
             Parameter(
                 "health", f"With the failures among the latest turns of the first {HEALTHS_MAX}", "boolean"
-            )
+            ),
+            Parameter(
+                "backlog",
+                "With the counts of open messages, or null if the broker does not answer",
+                "boolean",
+            ),
         ],
     ),
     Operation(

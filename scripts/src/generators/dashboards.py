@@ -79,6 +79,8 @@ DASHBOARDS: dict[str, tuple[str, Sequence[Panel]]] = {
                 [*total("aip_mailbox_messages"), ("max(aip_mailbox_messages_max)", "in the fullest mailbox")],
             ),
             Panel("Circuits that are not closed", "short", by("state", "aip_circuits")),
+            Panel("Messages that are ready", "short", by("service", "aip_backlog_messages")),
+            Panel("Age of the oldest ready message", "s", [("max by (service) (aip_backlog_oldest_seconds)", "{{service}}")]),
             Panel("Messages lost", "ops", rate("aip_messages_lost_total")),
         ),
     ),
