@@ -43,7 +43,6 @@ from aip.telemetry.metrics import Measure
 
 from ..base.metrics import cell_measures
 from ..base.process import Process
-from ..base.waker import Waker
 from ..clients.cell import CellClient, PeerTransport
 from ..clients.checkpoints import NodeCellCheckpoints, ShardCheckpoints
 from ..clients.effects import StampedEffects
@@ -129,7 +128,6 @@ class CellProcess(Process):
         self.peers.where = self.placement.node
         self.ledger = LedgerClient(self.peers, f"{self.name}#{self.generation}")
         self.steps = ShardSteps(self.peers)
-        self.waker = Waker(self, lambda: self.cell)
         self.policy = LocalPolicy(
             self.site.home,
             self.feed.note,
@@ -181,7 +179,7 @@ class CellProcess(Process):
             steps=self.steps,
             holds=_holds,
             quota=self.quota,
-            wake=self.waker.wake,
+            wake=OrchestratorClient(self.peers).wake,
             extension=ModelCalls(partial(OrchestratorClient(self.peers).vendor_shares.once, self.name)),
             limits=limits,
         )

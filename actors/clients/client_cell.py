@@ -28,9 +28,7 @@ from aip.errors import (
     ApprovalNeeded,
     EffectInDoubt,
     InputNeeded,
-    NotFound,
     PlatformUnavailable,
-    Refused,
     Sleeping,
     Upgraded,
 )
@@ -67,7 +65,6 @@ if TYPE_CHECKING:
     from .broker import BrokerClient
 
 RENEW_EVERY_S = 5.0
-WAKE_AGAIN_S = 1.0  # A wake-up is repeated after this time, since the woken cell may have exited meanwhile.
 ACCEPTED_WITHIN_S = 60.0  # The lifetime of a message's credential. The broker renews it for later attempts.
 ASK_TIMEOUT_S = 10.0  # The request timeout. It is long enough for a killed actor to restart.
 
@@ -151,7 +148,6 @@ class ClientCell:
         self.orchestrator = OrchestratorClient(self.peers, timeout_s=ASK_TIMEOUT_S)
         self.registry = RegistryClient(self.peers, timeout_s=ASK_TIMEOUT_S)
         self._tasks: list[asyncio.Task[None]] = []
-        self._waking: dict[str, asyncio.Task[None]] = {}  # Pending wake-ups, by agent address.
 
     @cached_property
     def broker(self) -> BrokerClient:
@@ -391,8 +387,7 @@ class ClientCell:
             except (TimeoutError, AIPError):
                 return  # The cell is alive and may still answer.
 
-        for address in list(self._waking):
-            router.give_up(address, away)
+        router.give_up(away)
         await asyncio.gather(*map(check, {call.cell for call in router.calls if call.cell}))
 
     async def _catch_up(self, target: str) -> None:
@@ -408,25 +403,16 @@ class ClientCell:
     async def _membership(self, membership: bytes) -> None:
         adopt(self.placement, self._cell, membership)
 
-    def _wake(self, address: str) -> None:
-        if address not in self._waking:
-            self._waking[address] = asyncio.ensure_future(self._wake_now(address))
-
-    async def _wake_now(self, address: str) -> None:
-        """Ask the orchestrator to start the processes that the agent needs, then pause to limit repeats for its address."""
+    async def _wake(self, address: str) -> None:
+        """Ask the orchestrator to start the processes that the agent needs."""
         try:
             await self.orchestrator.wake.within(TIMEOUT_S)(address)
-            await asyncio.sleep(WAKE_AGAIN_S)
-        except (Refused, NotFound) as refusal:
-            self._cell.router.give_up(address, refusal)
         except PlatformUnavailable as away:
             if self.peers.has_platform_ended():
-                self._cell.router.give_up(address, away)
-        finally:
-            del self._waking[address]
+                self._cell.router.give_up(away)
 
     async def leave(self) -> None:
-        for task in (*self._tasks, *self._waking.values()):
+        for task in self._tasks:
             task.cancel()
         try:
             await self._feed.flush()

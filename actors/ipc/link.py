@@ -17,7 +17,8 @@ been handled. If it cannot be opened, requests fail with `NotSent`, which means 
     5 GOAWAY       server      the number of the last request that it has read, u64
 
 An endpoint sends GOAWAY when it shuts down cleanly, as in HTTP/2 (RFC 9113, 6.8). Later requests fail with `NotSent`. The
-caller can then safely resend them to the process that replaces this one.
+caller can then safely resend them to the process that replaces this one. A write to a closed socket makes asyncio discard what
+it has not read yet, including the GOAWAY. So a process's endpoint lingers until its clients have closed their connections.
 
 An endpoint with a verifier requires each client to prove its identity. It fails all requests of a client without a valid proof.
 It also fails the requests of an old process that a restart has replaced. Handlers read the client's identity from `PEER`.
@@ -56,6 +57,7 @@ PACKET_BYTES_MAX = 64 * 2**20
 # How long running requests may continue after the endpoint starts to close. That is enough to acknowledge received messages,
 # but not to finish a long poll.
 LAST_ANSWERS_S = 0.05
+LINGER_S = 1.0  # How long a closing endpoint waits for its clients to read the GOAWAY. Only a blocked client needs it.
 
 _records = msgspec.msgpack.Encoder()
 _record = msgspec.msgpack.Decoder(ErrorRecord)
@@ -135,8 +137,9 @@ class _ServerConnection(_PacketProtocol):
         self._tasks = endpoint._tasks
         self._connections = endpoint._connections
         self._last_request = 0
-        self._unanswered = 0
+        self.unanswered = 0
         self._has_gone_away = False
+        self.lost: asyncio.Future[None] = self._loop.create_future()
         self._verifier = endpoint.verifier
         self._on_refusal = endpoint._on_refusal
         self._challenge = b"" if self._verifier is None else os.urandom(CHALLENGE_BYTES)
@@ -153,6 +156,7 @@ class _ServerConnection(_PacketProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._connections.discard(self)
+        self.lost.set_result(None)
 
     def go_away(self) -> None:
         """Read no more requests, and tell the client so at once."""
@@ -170,7 +174,7 @@ class _ServerConnection(_PacketProtocol):
                 self._fail(request)
                 return
             PEER.set(self._peer)  # The task below inherits this context variable.
-            self._unanswered += 1
+            self.unanswered += 1
             # Bypass the loop's task factory, which is meant for agents' tasks (`context_propagation.py`).
             self._tasks.add(asyncio.Task(self._handle(request, method, payload), loop=self._loop))
         elif verb == PROOF and self._verifier is not None and self._challenge:
@@ -196,9 +200,9 @@ class _ServerConnection(_PacketProtocol):
         except Exception as error:  # noqa: BLE001 - every handler error is sent to the caller
             self.write(request, FAIL, b"", _records.encode(_record_of(error)))
         else:
-            self.write(request, ANSWER, b"", answer, self._unanswered == 1)
+            self.write(request, ANSWER, b"", answer, self.unanswered == 1)
         finally:
-            self._unanswered -= 1
+            self.unanswered -= 1
             self._tasks.discard(asyncio.current_task(self._loop))
 
 
@@ -260,7 +264,10 @@ class Endpoint:
             connection._abort()
 
     async def close(self) -> None:
-        """Stop accepting requests. Running requests get `LAST_ANSWERS_S` to finish, and are then cancelled."""
+        """Stop accepting requests. Running requests get `LAST_ANSWERS_S` to finish, and are then cancelled.
+
+        The clients of a platform process, which has a verifier, get `LINGER_S` to learn which requests were not read.
+        """
         self._stop_listening()
         if self.path is not None:
             self.path.unlink(missing_ok=True)
@@ -270,6 +277,9 @@ class Endpoint:
         try:
             if others := self._tasks - {asyncio.current_task()}:
                 await asyncio.wait(others, timeout=LAST_ANSWERS_S)
+            # A connection with an unanswered request would stay open, and its client has to learn that no answer comes.
+            if self.verifier and (idle := [known.lost for known in connections if not known.unanswered]):
+                await asyncio.wait(idle, timeout=LINGER_S)
         finally:
             for task in list(self._tasks):
                 task.cancel()
@@ -363,9 +373,11 @@ class Connection(_PacketProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed = True
         self._begin()
-        for future in self._open.values():
+        for request, future in self._open.items():
             if not future.done():
-                future.set_exception(CellLost(self.path))
+                # The write that has failed held at least the end of the last request.
+                is_unsent = isinstance(exc, BrokenPipeError) and request == self._count
+                future.set_exception((NotSent if is_unsent else CellLost)(self.path))
 
 
 def client_prover(sockets: Path) -> PeerProver | None:

@@ -184,14 +184,14 @@ class Runs:
     async def bring_back(self, run: str) -> None:
         if run in self._active or run in self._waking:
             return
-        last = await asyncio.to_thread(last_view, self._home, run)
-        if last is not None and last["state"] in ENDED:
-            raise NotFound(
-                f"run {run} has ended: {last['state']}; it cannot be called any more",
-                hint="see `aip run list`",
-            )
-        self._waking.add(run)  # Concurrent callers wait for this same start.
+        self._waking.add(run)  # This precedes the first `await`, so that concurrent callers share one start.
         try:
+            last = await asyncio.to_thread(last_view, self._home, run)
+            if last is not None and last["state"] in ENDED:
+                raise NotFound(
+                    f"run {run} has ended: {last['state']}; it cannot be called any more",
+                    hint="see `aip run list`",
+                )
             project = await asyncio.to_thread(lambda: ownership(self._home, run).project)
             await self._revive(run, "call", is_bound=bool(project))
         except (RunQueued, TimeoutError):

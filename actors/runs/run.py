@@ -57,7 +57,6 @@ from aip.runtime.waits import ApprovalWait, DoubtWait, ExternalEventWait
 from aip.storage.at_rest import remove_file, write_file
 
 from ..base.run_log import begin_new_log, log_path
-from ..base.waker import Waker
 from ..clients.broker import BrokerClient
 from ..clients.cell import CellClient, PeerTransport
 from ..clients.kill import KillClient
@@ -210,7 +209,7 @@ class ActiveRun:
             clock=time.time,
             rng=self.rng,
             credentials=self.policy.credentials,
-            wake=Waker(self._shared.process, lambda: self.cell).wake,
+            wake=self._orchestrator.wake,
             limits=self.site.limits,
         )
         self.cell.start(sweeps=False)
@@ -618,7 +617,8 @@ class ActiveRun:
             raise BudgetExceeded(
                 f"the service {self.plan.name} has spent its budget of {unit_name(unit)}", account=run
             )
-        self._busy_at_s = time.monotonic()  # Reset the idle timer, since polling misses short calls.
+        # Polling misses short calls. A passivation that has just begun must stop, or the call's spending would be dropped.
+        self._busy_at_s, self.driver.over = time.monotonic(), False
         deadline = envelope.deadline or time.time() + self.site.limits.call_timeout_s
         return msgspec.structs.replace(
             envelope,

@@ -340,6 +340,9 @@ class Locator(Protocol):
     def absent(self, address: str) -> AIPError:
         """Return the error for an address that no cell owns: retryable if its pool has no live cell, else `NotFound`."""
 
+    def need_of(self, address: str) -> str:
+        """Return a name that is the same for all agents that one request for a cell serves."""
+
     def generation(self, cell: str) -> int | None:
         """Return the generation of a cell, or None if the cell is not a member."""
 

@@ -10,7 +10,9 @@ from contextvars import ContextVar
 from unittest.mock import Mock
 
 import pytest
+import uvloop
 
+from aip.actors.ipc import link
 from aip.actors.ipc.link import CHALLENGE, PACKET_BYTES_MAX, PROOF, REQUEST, Connection, Endpoint
 from aip.actors.ipc.peers import Peers, by_name
 from aip.actors.ipc.platform_keys import write_client_key
@@ -121,6 +123,46 @@ async def test_a_closing_endpoint_answers_requests_already_read_and_rejects_late
     with pytest.raises(NotSent):
         await unread
     assert line.transport.is_closing()
+
+
+async def test_requests_of_a_client_that_is_late_to_read_the_goaway_may_be_sent_again(tmp_path, monkeypatch):
+    """D5."""
+    monkeypatch.setattr(link, "LINGER_S", 3_600.0)
+    server = Endpoint({"echo": echo}, PeerVerifier("a", KEY))
+    await server.open(tmp_path / "a.s")
+    write_client_key(tmp_path, KEY)
+    line = await Connection.connect(tmp_path / "a.s")
+    await line.exchange("echo", b"")
+    line.transport.pause_reading()
+    closing, late = asyncio.ensure_future(server.close()), []
+    for _ in range(3):
+        await asyncio.sleep(0.01)
+        late.append(asyncio.ensure_future(line.exchange("echo", b"late")))
+    await asyncio.sleep(0.01)
+    assert not closing.done()
+    line.transport.resume_reading()
+    assert [type(error) for error in await asyncio.gather(*late, return_exceptions=True)] == [NotSent] * 3
+    await closing
+
+
+@pytest.mark.parametrize("new_loop", [asyncio.SelectorEventLoop, uvloop.new_event_loop])
+def test_a_request_that_is_written_to_a_closed_socket_may_be_sent_again(tmp_path, new_loop):
+    """D5. The failed write ends the connection before the GOAWAY is read."""
+
+    async def write_late():
+        server = Endpoint({"echo": echo})
+        await server.open(tmp_path / "a.s")
+        line = await Connection.connect(tmp_path / "a.s")
+        await line.exchange("echo", b"")
+        line.transport.pause_reading()
+        (served,) = server._connections
+        await server.close()
+        await served.lost
+        await asyncio.sleep(0)
+        await line.exchange("echo", b"late")
+
+    with pytest.raises(NotSent), asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(write_late())
 
 
 @pytest.mark.parametrize("ticks", range(6))

@@ -22,7 +22,7 @@ import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Protocol
+from typing import Protocol, cast
 
 from ...errors import AIPError, to_record
 from ...storage.settings import Limits
@@ -145,7 +145,7 @@ class OpenAck:
 class Outcomes(Protocol):
     """Callbacks that receive a frame's items according to the frame's outcome. `router.py` implements them."""
 
-    def route(self, envelope: Envelope) -> AIPError | None: ...
+    def reroute(self, unsent: list[Envelope]) -> None: ...
     def accepted(self, items: list[Item], full: dict[str, list[Envelope]]) -> None: ...
     def lost(self, cell: str, items: list[Item], *, again: bool = True) -> None: ...
     def orphaned(self, cell: str, items: list[Item]) -> None: ...
@@ -267,15 +267,11 @@ class FrameSender:
         outbox.tries += 1
         await asyncio.sleep(UNREACHABLE_PAUSE_S)
         locate = self._locator.locate
-        for item in outbox.pull(
-            lambda queued: isinstance(queued, Envelope) and locate(queued.recipient) != destination
-        ):
-            assert isinstance(item, Envelope)
-            self._router.route(item)
+        moved = outbox.pull(lambda item: isinstance(item, Envelope) and locate(item.recipient) != destination)
+        self._router.reroute(cast("list[Envelope]", moved))
         if outbox.tries >= NON_MEMBER_TRIES_MAX and self._locator.generation(destination) is None:
             outbox.is_given_up = True
-            for envelope in self.take_back(destination):
-                self._router.route(envelope)
+            self._router.reroute(self.take_back(destination))
 
     def _acknowledged(self, destination: str, outbox: Outbox, items: list[Item], ack: Ack) -> None:
         if not ack.accepted:

@@ -229,6 +229,10 @@ class Placement:
         where = f"its pin to cell {pinned}" if pinned else f"pool {self.membership.types[kind]}"
         return NoCell(f"no cell owns {address}: {where} has no living cell")
 
+    def need_of(self, address: str) -> str:
+        """Return the agent's type, since one request for a cell serves all of its agents. A pinned agent needs its own cell."""
+        return address if address in self.membership.pins else type_of(address)
+
     def _adopt(self, membership: Membership) -> None:
         self.membership = check_membership(membership)
         self.addresses = AddressBook(membership)

@@ -8,6 +8,9 @@ A message also goes to the *backlog* if its receiver's mailbox is full, here or 
 receiver queue up behind it. The router retries them in order after a growing pause. So a slow receiver delays no other receiver
 (docs/reference/semantics.md, O3).
 
+A message whose receiver has no cell is not retried. It waits for the next membership, and all such messages to one agent type
+share one request for a cell. So the cost of waiting does not grow with the number of receivers.
+
 The messages from one sender to one receiver stay in order (O1), because they use only one path at a time. That path is the
 local mailbox, the backlog, or the outbox for one other cell.
 """
@@ -16,10 +19,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from math import inf
 
 from ...base.system.ownership import owned
-from ...errors import AIPError, MailboxFull, Undelivered, to_record
+from ...errors import AIPError, MailboxFull, NotFound, PlatformUnavailable, Refused, Undelivered, to_record
 from ...storage.settings import Limits
 from ..backoff import Backoff
 from ..envelope import Cancel, Claim, Credit, Envelope, HandOver, Item, Kind, Probe, Reply, Taken, Waited
@@ -37,6 +41,7 @@ OWNERSHIP_PAUSE_S = 0.01
 # How long an exiting cell stays alive after it has forwarded a call to another cell. The new cell needs this time to notify the
 # caller (`Taken`). Without that notice, the caller would treat the call as lost when the old cell exits.
 TAKEN_WITHIN_S = 1.0
+WAKE_AGAIN_S = 1.0  # A request for a cell is repeated after this time, since the woken cell may have exited.
 
 
 class Overtaken(Undelivered):
@@ -47,19 +52,29 @@ class Overtaken(Undelivered):
 
 
 class Stall:
-    """Messages to one receiver that wait for room in its mailbox."""
+    """Messages to one receiver that wait for room in its mailbox, or for its cell."""
 
-    __slots__ = ("due", "queue", "refusals", "swept_at")
+    __slots__ = ("due", "queue", "refusals", "swept_at", "timer")
 
     def __init__(self) -> None:
         self.queue: deque[Envelope] = deque()
         self.refusals = 0
         self.due = 0.0
         self.swept_at = 0.0
+        self.timer: asyncio.TimerHandle | None = None
 
-    def back_off(self, now: float) -> None:
+    def rest(self) -> None:
+        """Cancel the next retry."""
+        if self.timer is not None:
+            self.timer.cancel()
+        self.due, self.timer = inf, None
+
+    def back_off(self, now: float, retry: Callable[[str], None], recipient: str) -> None:
+        """Replace the next retry by a later one. With more than one timer, a busy loop would only ever get busier."""
+        self.rest()
         self.refusals += 1
-        self.due = now + BACKOFF.plain_s(self.refusals)
+        pause_s = BACKOFF.plain_s(self.refusals)
+        self.due, self.timer = now + pause_s, asyncio.get_running_loop().call_later(pause_s, retry, recipient)
 
 
 class Stalls:
@@ -94,14 +109,13 @@ class Stalls:
         self._by_recipient.setdefault(envelope.recipient, Stall()).queue.append(envelope)
         self.size += 1
 
-    def put_back(self, recipient: str, envelopes: Iterable[Envelope], now: float) -> float:
-        """Return rejected messages to the front of the queue, in order. Returns the time of the next retry."""
+    def put_back(self, recipient: str, envelopes: Iterable[Envelope]) -> Stall:
+        """Return rejected messages to the front of the queue, in order."""
         stall = self._by_recipient.setdefault(recipient, Stall())
         returned = list(envelopes)
         stall.queue.extendleft(reversed(returned))
         self.size += len(returned)
-        stall.back_off(now)
-        return stall.due
+        return stall
 
     def overflow(self, recipient: str) -> list[Envelope]:
         """Remove and return the messages that exceed the limit after `put_back`, newest first."""
@@ -179,7 +193,7 @@ class Router:
         limits: Limits,
         tasks: Tasks,
         handle: Callable[[str, Item], bool],
-        wake: Callable[[str], None] | None,
+        wake: Callable[[str], Awaitable[None]] | None,
     ) -> None:
         """`handle` receives an item that a cell sent to this one; `wake` starts a cell for an address whose pool has none."""
         self._cell = cell
@@ -188,7 +202,10 @@ class Router:
         self._clock = clock
         self._limits = limits
         self._handle = handle
+        self._tasks = tasks
         self._wake = wake
+        # The receivers that wait for a cell, and the task that requests that cell, by `Locator.need_of`.
+        self._unowned: dict[str, tuple[dict[str, None], asyncio.Task[None]]] = {}
         self._passed_on_at = float("-inf")  # When this cell last forwarded calls that came from another cell.
         self._paused: deque[Envelope] = deque()
         self.calls = OpenCalls(cell, locator, clock, limits.call_depth_max, self.send)
@@ -242,8 +259,6 @@ class Router:
         """Queue a message whose receiver's pool is temporarily without a cell. Fail it if the absence is permanent."""
         error = self._locator.absent(envelope.recipient)
         if error.retryable:
-            if self._wake is not None:
-                self._wake(envelope.recipient)
             return self._queue(envelope)
         self.answer(envelope, error=error)
         return error
@@ -307,6 +322,11 @@ class Router:
         for envelope in unsent:
             self.route(envelope)
 
+    def reroute(self, unsent: list[Envelope]) -> None:
+        """Route messages again that have come back from an outbox, ahead of the later ones in the backlog (O1)."""
+        for envelope in self._take_unsent([], unsent):
+            self.route(envelope)
+
     def resend_returned(self) -> None:
         """Send the calls that an exiting cell has returned to their agents' next cells, before later messages get there (O1)."""
         self._will_resend = False
@@ -321,14 +341,12 @@ class Router:
 
     def _take_unsent(self, returned: list[Envelope], unsent: list[Envelope]) -> list[Envelope]:
         """Mark these messages as unsent, and return them in the order in which they must be routed again."""
+        # Later messages to the same recipients must not overtake these (O1), so they leave the backlog too.
+        unsent = [*returned, *unsent]
+        for recipient in dict.fromkeys(envelope.recipient for envelope in unsent):
+            unsent += self.stalls.release(recipient)
         if returned:
-            # Later messages to the same recipients must not overtake the returned calls (O1), so they leave the backlog too.
-            later = [
-                queued
-                for to in dict.fromkeys(e.recipient for e in returned)
-                for queued in self.stalls.release(to)
-            ]
-            unsent = sorted([*returned, *unsent, *later], key=lambda envelope: envelope.sequence)
+            unsent.sort(key=lambda envelope: envelope.sequence)
         for envelope in unsent:
             self.calls.placed(envelope.id, "")
         return unsent
@@ -401,13 +419,58 @@ class Router:
         return type(item) is HandOver and any(map(self._is_passed_on, item.mail))
 
     def _stall(self, recipient: str, envelopes: list[Envelope]) -> None:
-        """Put messages back in front of the queue, and offer them again after a pause."""
-        due = self.stalls.put_back(recipient, envelopes, self._clock())
+        """Put messages back in front of the queue, and offer them again after a pause or when their receiver has a cell."""
+        stall = self.stalls.put_back(recipient, envelopes)
+        if self._locator.locate(recipient) is None:
+            stall.rest()
+            self._await_cell(recipient)
+        else:
+            stall.back_off(self._clock(), self._offer_again, recipient)
         for envelope in self.stalls.overflow(recipient):
             self.answer(envelope, error=self._no_room(recipient))
         for envelope in envelopes:
             self.calls.placed(envelope.id, "")
-        asyncio.get_running_loop().call_later(max(0.0, due - self._clock()), self._offer_again, recipient)
+
+    def _await_cell(self, recipient: str) -> None:
+        need = self._locator.need_of(recipient)
+        if need not in self._unowned:
+            self._unowned[need] = {}, self._tasks.start(self._keep_waking(need))
+        self._unowned[need][0][recipient] = None
+
+    async def _keep_waking(self, need: str) -> None:
+        """Request a cell until no receiver waits for it any more. `_review` then cancels this task."""
+        waiting = self._unowned[need][0]
+        while waiting:
+            try:
+                if self._wake is not None:
+                    await self._wake(next(iter(waiting)))
+            except (Refused, NotFound) as refusal:
+                self.give_up(refusal, need)
+            except PlatformUnavailable:
+                pass  # The orchestrator is restarting, and gets the next request.
+            except AIPError as error:
+                self._tasks.report_failure(error)
+            await asyncio.sleep(WAKE_AGAIN_S)
+            # A full backlog may hold many messages whose callers have left.
+            self._review(need, is_thorough=not self.stalls.room)
+
+    def _review(self, need: str, *, is_thorough: bool = True) -> None:
+        """Offer the messages that wait for a cell again. Unless `is_thorough`, stop at the first receiver that still waits."""
+        waiting, waking = self._unowned[need]
+        for recipient in list(waiting):
+            del waiting[recipient]
+            self._offer_again(recipient)
+            if recipient in waiting and not is_thorough:
+                return
+        if not waiting:
+            del self._unowned[need]
+            waking.cancel()
+
+    def moved(self) -> None:
+        """Send the messages that waited for a new membership."""
+        self.resend_returned()
+        for need in list(self._unowned):
+            self._review(need)
 
     def retry_overdue(self, now: float) -> None:
         for recipient in self.stalls.overdue(now):
@@ -425,21 +488,23 @@ class Router:
             return
         waiting = [envelope for envelope in self.stalls.release(recipient) if self._is_due(envelope, now)]
         if owner is None and waiting and self._locator.absent(recipient).retryable:
-            if self._wake is not None:  # Start a cell for the recipient, whose last cell may have exited.
-                self._wake(recipient)
             self._stall(recipient, waiting)
         elif owner is None or not waiting:
             self._unstall(recipient)
             for envelope in waiting:
                 self.route(envelope)
         else:
+            self.stalls.put_back(recipient, []).due = now + BACKOFF.max_s  # The frame may be lost.
             for envelope in waiting:
                 self._forward(owner, envelope)
 
-    def give_up(self, recipient: str, error: AIPError) -> None:
-        """Fail the backlog of an agent for which no cell can be started."""
-        if recipient in self.stalls and self._locator.locate(recipient) is None:
-            self.refuse_backlog(recipient, error)
+    def give_up(self, error: AIPError, need: str = "") -> None:
+        """Fail the messages that wait for the cell `need`, which cannot be started. Without `need`, fail those for any cell."""
+        for failed in [need] if need else list(self._unowned):
+            for recipient in list(self._unowned[failed][0]):
+                if self._locator.locate(recipient) is None:
+                    self.refuse_backlog(recipient, error)
+            self._review(failed)
 
     def refuse_backlog(self, recipient: str, error: AIPError) -> None:
         """Fail all messages in this agent's backlog with `error`."""

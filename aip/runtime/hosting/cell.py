@@ -124,13 +124,13 @@ class Cell:
         credentials: Credentials | None = None,
         labels: DataLabels | None = None,
         quota: AgentQuota | None = None,
-        wake: Callable[[str], None] | None = None,
+        wake: Callable[[str], Awaitable[None]] | None = None,
         steps: Steps | None = None,
         holds: Callable[[str, Any], bool] | None = None,
         extension: Extension | None = None,
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
-        """Create the cell. It calls `wake(address)` when messages wait for an agent whose pool has no running cell."""
+        """Create the cell. It awaits `wake(address)` when messages wait for an agent whose pool has no running cell."""
         self.name = name
         self.generation = generation
         self.locator = locator
@@ -538,7 +538,7 @@ class Cell:
             for turn in list(self.host.turns.values()):
                 if turn.envelope.origin == cell and self._is_orphaned(turn.envelope):
                     turn.stop(Cancelled("the caller's process ended"))
-        self.router.resend_returned()
+        self.router.moved()
         self.host.moved(gone)
 
     def postpone(self, message: str, since: float, until: float) -> None:
