@@ -29,7 +29,7 @@ from aip.errors import AIPError, BudgetExceeded, DeadlineExceeded, InvalidPayloa
 from aip.file import LEFT_OUT
 from aip.governance.effects.connector import KeyedSemaphore
 from aip.governance.projects import DEFAULT
-from aip.messaging import Message, NewMessage, Updates, joined, queues, restored
+from aip.messaging import Message, NewMessage, joined, queues, restored
 from aip.messaging.addresses import is_url
 from aip.messaging.chat_output import LEFT_OUT_MAX
 from aip.messaging.delivery import PartlyRead
@@ -46,6 +46,7 @@ from aip.runtime.hosting.drain import Step, Work
 from aip.runtime.journal.disk_space import with_room
 from aip.runtime.new_message import GIVEN_KEY
 from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.service_limits import REPORT_START, STARTED
 from aip.runtime.transcripts.lifetime import FIRST_DUE
 from aip.runtime.waits import CANCEL
 from aip.storage.settings import Home
@@ -138,8 +139,7 @@ class Broker(Process):
     async def _upkeep(self) -> None:
         while True:
             for project in self.store.projects.values():
-                # Start delivery for every queue of messages, in case a restart or a full disk has interrupted it.
-                project.delivery.serve(*project.messages.lines())
+                project.delivery.serve_all()
                 project.delivery.set_alarm()
                 project.delivery.write(*queues.overdue(project.messages, self.clock(), self.rng))
                 if project.notifying.done():
@@ -178,6 +178,7 @@ class Broker(Process):
             await asyncio.sleep(EXPIRE_PAUSE_S)
             await project.journal.keep_up()
         project.messages.events.expire(self.clock())
+        project.messages.starts.expire(self.clock())
         await project.files.erase_released()
         first = self.store.partitions.first
         with contextlib.suppress(PlatformUnavailable):  # The files stay until the next sweep.
@@ -262,9 +263,12 @@ class Broker(Process):
                 )
                 labels += [(RECEIPTS, "call"), *history_refs.labels(payload)]
                 labels += project.turns.labels(message.id) if is_turn else []
+            if ticket := project.admission.awaiting_start(message.id):
+                labels.append(REPORT_START)
+                if ticket.limits_starts:
+                    await project.journal.durable()  # After a crash, the state `working` counts as a start.
             if approved:
                 labels += _as_sent_by(cell.address, message, payload, approved).as_labels()
-            updates = project.updates
             fields: dict[str, Any] = {
                 "idempotency_key": message.work or message.id,
                 "credential": credential,
@@ -281,12 +285,15 @@ class Broker(Process):
                 return await project.turns.gather(message.id, parts, cell.peers)
             if await self.store.types.streams(message):
                 parts = cell.stream(*call_args, answers=answers, **fields)
-                return await self._gather(message.id, updates, parts)
+                return await self._gather(message.id, project, parts)
             replies = codec.decode(answers) if answers else None
             left_out: list[str] = []
 
             def told(_: float | None, text: str) -> None:
-                updates.tell(message.id, text)
+                if text == STARTED:
+                    project.admission.started(message.id)
+                    return
+                project.updates.tell(message.id, text)
                 if text.startswith(LEFT_OUT) and len(left_out) < LEFT_OUT_MAX:
                     left_out.append(text.removeprefix(LEFT_OUT))
 
@@ -305,12 +312,13 @@ class Broker(Process):
         await self.store.webhook_sender.post(message.tenant, message.recipient, headers, body)
         return b""
 
-    async def _gather(self, id: str, updates: Updates, parts: AsyncIterator[Any]) -> bytes:
+    async def _gather(self, id: str, project: ProjectMessages, parts: AsyncIterator[Any]) -> bytes:
         """Join a streamed answer into one text or list of parts. Watchers get each part as it arrives."""
         gathered, size_bytes, limit = [], 0, self.site.limits.payload_bytes_max
         async for part in parts:
             data = codec.encode(part, self.site.limits)
-            updates.add_part(id, data)
+            project.admission.started(id)
+            project.updates.add_part(id, data)
             gathered.append(part)
             size_bytes += len(data)
             if size_bytes > limit:

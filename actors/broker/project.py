@@ -12,6 +12,7 @@ from aip.base.ids import EVENTS
 from aip.errors import AIPError, NotFound
 from aip.governance.projects import DEFAULT
 from aip.messaging import Ahead, Delivery, Message, Messages, Updates, restored, timers, views
+from aip.messaging.admission import Admission
 from aip.messaging.delivery import PartlyRead
 from aip.messaging.message_limits import Written
 from aip.messaging.messages import FORM, folder
@@ -19,6 +20,7 @@ from aip.messaging.states import Line, State, progress_then
 from aip.messaging.wait_index import WaitIndex
 from aip.messaging.webhooks import Webhooks
 from aip.orchestration.stored_runs import last_view
+from aip.runtime.addresses import AddressBook
 from aip.runtime.guard.restore_record import last_restore
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
@@ -51,6 +53,7 @@ class ProjectMessages:
         deliver: Deliver,
         sender: WebhookSender,
         has_event_news: asyncio.Event,
+        addresses: Callable[[], Awaitable[AddressBook]],
     ) -> None:
         self._clock, self._sender = broker.clock, sender
         self.tenant = "" if name == DEFAULT else name
@@ -80,6 +83,9 @@ class ProjectMessages:
         restore = last_restore(home)
         # A restore drill must not call webhooks.
         self.notifying = broker.task(asyncio.Event().wait() if restore.is_drill else self.notifications.run())
+        self.admission = Admission(
+            self.messages, self.journal.append, addresses, clock=broker.clock, start_task=broker.task
+        )
         self.delivery = Delivery(
             self.messages,
             self._append,
@@ -90,6 +96,7 @@ class ProjectMessages:
             note=broker.feed.note,
             has_ended=lambda run: has_ended(home, run),
             pool_lock=partitions.pool_lock,
+            admission=self.admission,
         )
         self.turns = LiveTurns(self.messages.chats, self.delivery)
         self.files = PeopleFiles(stores.ATTACHMENTS.at(home) / name, is_own=partitions.has_folder)

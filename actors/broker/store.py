@@ -32,6 +32,7 @@ from aip.messaging import Message, Messages, NewMessage
 from aip.messaging.messages import folder
 from aip.messaging.retries import person_waits
 from aip.messaging.states import Line
+from aip.runtime.addresses import AddressBook
 from aip.runtime.delivery.frame_auth import BROKER as CLIENT
 from aip.runtime.delivery.peer_identity import PEER, VISITOR, PeerIdentity
 from aip.runtime.guard.approval import Grant
@@ -84,6 +85,7 @@ class MessageStore:
             self._deliver,
             self.webhook_sender,
             self.has_event_news,
+            self._addresses,
         )
         project.messages.may_be_durable = self.types.may_be_durable
         project.messages.addresses = lambda: self.guard.placement.addresses
@@ -201,6 +203,11 @@ class MessageStore:
         if project is None or sender not in ("", project.messages.get(id)[0].sender):
             raise NotFound(f"there is no message {id[:80]!r}", hint=hint)
         return project
+
+    async def _addresses(self) -> AddressBook:
+        async with self.joined() as cell:
+            await cell.gate.until_open()
+            return cell.placement.addresses
 
     def _client(self) -> ClientCell:
         name = f"{CLIENT}{os.getpid()}-{self._broker.rng.getrandbits(24):06x}"

@@ -15,6 +15,7 @@ from aip.base.system.private_file import sync_folder
 from aip.errors import Corrupt, NotFound, UsageError
 from aip.governance.projects import Demand, Role
 from aip.orchestration.stored_runs import SPEC_FILE
+from aip.runtime.service_limits import MessageLimits
 from aip.storage import stores
 from aip.storage.at_rest import read_file, write_file
 from aip.storage.settings import DEFAULT_LIMITS, Home
@@ -122,6 +123,7 @@ class RunSpec(msgspec.Struct, frozen=True):
     service: str = ""  # The run of the service whose schedule has started this run.
     # The encoded rules of the parent or of `service` when this run began. They apply once that run has been removed.
     outer_rules: bytes = b""
+    message_limits: dict[str, MessageLimits] = {}  # By the name of each agent of a service that has some.
 
     @property
     def parent(self) -> str:

@@ -20,7 +20,8 @@ def service_of(spec: RunSpec) -> Service:
 
         plan = parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS)
         addresses = tuple(map(Addresses(spec, plan).of, keyed))
-    return Service(spec.plan, types, spec.run, service_pool_name(spec.project, spec.plan), addresses)
+    pool = service_pool_name(spec.project, spec.plan)
+    return Service(spec.plan, types, spec.run, pool, addresses, limits=spec.message_limits)
 
 
 def rests_paused(home: Home, run: str) -> bool:

@@ -1,7 +1,8 @@
 """Delivers messages one at a time per delivery queue (`Line`), and retries each until it reaches a final state.
 
 Each change is journaled before it takes effect. An attempt that a crash interrupted is repeated under the same idempotency key,
-so delivery is at least once. The clock, randomness, the journal and the transport are injected.
+so delivery is at least once. `admission.py` decides when a message for an agent may start. The clock, randomness,
+the journal and the transport are injected.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from ..errors import AIPError, Cancelled, DeadlineExceeded, PlatformUnavailable,
 from ..runtime.backoff import asked_in
 from ..runtime.journal.records import Record
 from . import approvals, retries, timers, views
+from .admission import Admission, Ticket
 from .message_limits import Written
 from .messages import Messages
 from .poison_messages import PoolLock, Suspects
@@ -57,11 +59,12 @@ class Delivery:
         note: Callable[[str, str, Mapping[str, Any]], None] = lambda kind, subject, detail: None,
         has_ended: Callable[[str], bool] = lambda run: False,
         pool_lock: PoolLock | None = None,
+        admission: Admission | None = None,
     ) -> None:
         """Set up the delivery of `messages`.
 
         `append` writes records to the journal, as `StateJournal` does. `send` makes one delivery attempt, and raises `AIPError`
-        if that fails. `note` writes an audit event.
+        if that fails. `note` writes an audit event. Without `admission`, each message starts as soon as it is due.
         """
         self._note = note
         self._has_ended = has_ended
@@ -80,10 +83,13 @@ class Delivery:
         # Each message's running attempt or backoff sleep, by id.
         self._pending: dict[str, asyncio.Future[Any]] = {}
         messages.on_clean_up = self._note_clean_up
+        self._admission = admission
+        if admission:
+            admission.on_ticket = self._start
 
     @property
     def is_idle(self) -> bool:
-        return not self._served
+        return not self._served and not (self._admission and self._admission.waiting)
 
     def write(self, *written: Written) -> None:
         """Journal records and apply them. This is the only way in which `Messages` changes."""
@@ -253,13 +259,16 @@ class Delivery:
     def hold(self) -> None:
         """Stop starting attempts, but still record the outcomes of running ones."""
         self._is_held = True
+        if self._admission:
+            self._admission.is_held = True
 
     def cut(self) -> None:
         """Abort the running attempts without recording an outcome.
 
         After a restart they are repeated, and no failure is counted.
         """
-        self._is_held = self._is_cut = True
+        self.hold()
+        self._is_cut = True
         for pending in self._pending.values():
             pending.cancel()
 
@@ -273,18 +282,44 @@ class Delivery:
         self.write(*(self._messages.forget(id) for id in ids if id in self._messages))
 
     def serve(self, *lines: Line) -> None:
-        """Start a delivery task for each of these queues that has a message and no task yet."""
+        """Start delivering each of these queues that has a message, unless it is being delivered."""
         for line in lines:
-            if line[0] and line not in self._served and self._messages.head(line) is not None:
-                self._served.add(line)
-                self._start_task(self._serve(line))
+            is_new = line[0] and line not in self._served
+            if is_new and (head := self._messages.head(line)) and not self._awaits_ticket(*head):
+                self._start(line)
 
-    async def _serve(self, line: Line) -> None:
+    def serve_all(self) -> None:
+        """Start delivering the queues that a restart or a full disk has interrupted."""
+        waiting = self._admission.waiting if self._admission else ()
+        self.serve(*(line for line in self._messages.lines() if line not in waiting))
+
+    def _awaits_ticket(self, message: Message, progress: MessageProgress) -> bool:
+        if self._admission is None:
+            return False
+        if progress.due_at <= self._clock():
+            return self._admission.queues(message)
+        self._admission.waiting.pop(message.line, None)
+        return False
+
+    def _start(self, line: Line, ticket: Ticket | None = None) -> None:
+        self._served.add(line)
+        self._start_task(self._serve(line, ticket))
+
+    async def _serve(self, line: Line, ticket: Ticket | None) -> None:
         try:
+            if ticket and self._admission:
+                try:
+                    head = self._messages.head(line)
+                    if head and head[0].id == ticket.id and not self._is_held:
+                        await self._attempt_in_turn(*head)
+                finally:
+                    self._admission.leave(ticket)
             while not self._is_held and (head := self._messages.head(line)) is not None:
                 message, progress = head
                 if (pause_s := progress.due_at - self._clock()) > 0:
                     await self._unless_cancelled(message.id, self._sleep(pause_s))
+                elif self._admission and self._admission.queues(message):
+                    return
                 else:
                     await self._attempt_in_turn(message, progress)
         finally:
@@ -323,6 +358,8 @@ class Delivery:
         if self._messages.get(id)[1].state is not State.WORKING:
             self.write(self._messages.begin(id, self._clock()))
         attempt = await self._unless_cancelled(id, self._send(message, began.answers))
+        if self._admission:
+            self._admission.started(id)
         if self._messages.get(id)[1].state is not State.WORKING:
             if not attempt.cancelled():
                 attempt.exception()  # Retrieve the exception, or asyncio would log it.

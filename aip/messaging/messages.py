@@ -43,7 +43,7 @@ from ..runtime.journal.records import Form, Lift, Record
 from ..runtime.outages import outside_cause
 from ..storage import stores
 from ..storage.settings import Home
-from . import topics, webhooks
+from . import start_times, topics, webhooks
 from .addresses import unversioned
 from .audit_trail import AuditTrail
 from .backlog import BacklogIndex
@@ -89,11 +89,12 @@ from .states import (
 from .topics import Subscription, Topics
 from .webhooks import Webhooks
 
-# The journal format, now at version 10. The versions added: (2) webhooks, subscriptions and conversations; (3) approvals and
+# The journal format, now at version 12. The versions added: (2) webhooks, subscriptions and conversations; (3) approvals and
 # timers; (4) chats; (5) several waits per message; (6) paged conversations with branches; (7) clean-up messages; (8) outside
 # events, the effects of turns, and decided requests; (9) returning a claimed event to its queue, and chat turns that overtake
-# waiting turns; (10) holding and releasing messages restored from a backup; (11) the idempotency keys that senders have chosen.
-FORM = Form((Lift(),) * 10)
+# waiting turns; (10) holding and releasing messages restored from a backup; (11) the idempotency keys that senders have chosen;
+# (12) the times at which limited messages have started.
+FORM = Form((Lift(),) * 11)
 
 _MESSAGE, _PROGRESS, _FORGOTTEN, _SAID, _CLEAN_UP, _RELEASED = 1, 2, 3, 4, 5, 6
 
@@ -116,6 +117,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
     chats: list[Chat] = []  # Used only up to journal version 5.
     stored: Stored = msgspec.field(default_factory=Stored)
     events: dict[int, bytes] = {}
+    starts: start_times.Stored = {}
 
 
 _snapshot = msgspec.msgpack.Decoder(Snapshot)
@@ -140,6 +142,7 @@ class Messages:
         # The open messages whose last error has an external cause, such as an outage.
         self.delayed = Groups()
         self.events = EventIds()
+        self.starts = start_times.StartTimes()
         self._by_key: dict[str, str] = {}
         self.webhooks = Webhooks(lambda id: without_answer(self._progress[id]))
         self._by_sender: dict[str, dict[str, None]] = {}
@@ -612,6 +615,8 @@ class Messages:
             self.size_bytes += sum(map(len, said))
         elif record.kind in (topics.SUBSCRIBED, topics.UNSUBSCRIBED):
             self.topics.apply(record)
+        elif record.kind == start_times.START:
+            self.starts.apply(record.payload)
         elif record.kind == CHAT:
             self.chats.apply(record.payload)
         else:
@@ -630,13 +635,20 @@ class Messages:
         )
         events = {number: bytes(entries) for number, entries in self.events.buckets.items()}
         return Snapshot(
-            kept, order, self.webhooks.snapshot(), self.topics.all(), [], self.chats.stored(), events
+            kept,
+            order,
+            self.webhooks.snapshot(),
+            self.topics.all(),
+            [],
+            self.chats.stored(),
+            events,
+            self.starts.stored(),
         )
 
     def restore(self, snapshot: bytes) -> None:
         parts = _snapshot.decode(snapshot)
         self.chats.restore(parts.stored)
-        self.events = EventIds(parts.events)
+        self.events, self.starts = EventIds(parts.events), start_times.StartTimes(parts.starts)
         for message, progress in parts.kept:
             self._add([message], progress)
             self.size_bytes += size_of(message, progress)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..base.ids import ACROSS_RUNS
 from ..runtime.backoff import Backoff
+from ..runtime.service_limits import MessageLimits
 from .expressions.expression import Template
 
 if TYPE_CHECKING:
@@ -122,6 +123,7 @@ class AgentSpec:
     data: str = ""  # The name of the agent's data folder (`ctx.data_dir`), or "" if it has none.
     # If set, all runs share the agent with this key. If None, each run has its own agent.
     key: Template | None = None
+    message_limits: MessageLimits | None = None
 
 
 class Method(StrEnum):

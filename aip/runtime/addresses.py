@@ -38,6 +38,7 @@ from ..base.ids import (
     well_known,
 )
 from ..errors import UsageError
+from .service_limits import MessageLimits
 
 _ANY_RUN = "r-" + "0" * 18
 
@@ -58,6 +59,7 @@ class Service(msgspec.Struct, frozen=True):
     keyed: tuple[str, ...] = ()  # The addresses of the plan's agents with a `key`, which are no twins.
     classes: dict[str, str] = {}  # The type of each agent's class, where `types` does not show it.
     is_paused: bool = False  # A person has paused the service.
+    limits: dict[str, MessageLimits] = {}  # The limits on messages, by the name of each agent that has some.
 
     def own_address(self, name: str, key: str) -> str:
         """Return the address under which the agent runs. Raises `UsageError` if `key` is too long."""
@@ -96,6 +98,7 @@ class AddressBook:
 
     def __init__(self, membership: Deployed) -> None:
         self._membership = membership
+        self.services = membership.services
         self._by_run = {service.run: service for service in membership.services}
 
     def service_of(self, agent: str) -> Service | None:
@@ -190,6 +193,11 @@ class AddressBook:
         if own := self.paused_owner(address):
             return self.public(own)
         return self.forwarded(address, "") or address
+
+    def served(self, public: str) -> tuple[Service | None, str]:
+        """Return the service and the name of the agent that has this public address, or (None, "")."""
+        service, name = self._public.get((project_of(public), public.partition("@")[0]), (None, ""))
+        return service, name
 
     def owned_types(self) -> set[str]:
         """Return all types whose agents outside of runs are twins."""

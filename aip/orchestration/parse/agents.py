@@ -43,6 +43,7 @@ from ..expressions.expression import Expression
 from ..plan import AgentSpec, Isolation, Plan, Restart
 from . import vocabulary as v
 from .document import Node
+from .message_limits import MESSAGE_LIMITS, message_limits
 from .problem import quoted
 from .reader import (
     BOOLEAN,
@@ -129,6 +130,7 @@ def agent(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
         image=_image(section, isolation),
         node=section.read("node") or "",
         data=_data(section, isolation),
+        message_limits=message_limits(section),
     )
 
 
@@ -602,6 +604,11 @@ AGENT = map_of(
             "This many instances of the agent share its work. With `{min, max}`, further instances start "
             "when there is work for them.",
             1,
+        ),
+        "message_limits": Key(
+            MESSAGE_LIMITS,
+            "In a service, these limits decide when the messages for the agent start. They do not apply to "
+            "direct calls, or to the turns of a chat.",
         ),
         "isolation": Key(
             choice(Isolation),

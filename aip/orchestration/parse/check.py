@@ -40,6 +40,7 @@ from typing import Any
 from ...base.formats.json_schema import UNKNOWN, missing_field, resolved, violations, with_definitions
 from ...base.formats.spelling import normal_name
 from ...base.formats.text_file import nearest, quoted_kind
+from ...runtime.service_limits import BY_ARGUMENT
 from ..expressions.cel import ExpressionInvalid
 from ..expressions.conditions import check_condition
 from ..expressions.expression import Expression, Template
@@ -153,6 +154,7 @@ class _Check:
             yield from self._config(agent)
             yield from self._fallback(agent)
             yield from self._serves(agent)
+            yield from self._limit_key(agent)
             for message, hint in unclear_conditions(self._manifests.get(agent.name, {})):
                 yield _problem("check.approval", agent.position, f"agents.{agent.name}: {message}", hint)
         for task in (*self._plan.tasks.values(), *self._plan.closing.values()):
@@ -176,6 +178,20 @@ class _Check:
             known = [name.removeprefix(MODELS) for name in self._plan.agents if name.startswith(MODELS)]
             message = f"{agent.name}.sampling: the plan has no model {quoted(model)}"
             yield _problem("check.config", agent.position, message, nearest(model, known) or _listed(known))
+
+    def _limit_key(self, agent: AgentSpec) -> Iterator[Problem]:
+        """Report a key of `message_limits` that is an argument of none of the agent's capabilities."""
+        key, manifest = agent.message_limits and agent.message_limits.key, self._manifests.get(agent.name)
+        if not (key and key.startswith(BY_ARGUMENT) and manifest) or manifest.get("open_ended"):
+            return
+        name = key.split(".")[1]
+        inputs = [capability.get("input", True) for capability in manifest["capabilities"].values()]
+        known = sorted({parameter for schema in inputs for parameter in _properties(schema)})
+        if name not in known:
+            message = (
+                f"agents.{agent.name}.message_limits.each.key: no capability has the parameter {quoted(name)}"
+            )
+            yield _problem("check.config", agent.position, message, nearest(name, known) or _listed(known))
 
     def _serves(self, agent: AgentSpec) -> Iterator[Problem]:
         """Report `serves` patterns that overlap with those of an earlier model."""

@@ -188,6 +188,15 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
         plan = replace(plan, rules=rules(found))
     if "tasks" not in found and "agents" in found:
         _check_service(reader, found, plan)
+    for spec in plan.agents.values():
+        if spec.message_limits and spec.name not in plan.serves:
+            message = f"agents.{spec.name}.message_limits is only for a service's agent without `key`"
+            hint = (
+                "remove it; limits.concurrency limits the tasks of a run"
+                if tasks
+                else "remove one of the two"
+            )
+            reader.problem("plan.value", spec.position, message, hint)
     if "schedules" in found:
         from .schedules import schedules
 

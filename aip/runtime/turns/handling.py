@@ -22,10 +22,11 @@ from ..delivery.calls import receipt_check
 from ..delivery.frames import Outbox
 from ..delivery.live_text import PassageWriter, is_summary
 from ..durable.open_calls import HAS_CLEANED_UP, OpenCall
-from ..envelope import Kind, Part, Taken
+from ..envelope import Kind, Part, ProgressUpdate, Taken
 from ..guard import approval
 from ..new_message import GIVEN_KEY
 from ..outages import PROBE
+from ..service_limits import REPORT_AFTER_S, REPORT_START, STARTED
 from ..terms import Terms
 from ..transcripts.lifetime import ONLY_CONTINUE, ServiceEnded
 from ..transcripts.transcript import AGAIN, PlatformSteps
@@ -232,6 +233,20 @@ async def _handle(
     turn: CellTurn, instance: Agent, spec: Capability | None, terms: Terms, given: Any
 ) -> bytes:
     cell, envelope = turn.cell, turn.envelope
+    if REPORT_START in envelope.labels and not hasattr(type(instance), "_passes_on"):
+        # The label is removed, since the turn's own calls would inherit it.
+        labels = tuple(label for label in envelope.labels if label != REPORT_START)
+        turn.envelope = msgspec.structs.replace(envelope, labels=labels)
+        report = asyncio.get_running_loop().call_later(
+            REPORT_AFTER_S,
+            cell.router.send,
+            envelope.origin,
+            ProgressUpdate(envelope.id, None, STARTED),
+        )
+        try:
+            return await _handle(turn, instance, spec, terms, given)
+        finally:
+            report.cancel()
     turn.runs_unrecorded = turn.recorder is None
     if spec is None:
         name = envelope.capability

@@ -1,0 +1,328 @@
+"""Decides when a message for an agent may start: within its service's limits, fairly among keys, and never all at once.
+
+The first message of each delivery queue waits here, in the state `accepted`, and costs no task. It belongs to two groups: the
+*lane* of its agent type, and its *key* within that lane. It gets a `Ticket` when both groups have room. The keys of a lane take
+turns, so a burst for one key delays another key by one turn.
+
+    a group has no room while                                          until
+    `concurrency` attempts run                                         one of them ends
+    `starts` attempts have started within the period, or are about to  the oldest of these starts is a period old
+    `STARTING_MAX` attempts of the lane are on their way to an agent   one starts, ends, or has waited for `STARTING_S`
+
+An attempt *starts* when the broker learns that the agent's code runs, from the agent's report or from its answer. That is never
+before the real start, so attempts that waited for a process or in a mailbox cannot exceed a limit by starting together. The
+third row is flow control: a backlog is fed to the agents as fast as they take it up, however long its work then lasts.
+
+Only the times of starts are journaled (`start_times.py`). The attempts that a crash of the broker has interrupted are still
+`working`. They get their tickets back before any other message, and without a check.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import heapq
+import math
+from collections import OrderedDict, deque
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from ..base.ids import TOPIC, type_of
+from ..errors import AIPError
+from ..runtime import codec
+from ..runtime.addresses import AddressBook, Service
+from ..runtime.service_limits import BY_AGENT, BY_SENDER, Limit, MessageLimits
+from .addresses import is_url, unversioned
+from .messages import Messages
+from .retries import person_waits
+from .start_times import start_record
+from .states import Line, Message, State
+
+RUNNING_MAX = 10_000  # The most attempts that run for an agent type whose plan gives no `concurrency`.
+STARTING_MAX = 64
+STARTING_S = (
+    1.0  # An attempt that has not started by then waits for a process or in a mailbox, and so causes no load.
+)
+LOOK_S = 2.0  # While messages wait, a changed plan and the end of a pause are noticed within this time.
+SORTED_AT_ONCE = 500  # After this many new messages, the loop yields to other tasks.
+
+_UNLIMITED = MessageLimits()
+
+
+@dataclass(slots=True)
+class _Group:
+    name: str
+    running: int = 0
+    reserved: int = 0  # The number of running attempts that have not yet started.
+
+    @property
+    def digest(self) -> bytes:
+        return hashlib.blake2b(self.name.encode(errors="replace"), digest_size=16).digest()
+
+
+@dataclass(slots=True)
+class _Key(_Group):
+    # Most keys have one message, and an empty deque takes 600 bytes. So only further messages get one.
+    first: Message | None = None
+    rest: deque[Message] | None = None
+
+    def add(self, message: Message, is_urgent: bool) -> None:
+        if self.first is None:
+            self.first = message
+            return
+        self.rest = self.rest or deque()
+        if is_urgent:
+            self.rest.appendleft(self.first)
+            self.first = message
+        else:
+            self.rest.append(message)
+
+    def drop_first(self) -> None:
+        self.first = self.rest.popleft() if self.rest else None
+
+
+@dataclass(slots=True)
+class _Lane(_Group):
+    limits: MessageLimits = _UNLIMITED
+    is_paused: bool = False
+    waiting: int = 0
+    keys: dict[str, _Key] = field(default_factory=dict)  # The keys with waiting or running messages.
+    turns: OrderedDict[str, None] = field(default_factory=OrderedDict)  # The keys that may have room.
+    due: list[tuple[float, str]] = field(default_factory=list)  # A heap of the keys that wait for a time.
+    starting: dict[str, float] = field(default_factory=dict)  # When each ticket was given, by message id.
+
+
+class Ticket(NamedTuple):
+    """The permission for one attempt at the message `id`."""
+
+    id: str
+    lane: _Lane
+    key: _Key
+    limits: MessageLimits
+
+    @property
+    def limits_starts(self) -> bool:
+        return bool(self.limits.whole.starts or self.limits.each.starts)
+
+
+class Admission:
+    def __init__(
+        self,
+        messages: Messages,
+        append: Callable[..., None],
+        addresses: Callable[[], Awaitable[AddressBook]],
+        *,
+        clock: Callable[[], float],
+        start_task: Callable[[Coroutine[Any, Any, None]], object] = asyncio.ensure_future,
+    ) -> None:
+        """`append` writes records to the journal. `addresses` returns the current resolver, which knows the services."""
+        self._messages, self._append, self._addresses = messages, append, addresses
+        self._clock, self._start_task = clock, start_task
+        # Called with each new ticket. The receiver makes the attempt, and then calls `leave`.
+        self.on_ticket: Callable[[Line, Ticket], None] = lambda line, ticket: None
+        self.is_held = False  # If true, no further ticket is given.
+        self.waiting: dict[Line, Message] = {}  # Lanes may also hold outdated messages, which are not here.
+        self._unsorted: list[Message] = []
+        self._lanes: dict[str, _Lane] = {}
+        self._services: tuple[Service, ...] = ()
+        self._reserved: dict[str, Ticket] = {}  # The tickets of attempts that have not yet started.
+        heads = filter(None, map(messages.head, messages.lines()))
+        self._interrupted = {message.id for message, progress in heads if progress.state is State.WORKING}
+        self._has_news: asyncio.Event | None = None  # None unless `_admit_all` runs.
+
+    def queues(self, message: Message) -> bool:
+        """Make the first message of a delivery queue wait for a ticket. Return False if this message needs none.
+
+        A person waits for the turn of a chat. A topic, a URL and the connector of a queued effect are no agents.
+        """
+        is_turn = message.id in self._messages.chats or (message.cancels and message.cancels.is_turn)
+        if is_turn or message.keep_s or is_url(message.recipient) or type_of(message.recipient) == TOPIC:
+            self.waiting.pop(message.line, None)
+            return False
+        if (known := self.waiting.get(message.line)) is None or known.id != message.id:
+            self.waiting[message.line] = message
+            self._unsorted.append(message)
+            self._wake()
+        return True
+
+    def awaiting_start(self, id: str) -> Ticket | None:
+        """Return the message's ticket if its attempt has not yet started."""
+        return self._reserved.get(id)
+
+    def started(self, id: str, *, counts: bool = True) -> None:
+        """Note that the attempt at the message `id` has started. If `counts` is false, it never will."""
+        if (ticket := self._reserved.pop(id, None)) is None:
+            return
+        _, lane, key, limits = ticket
+        lane.starting.pop(id, None)
+        for group, limit in (lane, limits.whole), (key, limits.each):
+            group.reserved -= 1
+            if counts and limit.starts:
+                record = start_record(group.digest, limit.period_s, self._clock())
+                self._messages.starts.apply(record[1])
+                # If the journal refuses this record, it also refuses the attempt's end, and a restart counts the attempt.
+                with suppress(AIPError, OSError):
+                    self._append(record)
+        self._offer(lane, key)
+
+    def leave(self, ticket: Ticket) -> None:
+        """Take a ticket back. If its attempt was made, `started` has been called."""
+        self.started(ticket.id, counts=False)
+        ticket.lane.running -= 1
+        ticket.key.running -= 1
+        self._offer(ticket.lane, ticket.key)
+
+    def _offer(self, lane: _Lane, key: _Key) -> None:
+        """Give a key its next turn, since it may have room again. Forget it if it has no messages."""
+        if key.first is not None:
+            lane.turns[key.name] = None
+        elif not key.running:
+            lane.keys.pop(key.name, None)
+        if lane.waiting:
+            self._wake()
+        elif not lane.running:
+            self._lanes.pop(lane.name, None)
+
+    def _wake(self) -> None:
+        if self._has_news is None:
+            self._has_news = asyncio.Event()
+            self._start_task(self._admit_all(self._has_news))
+        self._has_news.set()
+
+    async def _admit_all(self, has_news: asyncio.Event) -> None:
+        try:
+            while self.waiting and not self.is_held:
+                has_news.clear()
+                try:
+                    book = await self._addresses()
+                except AIPError:  # No message starts until the orchestrator has told the limits.
+                    wait_s = LOOK_S
+                else:
+                    await self._sort_new(book)
+                    now = self._clock()
+                    times = [self._admit(lane, now) for lane in list(self._lanes.values()) if lane.waiting]
+                    wait_s = min(min(times, default=math.inf) - now, LOOK_S)
+                if self.waiting:
+                    timer = asyncio.get_running_loop().call_later(wait_s, has_news.set)
+                    await has_news.wait()
+                    timer.cancel()
+        finally:
+            # After an error, `Delivery.serve_all` queues the messages again.
+            self._has_news, self.waiting, self._unsorted = None, {}, []
+            self._empty_lanes()
+
+    def _empty_lanes(self) -> None:
+        for lane in list(self._lanes.values()):
+            lane.waiting, lane.turns, lane.due = 0, OrderedDict(), []
+            lane.keys = {name: key for name, key in lane.keys.items() if key.running}
+            for key in lane.keys.values():
+                key.first = key.rest = None
+            if not lane.running:
+                del self._lanes[lane.name]
+
+    async def _sort_new(self, book: AddressBook) -> None:
+        """Put new messages into their lanes. If a service has changed, all waiting messages are sorted again."""
+        if book.services != self._services:
+            self._services, self._unsorted = book.services, list(self.waiting.values())
+            self._empty_lanes()
+        new, self._unsorted = self._unsorted, []
+        for count, message in enumerate(new, 1):
+            if self._is_current(message):
+                self._sort(message, book)
+            if count % SORTED_AT_ONCE == 0:
+                await asyncio.sleep(0)
+
+    def _sort(self, message: Message, book: AddressBook) -> None:
+        agent = unversioned(book.public(book.forwarded(message.recipient, message.run) or message.recipient))
+        service, name = book.served(agent)
+        # A clean-up is not limited, since the end of its service may wait for it.
+        lane_name = f"{type_of(agent)}{' clean-ups' if message.cancels else ''}"
+        if (lane := self._lanes.get(lane_name)) is None:
+            lane = self._lanes[lane_name] = _Lane(lane_name)
+        lane.limits = service.limits.get(name, _UNLIMITED) if service and not message.cancels else _UNLIMITED
+        lane.is_paused = bool(service and service.is_paused)
+        key_name = f"{lane_name} {key_of(message, agent, lane.limits.key)}"
+        if (key := lane.keys.get(key_name)) is None:
+            key = lane.keys[key_name] = _Key(key_name)
+        if message.id in self._interrupted:
+            self._interrupted.remove(message.id)
+            self._give_ticket(message, lane, key)
+            return
+        progress = self._messages.get(message.id)[1]
+        # Work goes first if a person waits for it, or has just approved or answered it.
+        is_urgent = bool(progress.approved or progress.answers or progress.decided) or person_waits(message)
+        if key.first is None or is_urgent:
+            lane.turns[key_name] = None
+        if is_urgent:
+            lane.turns.move_to_end(key_name, last=False)
+        key.add(message, is_urgent)
+        lane.waiting += 1
+
+    def _is_current(self, message: Message) -> bool:
+        """Return whether a message still waits for a ticket. It may have been cancelled, or have expired."""
+        if self.waiting.get(message.line) is not message:
+            return False
+        if (head := self._messages.head(message.line)) is not None and head[0].id == message.id:
+            return True
+        del self.waiting[message.line]
+        return False
+
+    def _admit(self, lane: _Lane, now: float) -> float:
+        """Give tickets while the lane has room. Return the time at which it may have room again without any news."""
+        while lane.due and lane.due[0][0] <= now:
+            lane.turns[heapq.heappop(lane.due)[1]] = None
+        while lane.turns:
+            if (free_at := self._lane_free_at(lane, now)) > now:
+                return free_at
+            if (key := lane.keys.get(lane.turns.popitem(last=False)[0])) is None or key.first is None:
+                continue
+            if self._is_current(message := key.first):
+                if (free_at := self._free_at(key, lane.limits.each, math.inf)) > now:
+                    if free_at < math.inf:
+                        heapq.heappush(lane.due, (free_at, key.name))
+                    continue
+                self._give_ticket(message, lane, key)
+            key.drop_first()
+            lane.waiting -= 1
+            self._offer(lane, key)
+        return lane.due[0][0] if lane.due else math.inf
+
+    def _lane_free_at(self, lane: _Lane, now: float) -> float:
+        # A paused service refuses every attempt. A few messages try all the same, and so show people why they wait.
+        if lane.is_paused and (lane.limits != _UNLIMITED or lane.waiting > STARTING_MAX):
+            return math.inf
+        while len(lane.starting) >= STARTING_MAX:
+            id, given_at = next(iter(lane.starting.items()))
+            if given_at <= now < given_at + STARTING_S:
+                return given_at + STARTING_S
+            del lane.starting[id]
+        return self._free_at(lane, lane.limits.whole, RUNNING_MAX)
+
+    def _free_at(self, group: _Group, limit: Limit, running_max: float) -> float:
+        if group.running >= (limit.concurrency or running_max):
+            return math.inf
+        return self._messages.starts.next_start(group.digest, limit, group.reserved) if limit.starts else 0.0
+
+    def _give_ticket(self, message: Message, lane: _Lane, key: _Key) -> None:
+        del self.waiting[message.line]
+        for group in lane, key:
+            group.running += 1
+            group.reserved += 1
+        lane.starting[message.id] = self._clock()
+        ticket = self._reserved[message.id] = Ticket(message.id, lane, key, lane.limits)
+        self.on_ticket(message.line, ticket)
+
+
+def key_of(message: Message, agent: str, source: str) -> str:
+    """Return the key of a message for `agent`. All messages that lack the argument in `source` share the key ""."""
+    if source in (BY_AGENT, BY_SENDER):
+        return agent.partition("/")[2] if source == BY_AGENT else unversioned(message.sender)
+    value = codec.decode(message.payload)
+    for part in source.split(".")[1:]:
+        if isinstance(value, list) and part.isdecimal() and int(part) < len(value):
+            value = value[int(part)]
+        else:
+            value = value.get(part) if isinstance(value, dict) else None
+    return "" if value is None else str(value)

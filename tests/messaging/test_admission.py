@@ -1,0 +1,258 @@
+"""A service's limits, the fairness among keys and the flow of a backlog, on a virtual clock."""
+
+import asyncio
+import itertools
+import random
+from collections import Counter
+
+import pytest
+from simulation.clock import VirtualLoop
+
+from aip.errors import AgentFailed, PlatformUnavailable
+from aip.messaging import Delivery, Message, Messages
+from aip.messaging.admission import RUNNING_MAX, STARTING_MAX, Admission, key_of
+from aip.messaging.states import ENDED
+from aip.runtime import codec
+from aip.runtime.addresses import AddressBook, Service
+from aip.runtime.delivery.placement import Membership
+from aip.runtime.service_limits import Limit, MessageLimits
+
+RUN, POOL, OWN = "r-" + "1" * 18, "5" * 12, "mailer@" + "a" * 12
+BY_CUSTOMER = "arguments.customer"
+
+
+class Shop:
+    """A broker, and an agent that takes `wake_s` to start a message and `work_s` to handle it."""
+
+    def __init__(self, limits=None, work_s=1.0, wake_s=0.0):
+        self.loop, self.rng = asyncio.get_running_loop(), random.Random(1)
+        self.work_s, self.wake_s = lambda: work_s, lambda: wake_s
+        self.serve(limits)
+        self.numbers, self.tasks, self.tasks_max = itertools.count(), set(), 0
+        self.starts, self.running, self.most = [], Counter(), Counter()
+        self.failure_chance, self.is_away = 0.0, False
+        self.open(Messages())
+
+    def serve(self, limits, is_paused=False):
+        limits = {"mailer": limits} if limits else {}
+        service = Service("shop", {"mailer": OWN}, RUN, POOL, is_paused=is_paused, limits=limits)
+        self.book = AddressBook(Membership(0, services=(service,)))
+
+    def open(self, messages):
+        self.messages, shared = messages, {"clock": self.loop.time, "start_task": self.task}
+        self.admission = Admission(messages, lambda *_: None, self.addresses, **shared)
+        self.delivery = Delivery(
+            messages, lambda *_: None, self.attempt, rng=self.rng, admission=self.admission, **shared
+        )
+        self.delivery.serve_all()
+
+    async def crash(self):
+        snapshot, messages = self.messages.snapshot(), Messages()
+        for task in self.tasks:
+            task.cancel()
+        await asyncio.gather(*self.tasks, return_exceptions=True)
+        messages.restore(snapshot)
+        self.open(messages)
+
+    def task(self, work):
+        self.tasks.add(task := asyncio.ensure_future(work))
+        task.add_done_callback(self.tasks.discard)
+        self.tasks_max = max(self.tasks_max, len(self.tasks))
+
+    async def addresses(self):
+        if self.is_away:
+            raise PlatformUnavailable("the orchestrator restarts")
+        return self.book
+
+    async def attempt(self, message, answers):
+        customer = codec.decode(message.payload)["customer"]
+        await asyncio.sleep(self.wake_s())
+        self.starts.append((self.loop.time(), customer, message.id))
+        self.admission.started(message.id)
+        self.running.update((customer, "all"))
+        self.most |= self.running
+        try:
+            await asyncio.sleep(self.work_s())
+        finally:
+            self.running.subtract((customer, "all"))
+        if self.rng.random() < self.failure_chance:
+            raise AgentFailed("by chance")
+        return b"\xc0"
+
+    def send(self, customer, count=1, to="shop.mailer@" + POOL + "/{}"):
+        for number in itertools.islice(self.numbers, count):
+            payload = codec.encode({"customer": customer})
+            message = Message(f"m-{number}", "client/a", to.format(number), "mail", payload, self.loop.time())
+            self.delivery.write(*self.messages.accept(message))
+            self.delivery.serve(message.line)
+        return message.id
+
+    async def drained(self):
+        while not self.delivery.is_idle:
+            await asyncio.sleep(1)
+        await asyncio.sleep(5)
+        assert all(progress.state in ENDED for _, progress in self.messages.listed())
+        assert not (self.tasks or self.admission._lanes or self.admission._reserved)
+
+    def most_starts(self, period_s, customer=None):
+        times = [at for at, whose, _ in self.starts if customer in (None, whose)]
+        return max(sum(at <= other < at + period_s - 1e-6 for other in times) for at in times)
+
+
+def run(main):
+    loop = VirtualLoop(random.Random(0))
+    loop.run_until_complete(main)
+    loop.close()
+
+
+def virtual(test):
+    return lambda: run(test())
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_no_limit_is_exceeded_and_each_message_ends(seed):
+    """Q23."""
+
+    async def main():
+        rng = random.Random(seed)
+        whole, each = Limit(rng.randint(2, 8), rng.randint(5, 20), 10.0), Limit(2, rng.randint(1, 6), 7.0)
+        shop = Shop(MessageLimits(whole, each, BY_CUSTOMER))
+        shop.failure_chance = 0.2
+        shop.work_s, shop.wake_s = lambda: rng.choice((0, 0.1, 3)), lambda: rng.choice((0, 0, 0.5, 12))
+        for _ in range(30):
+            id = shop.send(rng.choice("abcde"), rng.choice((1, 1, 9)))
+            if rng.random() < 0.2:
+                shop.delivery.cancel(id)
+            await asyncio.sleep(rng.choice((0, 0.3, 5)))
+        await shop.drained()
+        assert shop.most["all"] <= whole.concurrency
+        assert shop.most_starts(10.0) <= whole.starts
+        for customer in {customer for _, customer, _ in shop.starts}:
+            assert shop.most[customer] <= 2
+            assert shop.most_starts(7.0, customer) <= each.starts
+
+    run(main())
+
+
+@virtual
+async def test_a_limit_is_used_in_full():
+    shop = Shop(MessageLimits(Limit(starts=10, period_s=60.0)), work_s=500.0)
+    shop.send("a", 35)
+    await shop.drained()
+    assert Counter(round(at - shop.starts[0][0]) for at, _, _ in shop.starts) == {
+        0: 10,
+        60: 10,
+        120: 10,
+        180: 5,
+    }
+
+
+@virtual
+async def test_one_customers_burst_delays_another_by_one_turn():
+    """Q24."""
+    shop = Shop(MessageLimits(Limit(concurrency=1), key=BY_CUSTOMER))
+    shop.send("big", 500)
+    await asyncio.sleep(2.5)
+    shop.send("small", 2)
+    await shop.drained()
+    assert [customer for _, customer, _ in shop.starts[3:8]] == ["big", "small", "big", "small", "big"]
+
+
+@virtual
+async def test_every_address_of_an_agent_counts_towards_its_limits():
+    shop = Shop(MessageLimits(Limit(concurrency=1)))
+    for address in ("shop.mailer@" + POOL + "/{}", OWN + "/" + RUN + ".mailer:{}", OWN + "/{}"):
+        shop.send("a", 3, address)
+    await shop.drained()
+    assert (len(shop.starts), shop.most["all"]) == (9, 1)
+
+
+@virtual
+async def test_limits_hold_across_a_crash_and_interrupted_work_keeps_its_place():
+    """Q23."""
+    shop = Shop(MessageLimits(Limit(2, 5, 3_600.0), key=BY_CUSTOMER), work_s=10.0)
+    for customer in "aabcdefg":
+        shop.send(customer)
+    await asyncio.sleep(15)
+    interrupted = [id for _, _, id in shop.starts[2:]]
+    await shop.crash()
+    await asyncio.sleep(3_000)
+    assert sorted(id for _, _, id in shop.starts[4:]) == sorted(interrupted)
+    await shop.drained()
+    assert shop.most["all"] == 2
+
+
+@virtual
+async def test_an_update_of_the_limits_applies_to_the_messages_that_wait():
+    shop = Shop(MessageLimits(Limit(starts=1, period_s=86_400.0)))
+    shop.send("a", 10)
+    await asyncio.sleep(100)
+    assert len(shop.starts) == 1
+    shop.serve(MessageLimits(each=Limit(concurrency=3), key=BY_CUSTOMER))
+    await asyncio.sleep(100)
+    assert (len(shop.starts), shop.most["a"]) == (10, 3)
+
+
+@virtual
+async def test_nothing_starts_while_the_limits_are_unknown_or_the_service_is_paused():
+    limits = MessageLimits(Limit(concurrency=2))
+    shop = Shop(limits)
+    shop.is_away = True
+    shop.send("a", 5)
+    await asyncio.sleep(100)
+    shop.is_away = False
+    shop.serve(limits, is_paused=True)
+    await asyncio.sleep(100)
+    assert not shop.starts
+    shop.serve(limits)
+    await shop.drained()
+    assert len(shop.starts) == 5
+
+
+@virtual
+async def test_a_cancelled_message_frees_its_queue_for_another_key():
+    shop = Shop(MessageLimits(each=Limit(starts=1, period_s=86_400.0), key=BY_CUSTOMER))
+    _, blocked, _ = (shop.send(customer, to=f"shop.mailer@{POOL}/one") for customer in "aab")
+    await asyncio.sleep(100)
+    shop.delivery.cancel(blocked)
+    await asyncio.sleep(1)
+    assert [customer for _, customer, _ in shop.starts] == ["a", "b"]
+
+
+@pytest.mark.parametrize("count", [500, 5_000])
+def test_a_backlog_holds_no_task_for_a_message_that_waits(count):
+    """Q25."""
+
+    async def main():
+        shop = Shop(work_s=0.0, wake_s=0.01)
+        shop.send("a", count)
+        await shop.drained()
+        assert len(shop.starts) == count
+        assert shop.tasks_max <= 2 * STARTING_MAX + 2
+
+    run(main())
+
+
+@virtual
+async def test_long_work_without_limits_all_runs_at_once():
+    shop = Shop(work_s=60.0, wake_s=0.01)
+    shop.send("a", 2_000)
+    await shop.drained()
+    assert shop.most["all"] == 2_000 < RUNNING_MAX
+
+
+@pytest.mark.parametrize(
+    ("source", "key"),
+    [
+        ("agent", "ada"),
+        ("sender", "client/bob"),
+        ("arguments.order.customer", "7"),
+        ("arguments.order.lines.1", "tea"),
+        ("arguments.order.lines.2", ""),
+        ("arguments.order.customer.name", ""),
+        ("arguments.missing", ""),
+    ],
+)
+def test_the_key_of_a_message(source, key):
+    payload = codec.encode({"order": {"customer": 7, "lines": ["milk", "tea"]}})
+    assert key_of(Message("m-1", "client/bob", "a/ada", "do", payload, 0.0), "a/ada", source) == key
