@@ -49,7 +49,7 @@ from aip.governance.audit.signed_note import signer_of
 from aip.runtime.envelope import masked
 from aip.runtime.journal.disk_space import Reserve
 from aip.runtime.journal.log import DiskFull
-from aip.runtime.tick import next_tick
+from aip.runtime.tick import next_tick, until_tick_s
 from aip.runtime.turns.audit_note import PERSONAL
 from aip.storage import stores
 from aip.storage.settings import Home
@@ -196,7 +196,7 @@ class AuditLog(Process):
         trouble = ""
         while True:
             try:
-                async with asyncio.timeout(CHECKPOINT_EVERY_S):
+                async with asyncio.timeout(until_tick_s(CHECKPOINT_EVERY_S)):
                     await self._many_unsigned.wait()
             except TimeoutError:
                 pass  # Sign the new entries, however few they are.

@@ -57,6 +57,9 @@ class ProcessHost(ABC):
     def survivors(self) -> list[str]:
         """Return the names of the processes that are still running, so that a starting orchestrator can adopt them."""
 
+    async def collect_metrics(self) -> None:  # noqa: B027 - processes on Ray report every second by themselves
+        """Make all processes report their metrics now."""
+
     @abstractmethod
     def clock(self, site: NodePaths) -> Clock: ...
 

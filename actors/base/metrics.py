@@ -8,6 +8,8 @@ also counts the process's audit entries. The only extra work per message is to r
                                                        ▲
                                                        └── `aip metrics`, `aip top`: the same numbers without Prometheus
 
+An embedded platform has no exporter. There a process reports only after an audit event, and when `aip metrics` asks.
+
 All metrics are exported as Ray gauges, because Ray's other metric types do not fit. A Ray counter cannot be initialised to 0,
 so Prometheus would miss its first increment. A Ray histogram accepts only one duration at a time, and Ray's agent then replays
 each duration separately.
@@ -19,7 +21,7 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from http.client import HTTPConnection, HTTPException
 from typing import Any, Protocol
 
@@ -31,7 +33,7 @@ from aip.governance.audit.feed import AuditFeed
 from aip.orchestration.breaker import Breakers, BreakerState
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.ports import CellLost, NotSent
-from aip.runtime.tick import next_tick
+from aip.runtime.tick import Ticker, next_tick
 from aip.telemetry.metrics import (
     Measure,
     MetricsReport,
@@ -77,15 +79,21 @@ class MetricsReporter:
         self._process = process
         self._tally = ProcessMetrics()
         self._telling = asyncio.Lock()
+        self._ticker, self._has_news = Ticker(), False
         process.feed.on_note = self._noted
 
     def _noted(self, kind: str, subject: str, detail: Mapping[str, Any]) -> None:
         if (measure := noted(kind, subject, detail)) is not None:
             self._tally.add(measure)
+        self._has_news = True
+        self._ticker.wake()
 
     async def run(self) -> None:
         while True:
-            await next_tick(TELL_EVERY_S)
+            await self._ticker.next(
+                lambda: self._has_news or not self._process.site.is_embedded, TELL_EVERY_S
+            )
+            self._has_news = False
             await self.tell()
 
     async def tell(self) -> None:
@@ -170,8 +178,9 @@ def cell_measures(cell: Cell, breakers: Breakers) -> Iterator[Measure]:
 class MetricsCollector:
     """Sums the metrics of a node's processes. It runs in the node agent."""
 
-    def __init__(self, node: str, *, has_exporter: bool = True) -> None:
-        self._has_exporter = has_exporter
+    def __init__(self, node: str, *, collect: Callable[[], Awaitable[None]] | None = None) -> None:
+        """`collect` makes all processes report. A node that has it has no exporter."""
+        self._collect = collect
         self._node = node
         self._totals = NodeMetrics()
         self._gauges: dict[str, Any] = {}
@@ -183,7 +192,9 @@ class MetricsCollector:
 
     @handles(NodeClient.metrics)
     async def _metrics(self) -> NodeTotals:
-        if self._has_exporter and not self._exporter:
+        if self._collect is not None:
+            await self._collect()
+        elif not self._exporter:
             self._exporter = await asyncio.to_thread(exporter)
         now = time.monotonic()
         processes = [

@@ -31,9 +31,9 @@ from collections.abc import Callable
 from aip.runtime.hosting.host import Host
 from aip.runtime.turns.handling import perform
 
-from ..records.health import HealthPage
+from ..records.health import BEAT_S, HealthPage
 
-LOOK_EVERY_S = 0.1
+LOOK_EVERY_S = 0.1  # How often the watchdog looks during a stall.
 PAUSE_S = (
     # If the process used no CPU for this long, it was suspended, and no agent is blamed for the stall.
     2.0
@@ -83,8 +83,9 @@ class Watchdog:
         self._leaving = False
         threading.Thread(target=self._watch, name="aip-watchdog", daemon=True).start()
 
-    def beat(self) -> None:
-        self._beat = time.monotonic()
+    def beat(self, idle_s: float = 0.0) -> None:
+        """Note that the loop runs. An idle loop passes the time for which it may now sleep, which is no stall."""
+        self._beat = time.monotonic() + idle_s
 
     def leave(self) -> None:
         """Stop watching, because the process is shutting down gracefully."""
@@ -95,7 +96,9 @@ class Watchdog:
         runner: threading.Thread | None = None
         idle_s = time.monotonic() - time.process_time()
         while not self._leaving:
-            time.sleep(LOOK_EVERY_S)
+            # Sleep until a stall could have lasted half of `warn_s`. A turn may begin and block at any moment.
+            now = time.monotonic()
+            time.sleep(max(LOOK_EVERY_S, min(min(self._beat, now) + self._warn_s / 2 - now, BEAT_S)))
             is_running = self._loop.is_running() or (runner and runner.is_alive())
             if self._owns_process and not (is_running or self._leaving):
                 print("aip: a callback ended this cell's loop; it goes on", file=sys.__stderr__, flush=True)

@@ -1,6 +1,6 @@
 """The policy in one process. The guard checks every message against it, and a new version replaces it at run time.
 
-The file `AIP_HOME/policy/versions.json` is polled five times a second, with one `stat`. A new version is prepared in a thread
+The file `AIP_HOME/policy/versions.json` is polled twice a second, with one `stat`. A new version is prepared in a thread
 before it is used. The process then confirms the version, and `aip policy reload` waits for that (`policy/followers.py`).
 
 A decision can carry obligations. Each obligation is fulfilled as follows, or else the message is refused:
@@ -104,7 +104,7 @@ if TYPE_CHECKING:
     from aip.governance.effects.gateway import Proposal, Ruling
 
 # The interval for polling the policy's version. It matches the heartbeat, to avoid extra wake-ups.
-LOOK_EVERY_S = 0.2
+LOOK_EVERY_S = 0.5
 FIRST_LOOK_EVERY_S = 0.1
 # How long to wait for the first policy. In a new data directory, the policy is first tested on both policy engines.
 FIRST_S = 60.0
@@ -188,6 +188,7 @@ class LocalPolicy:
         self._isolation = isolation
         self._serving = PolicyWithOwnCalls()
         self.labels = SeenLabels(SessionLabels(stores.LABELS.at(home)), clock)
+        self._versions_path = rollout.folder(home) / rollout.VERSIONS
         self._stamp: tuple[int, int] | None = None
         self._follower: Follower | None = None
         self.credentials = credentials_of(home, epoch)  # `epoch` returns the newest kill order's epoch.
@@ -275,7 +276,7 @@ class LocalPolicy:
                 self._follower.close()
 
     async def _look(self) -> None:
-        stamp = _stamp_of(rollout.folder(self._home) / rollout.VERSIONS)
+        stamp = _stamp_of(self._versions_path)
         if stamp is None or stamp == self._stamp:
             return
         try:

@@ -26,6 +26,7 @@ from aip.governance.kill.site import (
     stricter_here,
     write_contact,
 )
+from aip.runtime.tick import next_tick
 from aip.storage import stores
 from aip.storage.settings import Home
 
@@ -67,7 +68,7 @@ class Headquarters:
             if self._contact is not None and time.monotonic() >= self._ask_at:
                 await self._keep_contact(self._contact)
                 self._ask_at = time.monotonic() + ASK_EVERY_S
-            await asyncio.sleep(LOOK_EVERY_S)
+            await next_tick(LOOK_EVERY_S)
 
     def _apply(self) -> None:
         """Apply the `site` settings, which set the time at which effects stop if headquarters stays unreachable.

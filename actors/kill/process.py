@@ -57,7 +57,7 @@ from aip.runtime.notifications import (
     encode_record,
 )
 from aip.runtime.ports import CellLost, NotSent
-from aip.runtime.tick import next_tick
+from aip.runtime.tick import Ticker, next_tick
 from aip.storage import stores
 from aip.telemetry.metrics import Measure
 
@@ -67,6 +67,7 @@ from ..clients.cell import CellClient
 from ..clients.kill import KillClient
 from ..clients.orchestrator import OrchestratorClient
 from ..ipc.request import handles
+from ..records.health import BEAT_S
 from ..records.live_settings import LOOK_EVERY_S as SETTINGS_EVERY_S
 from ..records.live_settings import LiveSettings
 from .headquarters import Headquarters
@@ -147,6 +148,7 @@ class KillSwitch(Process):
         self._lease_issuer, self._lease_lock = LeaseIssuer(self.fence), asyncio.Lock()
         self._nodes = NodeReports(self.site.fence)
         self._renewing: set[str] = set()
+        self._unaudited = Ticker()
 
     def begin(self) -> None:
         self._delivery = self._new_delivery()
@@ -272,7 +274,8 @@ class KillSwitch(Process):
                 seen = self.fence.revision()
                 await self._notify_new_orders()
             self._keep()
-            await next_tick(LOOK_EVERY_S)
+            # Guards on this node read the fence themselves. Only other nodes depend on this loop for a new order.
+            await next_tick(LOOK_EVERY_S if self._renewing else BEAT_S)
 
     async def _notify_new_orders(self) -> None:
         history = await asyncio.to_thread(lambda: list(self.fence.history()))
@@ -286,6 +289,7 @@ class KillSwitch(Process):
             self._delivery.post(event["id"], encode(event), receivers)
             self._progress.noticed += 1
             self._keep((_NOTICED, self._progress.noticed.to_bytes(8, "big")))
+        self._unaudited.wake()
         async with self._orders_changed:
             self._orders_changed.notify_all()
 
@@ -307,7 +311,7 @@ class KillSwitch(Process):
                 # Report an audit failure only if most replicas are reachable. Otherwise the log is merely waiting for them.
                 if self._has_quorum:
                     await self._feed(triggers.AuditAnswered(confirmed=False))
-            await next_tick(LOOK_EVERY_S)
+            await self._unaudited.next(lambda: self._progress.audited < self._progress.noticed, LOOK_EVERY_S)
 
     async def _audit(self) -> None:
         """Enter all new orders in the audit log, in order, durably."""

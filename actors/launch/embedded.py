@@ -15,7 +15,6 @@ import os
 import socket
 import stat
 import tempfile
-import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
@@ -57,7 +56,6 @@ from .ray_head import temp_root
 HostType = Callable[[NodePaths, ImportedCode], EmbeddedHost]
 
 RELEASED_WITHIN_S = 10.0
-CHECK_FILES_EVERY_S = 0.5
 OPENED_WITHIN_S = 120.0
 
 _log = logging.getLogger("aip.embedded")
@@ -115,27 +113,25 @@ def await_reach(home: Home) -> None:
 @contextmanager
 def _guarding_files(home: Home, record: PlatformRecord, host: EmbeddedHost) -> Iterator[None]:
     """Have the platform reopened if a file by which clients find it is removed, as by a cleaner of the temporary folder."""
-    sockets, folder, ended = sockets_of(record), home.platform.stat(), threading.Event()
+    sockets, folder = sockets_of(record), home.platform.stat()
     needed = [sockets / VISITOR_FILE, sockets / f"{OrchestratorClient.process}.s"]
     needed += [record_path(home), holder_lock_path(home)]
 
-    def watch() -> None:
-        while not ended.wait(CHECK_FILES_EVERY_S) and not host.has_failed:
-            with suppress(OSError):
-                lost = [path for path in needed if not path.exists()]
-                # A data directory that was itself moved or removed must not be replaced by an empty one.
-                if lost and os.path.samestat(folder, home.platform.stat()):
-                    _log.warning("%s was removed, so the platform is opened again", lost[0])
-                    host.has_failed = True
+    def check() -> None:
+        with suppress(OSError):
+            lost = [path for path in needed if not path.exists()]
+            # A data directory that was itself moved or removed must not be replaced by an empty one.
+            if lost and os.path.samestat(folder, home.platform.stat()):
+                _log.warning("%s was removed, so the platform is opened again", lost[0])
+                host.has_failed = True
 
     temporary = os.open(record.temp_dir, os.O_RDONLY)
     try:
         with suppress(OSError):
             try_lock(temporary)  # systemd's cleaner skips a locked folder (tmpfiles.d(5)).
-        threading.Thread(target=watch, name="aip-files", daemon=True).start()
+        host.check_files = check
         yield
     finally:
-        ended.set()
         os.close(temporary)
 
 

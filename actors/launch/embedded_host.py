@@ -37,6 +37,7 @@ from aip.runtime.turns.context_propagation import contain, inherit
 from aip.runtime.turns.turn import CURRENT
 
 from ..base.host import EMBEDDED, SLOTS, ProcessHost
+from ..base.metrics import TELL_TIMEOUT_S
 from ..base.process import Process
 from ..base.run_log import context_of, listening
 from ..base.supervisor import Child
@@ -167,6 +168,8 @@ class EmbeddedHost(ProcessHost):
         self._deployed = asyncio.Event()  # Set once the plan is deployed. Only the cells' loop may use it.
         self.earlier_bundles: set[str] = set()  # Earlier code versions that runs and schedules still use.
         self.has_failed = False  # Whether the platform has to be closed and reopened.
+        # The holder calls this periodically. It sets `has_failed` if a file that clients need is gone.
+        self.check_files: Callable[[], None] = lambda: None
         self._control, self._cells = _LoopThread("aip-control"), _LoopThread("aip-agents")
         self._cells.loop.set_default_executor(executor_of(site.limits))
         contain(self._cells.loop)
@@ -252,6 +255,12 @@ class EmbeddedHost(ProcessHost):
 
     def survivors(self) -> list[str]:
         return []
+
+    async def collect_metrics(self) -> None:
+        opened = [hosted for hosted in [*self._hosted.values()] if hosted.process.is_open]
+        reports = [asyncio.wrap_future(hosted.run(hosted.process.meter.tell())) for hosted in opened]
+        with suppress(TimeoutError):  # An agent may be blocking the cells' loop.
+            await asyncio.wait_for(asyncio.gather(*reports, return_exceptions=True), TELL_TIMEOUT_S)
 
     def clock(self, site: NodePaths) -> Clock:
         return time.time

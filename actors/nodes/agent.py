@@ -82,7 +82,7 @@ from ..ipc.peers import RELAY, NotOpen, relay
 from ..ipc.platform_keys import forget_key, link_key, link_key_of, store_key
 from ..ipc.request import handlers_of, handles
 from ..records.frozen import SIGKILL_GRACE_S, end_frozen, keep_watching, patience_with
-from ..records.health import Health, Pulse, read_all, read_page, read_pulses
+from ..records.health import Health, HealthPage, MappedPages, Pulse, read_page
 from . import secrets
 from .admission import JoiningNode, signed_data
 from .sync import NodeSyncClient, NodeSyncServer
@@ -138,7 +138,10 @@ class NodeAgent(Process):
 
     async def opened(self) -> None:
         self._links = link_key(self.site.home)
-        metrics = MetricsCollector(self.name, has_exporter=not self.host.is_embedded)
+        metrics = MetricsCollector(
+            self.name, collect=self.host.collect_metrics if self.host.is_embedded else None
+        )
+        self._pages = MappedPages(self.site.health)
         self.methods |= handlers_of(metrics, NodeWitness(self.site.home, self.name))
         # When each (cell, generation) began to violate an order.
         self._overrun_since: dict[tuple[str, int], float] = {}
@@ -203,15 +206,15 @@ class NodeAgent(Process):
     # The state of this node
 
     def _count(self) -> NodeReport:
-        pages, epoch = read_all(self.site.health), self.kill_check.epoch()
+        pages, epoch = self._pages.read(HealthPage.read), self.kill_check.epoch()
         return count_agents(pages, epoch, has_lease=self.name != CONTROL, ahead_s=self._ahead_s())
 
     async def _report_node(self) -> None:
-        """Periodically store the control node's status report. Other nodes send theirs to the kill switch at the same rate."""
+        """Periodically store the control node's status report. Other nodes send theirs to the kill switch."""
         reports = NodeReports(self.site.fence)
         while True:
             await asyncio.to_thread(reports.store, self.name, self._count())
-            await next_tick(WAIT_S)
+            await next_tick(LOOK_EVERY_S if self.host.is_embedded else WAIT_S)
 
     def _spawned_elsewhere(self) -> None:
         if self.kill_check.orders.inheritable:
@@ -229,7 +232,7 @@ class NodeAgent(Process):
 
     async def _watch_processes(self) -> None:
         patience = partial(patience_with, limits=self.site.limits)
-        await keep_watching(partial(read_pulses, self.site.health), patience, self._end_frozen)
+        await keep_watching(partial(self._pages.read, HealthPage.pulse), patience, self._end_frozen)
 
     def _end_frozen(self, pulse: Pulse, silent_s: float) -> None:
         page = read_page(self.site.health, pulse.name)
@@ -250,7 +253,7 @@ class NodeAgent(Process):
             if not self.kill_check.standing:
                 self._overrun_since.clear()
                 continue
-            cells = [page for page in read_all(self.site.health) if page.name.startswith("cell-")]
+            cells = [page for page in self._pages.read(HealthPage.read) if page.name.startswith("cell-")]
             await asyncio.gather(*(self._enforce_on(page) for page in cells if pid_exists(page.pid)))
 
     async def _enforce_on(self, page: Health) -> None:

@@ -98,9 +98,10 @@ class ClusterNodes:
         self.leaving: dict[str, float] = {}  # Draining node -> deadline for replacing its cells.
 
     async def keep(self) -> None:
-        while True:
-            await self.now()
+        await self.now()
+        while not self._site.is_embedded:  # The one node of an embedded platform never changes.
             await next_tick(LOOK_EVERY_S)
+            await self.now()
 
     async def now(self) -> Mapping[str, Mapping[str, Any]]:
         """Refresh the node list from Ray, and return the running nodes that are not draining."""

@@ -1,6 +1,6 @@
 """Health pages: small memory-mapped files that expose each platform process's state to other processes on its node.
 
-A process updates its page five times a second, and a cell ten times. The page holds a heartbeat (CLOCK_MONOTONIC, the same for
+A process updates its page twice a second, and a busy cell ten times. The page holds a heartbeat (CLOCK_MONOTONIC, the same for
 all processes of a node), counters such as the number of agents, and the name of any agent that blocks the event loop. A reader
 maps the page and copies 64 bytes, which takes microseconds even if the process hangs. A sequence counter, odd during a write,
 keeps readers from seeing a half-written page.
@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from aip.base.system import allocate, birth_of
-from aip.base.system.listing import files_in
+from aip.base.system.listing import LITTER, files_in
 
 # After the sequence counter: beat_ns, pid, generation, agents, turns, waiting, calls
 _COUNTS = struct.Struct("<QQQQQQQ")
@@ -31,9 +31,9 @@ _TEXT_AT = 128
 _TEXT_BYTES = 1024
 _RUN_BYTES = 128
 _RUN = slice(_TEXT_AT + _TEXT_BYTES, _TEXT_AT + _TEXT_BYTES + _RUN_BYTES)
-STALE_AFTER_S = 2.0  # Ten missed heartbeats.
+STALE_AFTER_S = 2.0  # Four missed heartbeats.
 READ_TRIES = 100
-BEAT_S = 0.2  # The heartbeat interval. A process sends its audit events at the same interval.
+BEAT_S = 0.5  # The heartbeat interval. Polls of files use it too, so that an idle process wakes only for its heartbeat.
 
 T = TypeVar("T")
 
@@ -168,6 +168,30 @@ class HealthPage:
     def close(self) -> None:
         self._words.release()
         self._page.close()
+
+
+class MappedPages:
+    """Keeps a node's health pages mapped for a periodic reader, since mapping a page costs far more than reading it."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._pages: dict[
+            tuple[str, int], HealthPage
+        ] = {}  # By name and inode, as a restart may replace a file.
+
+    def read(self, part: Callable[[HealthPage], T | None]) -> list[T]:
+        """Return a part of each page that has it, sorted by name."""
+        known, self._pages = self._pages, {}
+        with suppress(FileNotFoundError):
+            files = [
+                file
+                for file in os.scandir(self._folder)
+                if file.is_file() and not LITTER.fullmatch(file.name)
+            ]
+            for key in sorted((file.name, file.inode()) for file in files):
+                with suppress(FileNotFoundError):
+                    self._pages[key] = known.get(key) or HealthPage(self._folder, key[0], create=False)
+        return [value for page in self._pages.values() if (value := part(page)) is not None]
 
 
 def read_all(folder: Path) -> list[Health]:

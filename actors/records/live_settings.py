@@ -30,6 +30,7 @@ class LiveSettings(Generic[M]):
         self._home = home
         self._name = name
         self._note = note
+        self._paths = home.root / FILE, home.root / f"{name}.yaml"
         self._kept = kept_at(home, name)
         self._seen: Stamp | None = None
         self._is_refused = False
@@ -41,7 +42,7 @@ class LiveSettings(Generic[M]):
 
     def poll(self) -> bool:
         """Reload the section if the file has changed. Return True if the active settings changed."""
-        seen = tuple(map(stamp, (self._home.root / FILE, self._home.root / f"{self._name}.yaml")))
+        seen = tuple(map(stamp, self._paths))
         if seen == self._seen:
             return False
         self._seen = seen

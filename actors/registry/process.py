@@ -44,6 +44,7 @@ from aip.runtime.delivery.placement import Membership
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.tick import next_tick
 from aip.storage import stores
 
 from ..base.process import Process
@@ -338,7 +339,7 @@ class Registry(Process):
 
     async def _expire(self) -> None:
         while True:
-            await asyncio.sleep(LEASE_S / 5)
+            await next_tick(LEASE_S / 5)
             now = time.monotonic()
             for cell in [cell for cell, lease in self._leases.items() if lease.until < now]:
                 lost = self._leases.pop(cell)

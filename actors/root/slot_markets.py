@@ -25,6 +25,7 @@ from aip.governance.projects import ProjectStore, RunQueued
 from aip.governance.projects.project import DEFAULT
 from aip.governance.projects.slot_market import Bidder, SlotMarket, affordable, cost
 from aip.results.platform import SlotBid
+from aip.runtime.tick import next_tick
 from aip.storage.settings import Home
 
 from ..records.run_spec import Ownership, folder, ownership
@@ -113,7 +114,7 @@ class SlotMarkets:
                 await self.look()
             except (AIPError, OSError) as error:
                 self._note("slots.not_given", "bank", {"error": str(error)[:500]})
-            await asyncio.sleep(LOOK_EVERY_S)
+            await next_tick(LOOK_EVERY_S)
 
     async def look(self) -> None:
         """Pay for the slots of runs that have ended, and start the runs that fit."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors.records.health import HealthPage, read_all
+from aip.actors.records.health import HealthPage, MappedPages, read_all
 
 
 def test_a_health_page_round_trips(tmp_path):
@@ -53,3 +53,24 @@ def test_reading_does_not_recreate_the_health_page_of_an_ended_process(
         patch.setattr(Path, "iterdir", lambda folder: iter([folder / "run-r-1"]))
         assert read_all(tmp_path) == []
     assert list(tmp_path.iterdir()) == []
+
+
+def test_mapped_pages_follow_processes_that_start_restart_and_end(tmp_path):
+    folder = tmp_path / "health"
+    pages = MappedPages(folder)
+
+    def generations():
+        return [(page.name, page.generation) for page in pages.read(HealthPage.read)]
+
+    assert generations() == []
+    first, second = HealthPage(folder, "b"), HealthPage(folder, "a")
+    HealthPage(folder, ".a.swp").write(9, 0, 0, 0, 0)
+    (folder / "folder").mkdir()
+    first.write(1, 0, 0, 0, 0)
+    assert generations() == [("b", 1)]
+    second.write(1, 0, 0, 0, 0)
+    first.path.unlink()
+    HealthPage(folder, "b").write(2, 0, 0, 0, 0)
+    assert generations() == [("a", 1), ("b", 2)]
+    second.path.unlink()
+    assert generations() == [("b", 2)]

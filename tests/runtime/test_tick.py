@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 
 import pytest
 
-from aip.runtime.tick import next_tick
+from aip.runtime.tick import Ticker, next_tick
 
 
 @pytest.mark.parametrize(
@@ -32,3 +33,36 @@ async def test_a_pause_ends_at_the_next_multiple_of_its_period_and_is_never_empt
         patch.setattr(asyncio.get_running_loop(), "time", lambda: now_s)
         await next_tick(period_s)
     assert pauses == [pause_s]
+
+
+async def test_a_task_without_work_sleeps_until_it_is_woken() -> None:
+    ticker, work, wakes = Ticker(), list[str](), list[None]()
+    ticker.on_wake = lambda: wakes.append(None)
+    sleepers = [asyncio.ensure_future(ticker.next(lambda: work, 0.001)) for _ in range(2)]
+    assert not (await asyncio.wait(sleepers, timeout=0.05))[0]
+    work.append("first")
+    ticker.wake()
+    ticker.wake()
+    assert len(wakes) == 1
+    await asyncio.wait_for(asyncio.gather(*sleepers), 60)
+
+
+async def test_work_that_another_thread_adds_right_after_the_look_is_not_missed() -> None:
+    ticker = Ticker()
+
+    def has_work() -> bool:
+        (adding := threading.Thread(target=ticker.wake)).start()
+        adding.join()
+        return False
+
+    await asyncio.wait_for(ticker.next(has_work, 0.001), 60)
+
+
+@pytest.mark.parametrize(("has_work", "period_s", "idle_period_s"), [(True, 0.001, 1e6), (False, 1e6, 0.001)])
+async def test_a_task_ticks_at_the_period_of_its_state(
+    has_work: bool, period_s: float, idle_period_s: float
+) -> None:
+    ticker = Ticker()
+    ticker.on_wake = lambda: pytest.fail("no task is asleep")
+    await asyncio.wait_for(ticker.next(lambda: has_work, period_s, idle_period_s), 60)
+    ticker.wake()

@@ -34,7 +34,9 @@ from ..worker_roster import ASKS, FAILED, WAITS, Roster, is_returning, newer_tha
 from .application import Application, PlanSource, imported
 from .release import imported_files
 
-LOOK_EVERY_S = 0.1
+LOOK_EVERY_S = 0.1  # How often a worker looks at the others during a takeover.
+# How often it looks while a platform serves it. A request that finds no platform makes it look at once.
+SERVED_LOOK_EVERY_S = 0.5
 START_AGAIN_S = 5.0  # The pause before a failed start or takeover is retried.
 # The longest wait for a platform that is not required. gunicorn kills a worker that takes 30 s to boot.
 BOOT_WAIT_S = 10.0
@@ -89,7 +91,7 @@ class Worker:
         self._ask_at_s = time.monotonic() + ASK_AFTER_S
         self._renewed_at_s = time.monotonic()
         self._last_warning = ""
-        self._stopping = threading.Event()
+        self._stopping, self._look_now = threading.Event(), threading.Event()
         self._ready: Future[None] = Future()
         self._thread = threading.Thread(target=self._run, name="aip-worker", daemon=True)
         self._opened = ExitStack()
@@ -121,6 +123,7 @@ class Worker:
     def close(self) -> None:
         if Worker.current is self:
             self._stopping.set()
+            self._look_now.set()
             if self._thread.ident is not None:
                 self._thread.join()
             self._roster.leave()
@@ -138,6 +141,7 @@ class Worker:
         if (problem := self.problem) is not None:
             raise PlatformUnavailable(problem.message, hint=problem.hint) from problem.__cause__
         self._ask_at_s = 0.0
+        self._look_now.set()
         return False
 
     def _enter(self) -> None:
@@ -205,14 +209,16 @@ class Worker:
             self._last_warning = text
             _log.warning("%s", text)
 
-    def _pause(self) -> bool:
+    def _pause(self, *, is_served: bool) -> bool:
         """Wait until the next look at the other workers. Return False if this worker is closing."""
         refuse_embedding()  # The process may be patched after the platform has opened.
         if time.monotonic() - self._renewed_at_s > RENEW_EVERY_S:
             self._renewed_at_s = time.monotonic()
             with suppress(OSError):  # A disk that fails is no reason to stop a running platform.
                 renewed(self._application.code.bundle)
-        return not self._stopping.wait(LOOK_EVERY_S)
+        if is_served and self._look_now.wait(SERVED_LOOK_EVERY_S):
+            self._look_now.clear()
+        return not self._stopping.wait(0.0 if is_served else LOOK_EVERY_S)
 
     def _await_turn(self) -> None:
         """Stand by until the platform is free and no newer release claims it, or until this worker closes."""
@@ -235,7 +241,7 @@ class Worker:
                 roster.enter(roster.own.plan, roster.own.release, roster.own.folder)
             elif time.monotonic() > vacant_at_s:
                 self._watch_vacancy()
-            if not self._pause():
+            if not self._pause(is_served=record is not None and record.platform_id == self._served_by):
                 return
 
     def _watch_vacancy(self) -> None:
@@ -302,7 +308,8 @@ class Worker:
                 return
             _log.info("this worker holds the platform in %s", self.home.root)
             self._settle(self._served_by)
-            while self._pause() and not host.has_failed:
+            while not host.has_failed and self._pause(is_served=True):
+                host.check_files()
                 if any(entry.state == ASKS for entry in newer_than(roster.own, roster.rivals())):
                     _log.info("this worker hands the platform over to a newer release")
                     return

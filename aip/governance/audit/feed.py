@@ -3,9 +3,10 @@
 `AuditFeed.admitted` reports an admitted message, and `AuditFeed.note` reports any other event. Both only append to a list, so
 they hardly slow messages down.
 
-A periodic flush makes a record of each newly admitted message (`message_records.py`). It adds one `flush` event with the Merkle
-root of those records. It then sends all buffered events and the records to the log. If sending fails, the events are kept for
-the next flush. Events beyond `NOTES_MAX` are dropped and counted, and appear in the log as a gap.
+A flush follows within `FLUSH_EVERY_S`. It makes a record of each newly admitted message (`message_records.py`). It adds one
+`flush` event with the Merkle root of those records. It then sends all buffered events and the records to the log. If sending
+fails, the events are kept for the next flush. Events beyond `NOTES_MAX` are dropped and counted, and appear in the log as a
+gap.
 
 `AuditFeed.record` reports an event and waits until its entry is synced to disk. All waiting callers share one request to the
 log and one fsync. Later callers join the next batch.
@@ -23,7 +24,7 @@ from ...base.formats.spelling import normal_name, spelled
 from ...errors import AIPError, PlatformUnavailable
 from ...runtime.envelope import Envelope, Salt, record
 from ...runtime.guard.credential import person_of
-from ...runtime.tick import next_tick
+from ...runtime.tick import Ticker
 from . import Batch, Note
 from .merkle_tree import merkle_root
 
@@ -66,6 +67,7 @@ class AuditFeed:
         self._flushes: dict[int, tuple[bytes, bytes]] = {}
         self._flushes_bytes = 0
         self._sending = asyncio.Lock()
+        self._ticker = Ticker()
         self._recording: asyncio.Task[None] | None = None
         # The event number, deadline and future of each caller waiting in `record`.
         self._waiting: list[tuple[int, float, asyncio.Future[None]]] = []
@@ -88,12 +90,14 @@ class AuditFeed:
     def admitted(self, envelope: Envelope) -> None:
         admitted = self._admitted
         admitted.append(envelope)
+        self._ticker.wake()
         if len(admitted) >= ADMISSIONS_MAX:
             self._close_admissions()
 
     def settled(self, envelope: Envelope, started: float, ended: float, code: str) -> None:
         settled = self._settled
         settled.append((envelope, started, ended, code))
+        self._ticker.wake()
         if len(settled) >= ROWS_MAX:
             self._close_settled()
 
@@ -107,6 +111,7 @@ class AuditFeed:
             self.dropped += 1
             return
         self._notes.append(Note(self._number, self._clock(), kind, subject, dict(detail)))
+        self._ticker.wake()
 
     async def record(self, kind: str, subject: str, detail: Mapping[str, Any]) -> None:
         """Log an audit event and wait until its entry is synced. Raises `PlatformUnavailable` if that takes too long."""
@@ -224,7 +229,7 @@ class AuditFeed:
 
     async def run(self) -> None:
         while True:
-            await next_tick(FLUSH_EVERY_S)
+            await self._ticker.next(lambda: self._admitted or self._settled or self._notes, FLUSH_EVERY_S)
             await self.flush()
 
 

@@ -1,7 +1,7 @@
 """Stores each node's latest status report in a small file, which can be read without any actor.
 
 Each node's supervising process renews the node's lease with the kill switch twice a second, and reports each time. The control
-node needs no lease, but reports just as often. A node counts as silent if its last report is older than the lease duration. A
+node needs no lease, but reports too. A node counts as silent if its last report is older than the lease duration. A
 silent node may still be running, but its effects have stopped (`lease.py`). When a node's last cell ends, the node signs off
 and its file is removed.
 """
