@@ -13,7 +13,8 @@ from typing import Any, ClassVar, Self
 import msgspec
 
 from .schedules import Schedule
-from .webhook_senders import SENDERS, UNLISTED, Filter, Sender
+from .signature_scheme import Scheme
+from .webhook_senders import SENDERS, UNLISTED, Described, Filter, Sender
 
 
 class Trigger(msgspec.Struct, frozen=True):
@@ -70,7 +71,7 @@ class WebhookTrigger(Trigger, frozen=True):
     kind = "webhook"
     keys = ("webhook", "secret", "events", "delivers")
 
-    webhook: str = Sender.name
+    webhook: str | Scheme = Sender.name
     secret: str = ""
     events: tuple[str, ...] = ()
     follow_ups: str = "take"
@@ -78,7 +79,7 @@ class WebhookTrigger(Trigger, frozen=True):
 
     @property
     def sender(self) -> Sender:
-        return SENDERS[self.webhook]
+        return SENDERS[self.webhook] if isinstance(self.webhook, str) else Described(self.webhook)
 
     def occurrence_of(self, event: Mapping[str, Any]) -> str:
         return self.sender.occurrence_of(event)

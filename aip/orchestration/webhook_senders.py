@@ -1,6 +1,6 @@
 """The senders of webhooks. One class holds all that AIP knows of a sender, and `SENDERS` lists these classes. Pure.
 
-All senders sign with HMAC-SHA256 (`aip/protocols/signed_webhooks.py` compares the signatures):
+Each has a `Scheme` that says how it signs, as a sender that a plan describes has (`Described`). All of these use HMAC-SHA256:
 
     sender      signed                 the event's id
     standard    id.timestamp.body      `webhook-id`, or Svix's `svix-id`
@@ -29,12 +29,15 @@ from __future__ import annotations
 
 import difflib
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import cached_property
 from typing import Any, NamedTuple
 
 import msgspec
+
+from ..errors import InvalidPayload
+from .signature_scheme import Place, Scheme, Timestamp
 
 UNLISTED = "+"  # The prefix for an event name that is newer than the sender's list.
 SIMILARITY_MIN = 0.85  # A misspelled name is at least this similar to the right one.
@@ -94,19 +97,36 @@ class Sender:
     unchecked: tuple[str, ...] = ("",)  # Event names with these prefixes need not be in `listed`.
     has_details = True  # If true, an event is named TYPE.DETAIL, and TYPE alone is a name too.
     listed = ""
+    # A request is verified by the first of these whose id it has in a header, or else by the last.
+    schemes: tuple[Scheme, ...] = tuple(
+        Scheme(
+            f"{vendor}-signature",
+            prefix="v1,",
+            separators=" \t",
+            signed="{id}.{timestamp}.{body}",
+            encoding="base64",
+            secret_encoding="whsec",  # noqa: S106 - the name of an encoding
+            timestamp=Timestamp(f"{vendor}-timestamp"),
+            id=Place(f"{vendor}-id"),
+        )
+        for vendor in ("webhook", "svix")
+    )
 
-    def signatures(
-        self, headers: Fields, sign: Callable[[str], str], recent: Callable[[str], int]
-    ) -> tuple[list[str], str] | None:
-        """Return the signatures of a request and the right signature, or None if Standard Webhooks defines them.
-
-        `sign` returns the hexadecimal HMAC of a prefix and the body. `recent` parses a timestamp, and refuses an old one.
-        """
-        return None
+    def scheme_of(self, headers: Fields) -> Scheme:
+        return next(
+            (scheme for scheme in self.schemes if scheme.value_at(scheme.id, headers) is not None),
+            self.schemes[-1],
+        )
 
     def identify(self, headers: Fields, data: dict[str, Any]) -> tuple[Any, Any]:
         """Return the id and the type that a request gives its event. Either may be empty."""
-        return "", data.get("type") or data.get("command")
+        scheme = self.scheme_of(headers)
+        type = (
+            scheme.value_at(scheme.type, headers, data)
+            if scheme.type
+            else data.get("type") or data.get("command")
+        )
+        return scheme.value_at(scheme.id, headers, data), type
 
     def handshake(self, event: Fields) -> Fields | None:
         """Return the answer to an event that only tests whether the URL belongs to the app, or None for other events."""
@@ -164,18 +184,33 @@ class Sender:
         )
 
 
+class Described(Sender):
+    """A sender that a plan describes."""
+
+    def __init__(self, scheme: Scheme) -> None:
+        self.schemes = (scheme,)
+
+    def identify(self, headers: Fields, data: dict[str, Any]) -> tuple[Any, Any]:
+        """Raise `InvalidPayload` if the id or the type is missing, since the event could be repeated or dropped unnoticed."""
+        (scheme,) = self.schemes
+        if isinstance(scheme.value_at(scheme.challenge, headers, data), str):
+            return "", ""
+        values = scheme.value_at(scheme.id, headers, data), scheme.value_at(scheme.type, headers, data)
+        for key, place, value in zip(("id", "type"), (scheme.id, scheme.type), values, strict=True):
+            if isinstance(place, Place) and (type(value) not in (str, int) or value == ""):
+                raise InvalidPayload(
+                    f"the signature is right, but the event has no {key}: {place} is not a text or a whole number",
+                    hint=f"correct `{key}` under the trigger's `webhook`",
+                )
+        id, name = ("" if value is None else str(value) for value in values)
+        return id, name
+
+
 class GitHub(Sender):
     name, setting = "github", "follow_ups"
     never_delivered = ("ping",)
     unchecked = ("repository_dispatch.",)  # Users invent these names.
-
-    def signatures(
-        self, headers: Fields, sign: Callable[[str], str], recent: Callable[[str], int]
-    ) -> tuple[list[str], str]:
-        return [headers.get("x-hub-signature-256", "")], f"sha256={sign('')}"
-
-    def identify(self, headers: Fields, data: dict[str, Any]) -> tuple[Any, Any]:
-        return "", headers.get("x-github-event")
+    schemes = (Scheme("X-Hub-Signature-256", prefix="sha256=", type=Place("X-GitHub-Event")),)
 
     def is_news(self, headers: Fields, event: Fields) -> bool:
         """Also refuse an event that our own GitHub App caused. This is detectable only for an app's comments and issues."""
@@ -250,16 +285,16 @@ class Stripe(Sender):
     never_delivered = ("v2.core.event_destination.ping",)
     unchecked = ("v1.", "v2.")  # AIP has no list of Stripe's thin events.
     has_details = False
-
-    def signatures(
-        self, headers: Fields, sign: Callable[[str], str], recent: Callable[[str], int]
-    ) -> tuple[list[str], str]:
-        received = headers.get("stripe-signature", "").split(",")
-        at = recent(next((part[2:] for part in received if part.startswith("t=")), ""))
-        return received, "v1=" + sign(f"{at}.")
-
-    def identify(self, headers: Fields, data: dict[str, Any]) -> tuple[Any, Any]:
-        return data.get("id"), super().identify(headers, data)[1]
+    schemes = (
+        Scheme(
+            "Stripe-Signature",
+            prefix="v1=",
+            separators=",",
+            signed="{timestamp}.{body}",
+            timestamp=Timestamp(prefix="t="),
+            id=Place(body="id"),
+        ),
+    )
 
     def why_unwanted(self, wanted: Filter, type: str, data: Fields) -> str:
         has_other_mode = wanted.mode != "both" and data.get("livemode") is (wanted.mode == "test")
@@ -330,12 +365,14 @@ class Slack(Sender):
     name, setting = "slack", "follow_ups"
     never_delivered = ("url_verification", "event_callback", "message.message_replied")
     unchecked = ("/",)  # Users invent the names of commands.
-
-    def signatures(
-        self, headers: Fields, sign: Callable[[str], str], recent: Callable[[str], int]
-    ) -> tuple[list[str], str]:
-        at = recent(headers.get("x-slack-request-timestamp", ""))
-        return [headers.get("x-slack-signature", "")], "v0=" + sign(f"v0:{at}:")
+    schemes = (
+        Scheme(
+            "X-Slack-Signature",
+            prefix="v0=",
+            signed="v0:{timestamp}:{body}",
+            timestamp=Timestamp("X-Slack-Request-Timestamp"),
+        ),
+    )
 
     def identify(self, headers: Fields, data: dict[str, Any]) -> tuple[Any, Any]:
         """Also remove Slack's legacy shared secret from `data`."""

@@ -649,6 +649,7 @@ class Refusal(NamedTuple):
     name: str = ""
     project: str = ""
     person: str = ""
+    reason: str = ""  # It contains no text of the request, so that equal refusals are counted together.
 
 
 def refusal_of(scope: Scope, error: BaseException) -> Refusal | None:
@@ -678,10 +679,9 @@ class Refusals:
         others, self._others = self._others, Counter()
         for refusal, count in counts.items():
             detail: dict[str, Any] = {"code": refusal.code, "address": refusal.address, "count": count}
-            if refusal.person:
-                detail["person"] = refusal.person
-            if refusal.project:
-                detail["project"] = refusal.project
+            detail |= {
+                key: value for key in ("person", "project", "reason") if (value := getattr(refusal, key))
+            }
             if refusal.project not in ("", DEFAULT):
                 detail["tenant"] = refusal.project
             note(REFUSED, refusal.name or refusal.address, detail)

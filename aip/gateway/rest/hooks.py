@@ -6,7 +6,7 @@ import asyncio
 import time
 
 from starlette.requests import Request
-from starlette.responses import Response
+from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from aip.actors.records.triggers import find
@@ -15,7 +15,7 @@ from ... import secret
 from ...errors import AIPError, NotFound, PlatformUnavailable
 from ...governance.projects import DEFAULT
 from ...orchestration.triggers import WebhookTrigger
-from ...protocols.signed_webhooks import SignatureRefused, verified_event
+from ...protocols.signed_webhooks import SignatureRefused, challenge_answer, verified_event
 from ...runtime import codec
 from ..access.auth import Refusal
 from ..requests import json_response, service_of
@@ -43,10 +43,11 @@ async def receive(request: Request) -> Response:
     try:
         event = verified_event(trigger.sender, key, request.headers, body, time.time())
     except SignatureRefused as error:
-        service.refusals.add(Refusal(error.code, client_address(request.scope), "", project))
+        reason = f"{path['service']}.{trigger.name}: {error.message}"
+        service.refusals.add(Refusal(error.code, client_address(request.scope), "", project, reason=reason))
         raise
-    if handshake := trigger.sender.handshake(event):
-        return json_response(handshake)
+    if (reply := challenge_answer(trigger.sender, key, event)) is not None:
+        return PlainTextResponse(reply) if isinstance(reply, str) else json_response(reply)
     message = None
     dropped = trigger.why_unwanted(event) if trigger.sender.is_news(request.headers, event) else "echo"
     if not dropped:

@@ -66,10 +66,15 @@ def signature(key: bytes, message_id: str, timestamp: int, body: bytes) -> str:
 
 def signatures(secret: str, message_id: str, timestamp: int, body: bytes) -> str:
     """Return the value of the `webhook-signature` header. Raises `NotAllowed` for an invalid secret, without quoting it."""
+    return " ".join(signature(key, message_id, timestamp, body) for key in signing_keys(secret))
+
+
+def signing_keys(secret: str) -> list[bytes]:
+    """Return the HMAC key for each interpretation of a secret."""
     keys = [signing_key(secret)]
     if not secret.startswith(SECRET_PREFIX) and (decoded := _decoded_anyway(secret)):
         keys.append(decoded)
-    return " ".join(signature(key, message_id, timestamp, body) for key in keys)
+    return keys
 
 
 def _decoded_anyway(text: str) -> bytes:

@@ -29,11 +29,13 @@ from .reader import (
     Key,
     Section,
     choice,
+    either,
     integer,
     map_of,
     named,
     text,
 )
+from .signature_scheme import SCHEME
 
 _OF_WORK = ("agent", "capability", "prompt", "with", "key", "attempts", "deadline", "budget")
 # Maps each sender-specific key to the senders that support it.
@@ -165,7 +167,10 @@ def _triggers(plan: Section, agents: Collection[str], base: Retry) -> Iterator[t
         else:
             section.require("agent", f"name one of: {', '.join(agents)}")
         kind = kind_of(section.entries)
-        section.require(kind.kind, f"one of {', '.join(SENDERS)}; or write `cron`")
+        section.require(
+            kind.kind,
+            f"one of {', '.join(SENDERS)}, or a map that says how the sender signs; or write `cron`",
+        )
         for key in (key for other in KINDS for key in other.keys if key in section and key not in kind.keys):
             section.problem(
                 key, "plan.value", f"{section.path(key)} does not go with `{kind.kind}`", "leave it out"
@@ -176,6 +181,18 @@ def _triggers(plan: Section, agents: Collection[str], base: Retry) -> Iterator[t
                 section.problem(key, "plan.value", message, "leave it out")
         if "webhook" in section:
             section.require("secret", "write secret:NAME, and store it: aip secret set NAME")
+            if (
+                "events" in section
+                and isinstance(described := section["webhook"].value, dict)
+                and "type" not in described
+            ):
+                message = f"{section.path('events')} would drop every event, since the webhook does not say where the type is"
+                section.problem(
+                    "events",
+                    "plan.value",
+                    message,
+                    "add `type: {body: PATH}` or `type: {header: NAME}` to it",
+                )
         is_map = "with" in section and MAP.read(reader, section["with"], section.path("with")) is not None
         # The stored form of a trigger requires an agent. A trigger with `delivers` calls no agent, so store the plan's first
         # agent as a placeholder.
@@ -255,9 +272,9 @@ TRIGGER = map_of(
             CronTrigger("", {}).timezone,
         ),
         "webhook": Key(
-            choice(SENDERS),
+            either(choice(SENDERS), SCHEME, lambda value: isinstance(value, dict)),
             "The trigger fires for the signed webhooks of this sender. `standard` is any sender of Standard "
-            "Webhooks.",
+            "Webhooks. A map describes any other sender that signs with an HMAC.",
         ),
         "secret": Key(
             replace(SECRET, schema=TEXT.schema),
