@@ -33,9 +33,8 @@ class _Counts:
 
     def __init__(self) -> None:
         self.by_kind: Counter[str] = Counter()
-        self._ready: Counter[float] = (
-            Counter()
-        )  # The number of ready messages, by the time since which they are ready.
+        # The number of ready messages, by the time since which they are ready.
+        self._ready: Counter[float] = Counter()
         self._times: list[float] = []  # A heap of those times. It may contain stale entries.
 
     def add_ready(self, since: float, count: int) -> None:
