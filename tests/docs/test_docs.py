@@ -284,10 +284,9 @@ def test_every_exit_code_is_listed(code: ExitCode) -> None:
 
 def test_every_key_of_a_plan_is_in_the_reference_plan() -> None:
     plan = max((block.text for block in blocks("yaml") if block.document.name == "plans.md"), key=len)
-    # That plan runs another, so it cannot have limits by period.
-    plan += "".join(block.text for block in blocks("yaml") if block.document.name == "budgets.md")
-    plan += "".join(block.text for block in blocks("yaml") if block.document.name == "schedules.md")
-    plan += "".join(block.text for block in blocks("yaml") if block.document.name == "triggers.md")
+    # That plan runs another, so it cannot have limits by period, or the keys of a service.
+    guides = "budgets.md", "messages.md", "schedules.md", "triggers.md"
+    plan += "".join(block.text for block in blocks("yaml") if block.document.name in guides)
     used = set(re.findall(r"([\w$]+):", re.sub(r" #.*", "", plan)))
     assert {key for keys in tables().values() for key in keys} - used == set()
 

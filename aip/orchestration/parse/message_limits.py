@@ -18,7 +18,9 @@ def _keys(whose: str) -> dict[str, Key]:
             integer(1, STARTS_MAX),
             f"At most this many {whose} start within any period of the length `per`. Each attempt counts.",
         ),
-        "per": Key(duration(PERIOD_S_MAX), "`starts` applies to a period of this length, such as `1m`."),
+        "per": Key(
+            duration(PERIOD_S_MAX), "The limit `starts` applies to a period of this length, such as `1m`."
+        ),
     }
 
 
