@@ -1,4 +1,4 @@
-"""Senders of webhooks that a plan describes.
+"""Q18″: senders of webhooks that a plan describes.
 
 `tests/vectors/webhooks/published.json` has the secrets, bodies and signatures that vendors have published, each with its source.
 """
