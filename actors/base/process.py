@@ -117,7 +117,6 @@ class Process:
     # The node agent watches all other processes, and this flag makes a process watch the node agent too. The flag matters only
     # on the control node: on other nodes, every process watches the node agent.
     watches_node_agent = False
-    beat_s = BEAT_S
 
     def __init_subclass__(cls) -> None:
         _keep_unwrapped(cls)
@@ -349,7 +348,10 @@ class Process:
     async def _beat(self) -> None:
         while True:
             self.page.write(self.generation, *self.counts())
-            await next_tick(self.beat_s)
+            await self.next_beat()
+
+    async def next_beat(self) -> None:
+        await next_tick(BEAT_S)
 
     async def _watch_node_agent(self) -> None:
         """Kill the node agent if it freezes, and on the control node also the orchestrator.

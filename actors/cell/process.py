@@ -37,6 +37,7 @@ from aip.runtime.hosting.drain import CellDrain, Step, Work
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.canary import Tally
 from aip.runtime.state.update_verdict import OutcomeCounter, Outcomes, blame
+from aip.runtime.tick import next_tick, until_tick_s
 from aip.runtime.turns.agent_type import PLAIN_RESULTS, AgentType
 from aip.runtime.turns.turn import CURRENT
 from aip.telemetry.metrics import Measure
@@ -59,6 +60,7 @@ from ..clients.worker import WorkerClient
 from ..guard.local_policy import LocalPolicy
 from ..guard.principal import PrincipalCheck
 from ..ipc.request import handlers_of, handles
+from ..records.health import BEAT_S
 from ..records.membership import adopt
 from ..records.pool import PoolSpec, is_sandboxed, node_of_cell
 from .watchdog import LOOK_EVERY_S, Watchdog
@@ -103,8 +105,6 @@ def _holds(condition: str, arguments: Any) -> bool:
 class CellProcess(Process):
     role = "cell"
     waits_for_replicas = False
-    # The watchdog measures stalls from the last heartbeat, so beat as often as it checks.
-    beat_s = LOOK_EVERY_S
 
     def __init__(self, site: Any, name: str, generation: int, pool: PoolSpec) -> None:
         super().__init__(site, name, generation)
@@ -203,6 +203,9 @@ class CellProcess(Process):
         self._cell_drain = CellDrain(self.cell)
         fatal_s = None if self.host.is_embedded else limits.loop_fatal_s
         self.watchdog = owned(Watchdog(self.page, limits.loop_warn_s, fatal_s, self._blocked), Watchdog.leave)
+        self.cell.ticker.on_wake = (
+            self.watchdog.beat
+        )  # The first turn after a pause may block the loop at once.
         self.methods |= CellClient.forget_plan.by(resolver.forget_plan)
         self.task(self._report())
         self.task(self.policy.follow())
@@ -222,8 +225,12 @@ class CellProcess(Process):
     def places(self) -> tuple[str, ...]:
         return (*super().places(), f"pool:{self.pool.pool}")
 
+    async def next_beat(self) -> None:
+        """Wait for the next heartbeat. The watchdog measures stalls from the last one, so a busy cell beats more often."""
+        self.watchdog.beat(0.0 if self.cell.is_busy() else until_tick_s(BEAT_S))
+        await self.cell.ticker.next(self.cell.is_busy, LOOK_EVERY_S, BEAT_S)
+
     def counts(self) -> tuple[int, int, int, int]:
-        self.watchdog.beat()
         host = self.cell.host
         waiting = sum(host.waiting_mail().values())
         return len(host.agents), len(host.turns), waiting, len(self.cell.calls)
@@ -280,7 +287,7 @@ class CellProcess(Process):
                     self._adopt(await orchestrator.membership.once())
             except (AIPError, NotSent, CellLost):
                 reported = set()  # A restarted registry knows nothing, so report all agents again.
-            await asyncio.sleep(REPORT_EVERY_S)
+            await next_tick(REPORT_EVERY_S)
 
     @handles(CellClient.types)
     async def _types(self, types: Mapping[str, str], configs: Mapping[str, dict[str, Any]]) -> None:

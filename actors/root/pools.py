@@ -452,7 +452,8 @@ class Pools:
         self._grow_busy(now)
         limit, nodes = self.cells_max(), self._staying()
         is_one_machine = self.cluster.has_room_here and len(nodes) < 2
-        self._idle_cores.look(now)
+        if limit > 1:  # Otherwise no pool can use an idle core.
+            self._idle_cores.look(now)
         for pool in list(self.by_name.values()):
             pool.waiting = sum(calls for run, calls in waiting.items() if run in pool.runs)
             cells_max = self.spreading.cells_max(pool, limit, nodes, now)

@@ -21,6 +21,7 @@ from aip.runtime.delivery.peer_identity import PeerIdentity
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.hosting.cell import SWEEP_S
 from aip.runtime.hosting.drain import NAMED_MAX, Step, Work
+from aip.runtime.tick import Ticker, next_tick
 from aip.telemetry.metrics import Measure
 
 from ..base.process import Process, check_sender
@@ -33,6 +34,7 @@ from ..ipc.link import Endpoint
 from ..ipc.paths import NodePaths
 from ..ipc.peers import NotOpen
 from ..ipc.request import handles
+from ..records.health import BEAT_S
 from ..records.membership import offer
 from .run import ActiveRun
 from .shared import Shared
@@ -40,13 +42,13 @@ from .shared import Shared
 REFRESH_EVERY_S = 2.0
 WAITING_EVERY_S = 1.0
 FILES_OF_RUN = 16  # Open files per run: its journal, its socket, and connections to a few cells and clients.
-RUNS_MAX = 4_000  # The maximum number of runs per host. A host checks each run ten times a second.
+RUNS_MAX = 4_000  # The maximum number of runs per host. A busy host checks each run ten times a second.
 
 
 async def _every(pause_s: float, work: Callable[[], Awaitable[None]]) -> None:
     while True:
         await work()
-        await asyncio.sleep(pause_s)
+        await next_tick(pause_s)
 
 
 class _WithRuns(Process):
@@ -57,12 +59,13 @@ class _WithRuns(Process):
     async def opened(self) -> None:
         self.runs: dict[str, ActiveRun] = {}  # The runs that have begun, by id.
         self._spent_by_ended: Counter[str] = Counter()
+        self._ticker = Ticker()  # The cells of all runs share this.
         self.shared = Shared(self)
         await self.shared.open()
 
     def begin(self) -> None:
         self.task(self.shared.policy.follow())
-        self.task(_every(SWEEP_S, self._sweep))
+        self.task(self._keep_sweeping())
         self.task(_every(REFRESH_EVERY_S, self._refresh_membership))
         self.task(_every(WAITING_EVERY_S, self._refresh_waiting))
 
@@ -73,7 +76,19 @@ class _WithRuns(Process):
                 for run in runs:
                     run.show_waiting(waiting.get(run.run, []))
 
-    async def _sweep(self) -> None:
+    def _add(self, run: ActiveRun) -> None:
+        self.runs[run.run], run.cell.ticker = run, self._ticker
+        self._ticker.wake()
+
+    def _is_busy(self) -> bool:
+        return any(run.attempts or run.cell.is_busy() for run in self.runs.values())
+
+    async def _keep_sweeping(self) -> None:
+        while True:
+            self._sweep()
+            await self._ticker.next(self._is_busy, SWEEP_S, BEAT_S)
+
+    def _sweep(self) -> None:
         for run in list(self.runs.values()):
             try:
                 run.sweep()
@@ -145,7 +160,7 @@ class RunProcess(_WithRuns):
 
     def begin(self) -> None:
         self._run.begin()
-        self.runs[self.run] = self._run
+        self._add(self._run)
         super().begin()
 
     async def closing(self) -> None:
@@ -208,7 +223,8 @@ class RunHost(_WithRuns):
                 endpoint = await self._listen(name, active.methods)
                 opened.push_async_callback(endpoint.close)
                 active.begin()
-                self.runs[run], self._endpoints[name] = active, endpoint
+                self._add(active)
+                self._endpoints[name] = endpoint
                 hosted.begun.set_result(None)
                 await hosted.leaving.wait()
                 del self.runs[run], self._endpoints[name]

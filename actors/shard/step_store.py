@@ -37,6 +37,7 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import DiskFull
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.ports import Clock
+from aip.runtime.tick import next_tick
 from aip.runtime.transcripts import lifetime
 from aip.runtime.transcripts.files import (
     INLINE_BYTES_MAX,
@@ -342,7 +343,7 @@ class StepStore:
         failing: set[object] = set()
         while True:
             for turn in range(round(SWEEP_EVERY_S / FILE_EVERY_S)):
-                await asyncio.sleep(FILE_EVERY_S)
+                await next_tick(FILE_EVERY_S)
                 # Run each job even if another fails: on a full disk, writing files fails, but `sweep` must still free space.
                 for work in (self._file_if_due, self._compact_if_due, *(() if turn else (self.sweep,))):
                     if self._is_closed:

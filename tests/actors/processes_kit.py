@@ -280,7 +280,7 @@ class Unwatched:
     def __init__(self, *_: Any) -> None:
         pass
 
-    def beat(self) -> None:
+    def beat(self, idle_s: float = 0.0) -> None:
         pass
 
     leave = beat

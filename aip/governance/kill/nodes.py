@@ -12,6 +12,7 @@ import os
 import re
 import time
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -59,14 +60,22 @@ class NodeReports:
     def __init__(self, folder: Path, clock: Callable[[], float] = time.time) -> None:
         self._folder = folder / "nodes"
         self._clock = clock
+        self._stored: tuple[str, NodeReport | None] | None = None  # The report that was written last.
 
     def store(self, name: str, census: NodeReport | None = None) -> None:
         if not _NAME.match(name):
             raise UsageError(f"{name!r} is not a valid node name")
-        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         path, now = self._folder / name, self._clock()
+        if self._stored == (name, census):
+            with suppress(
+                FileNotFoundError
+            ):  # An idle node's report stays the same, and needs only a new time.
+                os.utime(path, (now, now))
+                return
+        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
             write_private(path, msgspec.json.encode(census or NodeReport()), replace=True, sync=False)
+            self._stored = name, census
         except OSError:
             # If the disk is full, lose the report but still update the file's timestamp, which shows that the node is alive.
             # The node's lease does not depend on this file.

@@ -85,6 +85,7 @@ from ..ports import (
     Transport,
 )
 from ..state.version_routing import MOVES_MAX
+from ..tick import Ticker
 from ..turns.activation import Activation
 from ..turns.caller_log import LogReader, send_to_callers
 from ..turns.services import TurnServices
@@ -100,7 +101,8 @@ if TYPE_CHECKING:
     from ..turns.agent_type import AgentType
 
 SWEEP_S = 0.1  # The sweep interval: how soon a deadline or kill order stops a running turn.
-PASSIVATE_EVERY = 50  # The number of sweeps between checks for idle agents.
+IDLE_SWEEP_S = 1.0  # The interval in a cell without turns, calls or waiting messages.
+PASSIVATE_EVERY_S = 5.0  # The interval between checks for idle agents.
 
 
 class Cell:
@@ -179,7 +181,8 @@ class Cell:
         # The prefix and the counter of this generation's message ids.
         self._ids = f"{name}.{generation}.{rng.getrandbits(40):010x}."
         self._count = 0
-        self._sweeps = 0
+        self.ticker = Ticker()  # Code that makes `is_busy` true wakes this.
+        self._passivated_at = clock()
         self._fence_changes: object = None
 
     def start(self, *, sweeps: bool = True) -> None:
@@ -222,6 +225,7 @@ class Cell:
             now = self.clock()
         self.audit.admitted(envelope)
         call = self.calls.open(envelope, now)
+        self.ticker.wake()
         call.listener = listener
         if log is not None:
             call.log = log.read
@@ -314,6 +318,7 @@ class Cell:
             now = self.clock()
         self.audit.admitted(envelope)
         call = self.calls.open(envelope, now)
+        self.ticker.wake()
         call.parts, call.wake = deque(), asyncio.Event()
         error: AIPError | None = None
         ended, needs_receipt = False, receipt_check(dict(envelope.labels))
@@ -577,13 +582,17 @@ class Cell:
         self.audit.note("agent.fenced", activation.address, {"incarnation": activation.incarnation})
         self.host.drop(activation, error)
 
+    def is_busy(self) -> bool:
+        """Return whether the cell has work that a deadline or a change of the kill orders can affect."""
+        return bool(self.host.turns or self.host.has_held_mail or len(self.calls) or self.router.stalls.any)
+
     async def _watch(self) -> None:
         while True:
-            await asyncio.sleep(SWEEP_S)
+            await self.ticker.next(self.is_busy, SWEEP_S, IDLE_SWEEP_S)
             self.sweep()
 
     def sweep(self) -> None:
-        """Enforce deadlines and kill orders. This must run every `SWEEP_S`."""
+        """Enforce deadlines and kill orders. This must run every `SWEEP_S` while the cell is busy."""
         now = self.clock()
         # `guard.fence` holds the kill orders. Work is checked against them when it starts, so it needs another check only after
         # they change. If `guard.fence` does not count its changes, every sweep checks the running work.
@@ -594,8 +603,8 @@ class Cell:
             self.calls.enforce(self.guard.fence, now)
         self.calls.probe(now)
         self.router.retry_overdue(now)
-        self._sweeps += 1
-        if self._sweeps % PASSIVATE_EVERY == 0:
+        if abs(now - self._passivated_at) >= PASSIVATE_EVERY_S:  # The clock may have been set back.
+            self._passivated_at = now
             self.host.passivate_idle(now)
 
 

@@ -205,7 +205,16 @@ class Host:
             turn.task = self._cell.tasks.start(self._run(turn))
         activation.last_used = self._cell.clock()
         if activation.mailbox.queue:
-            self._held.add(activation.address)
+            self._hold(activation)
+
+    def _hold(self, activation: Activation) -> None:
+        """Have the next sweep try the agent's mailbox again."""
+        self._held.add(activation.address)
+        self._cell.ticker.wake()
+
+    @property
+    def has_held_mail(self) -> bool:
+        return bool(self._held)
 
     async def _serve_mail(self, activation: Activation) -> None:
         """Start the agent if necessary, then handle its messages until the mailbox is empty or the agent has stopped."""
@@ -234,7 +243,7 @@ class Host:
             del cell.tasks.running[server]
             activation.server = None
             if activation.mailbox.queue and activation.state in (State.NEW, State.ACTIVE):
-                self._held.add(activation.address)
+                self._hold(activation)
 
     def _next_turn(self, activation: Activation) -> CellTurn | None:
         """Take the next message out of the mailbox of an active agent, and register its turn."""
@@ -254,6 +263,7 @@ class Host:
             self._router.has_room(activation.address)
         turn = self.turns[envelope.id] = CellTurn(cell, activation, envelope)
         activation.turns[turn] = None
+        cell.ticker.wake()
         if 0 < envelope.deadline < self.next_deadline:
             self.next_deadline = envelope.deadline
         if envelope.budget:
@@ -543,6 +553,7 @@ class Host:
         """Call `on_start` in a turn of its own, so that a kill order reaches it."""
         turn.task, turn.begun = asyncio.current_task(), True
         self.turns[turn.envelope.id] = turn
+        self._cell.ticker.wake()
         try:
             async with asyncio.timeout(self._cell.limits.call_timeout_s):
                 # Set `CURRENT` inside the timeout block. Otherwise the timer would capture the turn, and keep the agent in

@@ -89,6 +89,7 @@ class OwnTurn(CellTurn):
         """
         await self._wait_while_held()
         host.turns[self.envelope.id] = self
+        self.cell.ticker.wake()
         host.next_deadline = min(host.next_deadline, self.envelope.deadline)
         task = self.task = self.cell.tasks.start(self._outcome())
         try:
