@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from aip.actors.base.host import EMBEDDED
+from aip.actors.records.platform import PlatformRecord
 from aip.actors.records.running import find
 
 from ..client.local import connect
@@ -36,6 +40,7 @@ class _Routes:
         self._platform = connect(home, lazy=True)
         self._gateway: asyncio.Future[ASGIApp] | None = None
         self._made_for: tuple[object, ...] = ()
+        self._found: tuple[Home, PlatformRecord] | None = None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         from .transport.problem import problem_response
@@ -49,7 +54,7 @@ class _Routes:
                     f"unknown path: there is no {path[:200]}",
                     hint=f"this application serves {', '.join(PATHS)}",
                 )
-            if find(self._platform.home) is None:
+            if self._find(self._platform.home) is None:
                 await asyncio.to_thread(self._platform._await_takeover)
             gateway = await self._current_gateway()
         except AIPError as error:
@@ -61,6 +66,17 @@ class _Routes:
         }
         await gateway({**inner, "path": path, "root_path": "", "state": {}, "path_params": {}}, receive, send)
 
+    def _find(self, home: Home) -> PlatformRecord | None:
+        """Return the running platform. No file is read while this process hosts the platform that was found last."""
+        if self._found is not None:
+            found_in, known = self._found
+            # A forked child inherits `EMBEDDED`, but not the platform.
+            if found_in == home and known.pid == os.getpid() and known.platform_id in EMBEDDED:
+                return known
+        record = find(home)
+        self._found = None if record is None else (home, record)
+        return record
+
     async def _current_gateway(self) -> ASGIApp:
         """Return the gateway's app for this event loop and data directory, both of which change between tests."""
         wanted = asyncio.get_running_loop(), self._platform.home
@@ -70,13 +86,13 @@ class _Routes:
             or (self._gateway.done() and self._gateway.exception())
         ):
             self._gateway, self._made_for = (
-                asyncio.ensure_future(asyncio.to_thread(_gateway_of, wanted[1])),
+                asyncio.ensure_future(asyncio.to_thread(_gateway_of, wanted[1], self._find)),
                 wanted,
             )
         return await asyncio.shield(self._gateway)
 
 
-def _gateway_of(home: Home) -> ASGIApp:
+def _gateway_of(home: Home, find_platform: Callable[[Home], PlatformRecord | None]) -> ASGIApp:
     from .on_demand import OnDemand  # This import takes seconds, and must not stall the application's loop.
 
-    return OnDemand(home)
+    return OnDemand(home, find_platform)

@@ -8,11 +8,13 @@ runs, to which the app then connects. The console's static pages are always serv
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import closing, suppress
 
 from fastapi import FastAPI
 from starlette.types import Receive, Scope, Send
 
+from aip.actors.records.platform import PlatformRecord
 from aip.actors.records.running import find
 
 from ..client import Platform
@@ -60,8 +62,11 @@ class Joined:
 
 
 class OnDemand:
-    def __init__(self, home: Home) -> None:
+    def __init__(
+        self, home: Home, find_platform: Callable[[Home], PlatformRecord | None] | None = None
+    ) -> None:
         self._home = home
+        self._find = find_platform or find
         self._pages: FastAPI = application(home)
         self._joined: Joined | None = None
         self._joining = asyncio.Lock()
@@ -91,7 +96,7 @@ class OnDemand:
     async def _join(self) -> Joined:
         """Return the app for the running platform, connecting first if necessary. Raises `PlatformUnavailable`."""
         async with self._joining:
-            record = find(self._home)
+            record = self._find(self._home)
             if self._joined is not None and (
                 record is None or record.platform_id != self._joined.platform_id
             ):

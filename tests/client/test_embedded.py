@@ -14,6 +14,7 @@ import threading
 import time
 import weakref
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -28,6 +29,7 @@ from aip.actors.nodes import agent as node_agent
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
 from aip.errors import AgentFailed, Killed, PlanInvalid, Unavailable, UsageError
+from aip.gateway import application_routes
 from aip.gateway.on_demand import OnDemand
 from aip.orchestration.schedules import Schedule
 from aip.storage.settings import Home
@@ -322,6 +324,21 @@ def test_an_application_mounts_chat_and_webhooks(monkeypatch):
         assert not browser.post("/aip/hooks/kiosk/orders", content="[]", headers=signed).is_success
         assert browser.post("/aip/hooks/kiosk/orders", content="{}", headers=signed).is_success
         until(lambda: len(model.requests) == 2)
+
+
+def test_mounted_routes_look_for_the_applications_own_platform_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(application_routes, "find", find := Mock(wraps=application_routes.find))
+    with TestClient(web := FastAPI()) as browser:
+        web.mount("", aip.routes(tmp_path))
+        for _ in range(2):  # The second platform must not be taken for the first.
+            find.reset_mock()
+            with aip.embed(PLAN, home=tmp_path):
+                key = json.loads(typed(tmp_path, "project", "key", "default", "-o", "json"))["key"]
+                bearer = {"Authorization": f"Bearer {key}"}
+                for _ in range(3):
+                    assert browser.get("/v1/chat/conversations", headers=bearer).status_code == 200
+            assert find.call_count == 1
+        assert browser.get("/v1/chat/conversations", headers=bearer).status_code == 503
 
 
 def test_a_test_skips_time_and_takes_over_the_applications_clients(tmp_path):
