@@ -275,7 +275,9 @@ class BrokerChat:
             passage = project.turns.passage(turn)
             if not events and passage and passage.ticket == ticket:
                 passage = None
-            if events or passage or loop.time() >= until or turn in project.turns.left:
+            # The last text waits for the turn's end, which follows at once. That spares the reader a further request.
+            has_news = events and not project.turns.is_ending(_turn_of(chat, turn))
+            if has_news or passage or loop.time() >= until or turn in project.turns.left:
                 break
             await project.turns.change(chat, until)
             project, chat = self._find(who, conversation)

@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 
 from aip.errors import AIPError
-from aip.messaging import Delivery, Message
+from aip.messaging import Delivery, Message, State
 from aip.messaging.chat_context import is_shortened
 from aip.messaging.chat_log import OPEN, Chat, Output, Turn
 from aip.messaging.chat_order import agent_state
@@ -125,6 +125,10 @@ class LiveTurns:
             del self._answering[id]
             self._save(id, answering)
         return turn.output.answer or codec.encode(turn.said)
+
+    def is_ending(self, turn: Turn) -> bool:
+        """Return whether the turn's stream has delivered its answer, so that the turn's next change is the attempt's end."""
+        return turn.state == State.WORKING and bool(turn.output.answer) and turn.id not in self._answering
 
     def passage(self, id: str) -> OpenPassage | None:
         answering = self._answering.get(id)

@@ -146,7 +146,7 @@ async def test_one_turn_needs_few_frames_and_requests(shop: Scene, monkeypatch: 
         assert told([event async for event in events]) == "[end done]"
     # The message, the first piece and the end each go through the service's process. The second piece goes past it.
     assert frames == [*["Envelope"] * 2, *["Part"] * 2, "Follow", "Text", *["Part Part Part Reply"] * 2]
-    for method, count_max in {"chat_send": 1, "chat_events": 3, "activate": 1, "steps": 4}.items():
+    for method, count_max in {"chat_send": 1, "chat_events": 2, "activate": 1, "steps": 4}.items():
         assert requests[method] <= count_max, method
     assert journal_syncs.call_count <= 2, "the broker syncs the accepted turn and the finished one"
 
