@@ -68,7 +68,10 @@ class Tasks:
         self._loop = asyncio.get_running_loop()
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        task = asyncio.ensure_future(work)
+        return self.keep(asyncio.ensure_future(work))
+
+    def keep(self, task: asyncio.Task[T]) -> asyncio.Task[T]:
+        """Take ownership of a task that has been created elsewhere."""
         self.running[task] = None
         task.add_done_callback(self._done)
         return task

@@ -210,7 +210,8 @@ class FrameSender:
         if outbox.timer is not None:
             outbox.timer.cancel()
         outbox.busy, outbox.timer = True, None
-        self._pumps[destination] = self._tasks.start(self._pump(destination, outbox))
+        # Bypass the loop's task factory, which is meant for agents' tasks (`context_propagation.py`).
+        self._pumps[destination] = self._tasks.keep(asyncio.Task(self._pump(destination, outbox)))
 
     def probe(self, destination: str, item: Item) -> Outbox:
         """Send `item` to test whether `destination` is reachable, unless a send to it is already in progress.
