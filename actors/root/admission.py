@@ -77,6 +77,10 @@ class Runs:
         self._epoch = 0  # The kill order epoch at the last check for revoked orders.
 
     async def keep(self) -> None:
+        # The previous orchestrator may have stopped between the end of a service and the release of its names.
+        for pool in list(self.pools.by_name.values()):
+            if (run := pool.spec.run) and run not in self._active and await self._has_ended(run):
+                self.process.task(with_room(partial(self.pools.end_service, pool)))
         await self.queue.resume(list(self._active))
         await self.slot_markets.keep()
 
@@ -109,6 +113,10 @@ class Runs:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(NAMES_FREE_WITHIN_S):
                 has_ended = bool(earlier) and await self._has_ended(earlier)
+                if has_ended and earlier in self._active:
+                    # An ended run whose process has restarted waits for a command before it leaves. This one changes nothing.
+                    with contextlib.suppress(AIPError):
+                        await RunClient(self.process.peers, earlier).update()
                 while service.spec.pool in pools.ending or (  # noqa: ASYNC110 - rare, and short
                     has_ended and pools.run_of(service.spec) == earlier
                 ):
@@ -127,7 +135,7 @@ class Runs:
         with contextlib.suppress(AIPError):
             last = await asyncio.to_thread(last_view, self._home, run)
             return last is not None and last["state"] in ENDED
-        return False
+        return not folder(self._home, run).exists()  # Retention has removed it.
 
     async def _accept(self, run: RunSpec, is_bound: bool) -> str:
         refuse_in_lockdown(

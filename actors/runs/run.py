@@ -668,6 +668,7 @@ class ActiveRun:
 
     @handles(RunClient.update)
     async def _update(self) -> None:
+        self._has_had_command.set()
         async with self._updating:
             home = self.site.home
             version = spec_version(home, self.run)

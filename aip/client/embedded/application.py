@@ -6,6 +6,8 @@ import json
 import logging
 import os
 import sys
+import threading
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -15,13 +17,15 @@ from typing import Any
 from aip.actors.ipc.paths import NodePaths
 from aip.actors.launch.embedded import HostType
 from aip.actors.launch.embedded_host import TO_RAY, EmbeddedHost, check_settings, pools_of
-from aip.actors.records.platform import PlatformRecord
+from aip.actors.records.platform import PlatformRecord, read_record
 from aip.actors.records.run_spec import RunSpec
 
 from ...agent import Agent
 from ...compute.imported_code import ImportedCode
-from ...errors import Unavailable, UsageError
+from ...errors import AIPError, Unavailable, UsageError
+from ...orchestration.machine.run_lifecycle import ENDED, RunState
 from ...orchestration.parse import parse
+from ...orchestration.stored_runs import last_view
 from ...runtime.transcripts.typed_values import RECORDED_MODULES
 from ...runtime.turns.frameworks import EARLIER_TOOLS, watch_imports
 from ...storage.settings import DEFAULT_LIMITS, Home
@@ -33,6 +37,10 @@ from ..worker_roster import short_hash
 from .release import Release
 
 PlanSource = str | os.PathLike[str] | Mapping[str, Any]
+
+LOOK_EVERY_S = 0.5  # How often a deployment that waits for the end of a cancelled service looks for it.
+_OVER = frozenset({RunState.COMPENSATING, RunState.CLOSING, *ENDED})
+_log = logging.getLogger("aip.embedded")
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,12 +127,44 @@ class Application:
 
         This process has imported only the new code. An update therefore skips the usual test replay of waiting work, and is
         never rolled back automatically.
+
+        A service that is being cancelled is started anew after its end, in the background. Its clean-ups need the agents,
+        which work only after this method has returned.
         """
         with Platform(self.home, record) as platform:
             platform.get(platform.orchestrator.audited())
-            if (spec := self.spec(record.in_force.density)).serves:
-                platform.watches_updates = False
+            if not (spec := self.spec(record.in_force.density)).serves:
+                return
+            platform.watches_updates = False
+            earlier = [run.run for run in unfinished_runs(self.home) if _is_same_service(run, spec)]
+            try:
                 platform.submit_spec(spec, update=True)
+            except UsageError:
+                if not earlier or platform.run(earlier[0])["state"] not in _OVER:
+                    raise
+                _log.warning("the service %s starts when its run %s has ended", self.name, earlier[0])
+                arguments = record, earlier[0]
+                threading.Thread(
+                    target=self._deploy_after, args=arguments, name="aip-deploy", daemon=True
+                ).start()
+
+    def _deploy_after(self, record: PlatformRecord, run: str) -> None:
+        try:
+            while (now := read_record(self.home)) and now.platform_id == record.platform_id:
+                if (view := last_view(self.home, run)) and view["state"] in ENDED:
+                    self.deploy(record)
+                    return
+                time.sleep(LOOK_EVERY_S)
+        except AIPError as error:
+            _log.warning(
+                "the service %s has not started, and starts with the platform's next start: %s",
+                self.name,
+                error,
+            )
+
+
+def _is_same_service(run: RunSpec, spec: RunSpec) -> bool:
+    return bool(run.serves) and (run.project, run.plan) == (spec.project, spec.plan)
 
 
 @contextmanager
@@ -171,7 +211,7 @@ def imported(home: Home, plan: PlanSource, files: Sequence[str] = ()) -> Iterato
         check_settings(application.spec())
         application.earlier_bundles()
         for warning in application.warnings():
-            logging.getLogger("aip.embedded").warning("%s", warning)
+            _log.warning("%s", warning)
         yield application
     finally:
         build.IMPORTED.pop(home.root, None)
