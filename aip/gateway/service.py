@@ -113,7 +113,7 @@ class Service:
         self._following = 0
         self._owners: dict[str, str] = {}
         self._stored = StoredBytes(home)
-        self._types: tuple[float, list[TypeRow]] = (0.0, [])
+        self._resolved_until = 0.0
         # A cache from (project, short name) to an agent type's full name. It expires together with `_types`.
         self._resolved: dict[tuple[str, str], str] = {}
         self._ready = (float("-inf"), PlatformUnavailable.code)
@@ -284,13 +284,13 @@ class Service:
         return target
 
     async def _resolve(self, tenant: str, name: str) -> str:
-        until, types = self._types
-        if until < time.monotonic():
-            types = await self._in_thread(self.platform.types)
-            self._types = (time.monotonic() + KNOWN_FOR_S, types)
+        """Return the type that has this name. Only a name that was found is cached, since a new type must answer at once."""
+        if self._resolved_until < time.monotonic():
+            self._resolved_until = time.monotonic() + KNOWN_FOR_S
             self._resolved.clear()
         full_name = self._resolved.get((tenant, name))
         if full_name is None:
+            types = await self._in_thread(self.platform.types)
             full_name = self._resolved[tenant, name] = resolve_type(name, types, tenant)
         return full_name
 

@@ -30,7 +30,11 @@ async def receive(request: Request) -> Response:
     service, path = service_of(request), request.path_params
     tenant = "" if (project := path.get("project", DEFAULT)) == DEFAULT else project
     named = tenant, path["service"], path["trigger"]
-    _, trigger = find(await service.records(), *named)
+    try:
+        _, trigger = find(await service.records(), *named)
+    except NotFound:  # The service may be newer than the cached types, and a sender may not repeat its event.
+        service.forget_revision()
+        _, trigger = find(await service.records(), *named)
     if not isinstance(trigger, WebhookTrigger):
         raise NotFound(f"the trigger {trigger.name} is not a webhook")
     body = await read_bytes(request, BODY_BYTES_MAX)
