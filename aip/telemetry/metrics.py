@@ -286,6 +286,8 @@ class NodeMetrics:
         self._labels: Counter[str] = Counter()  # The number of distinct label values, by metric name.
 
     def add(self, report: MetricsReport, now_s: float) -> None:
+        if report.process.process not in self._latest:
+            self.latest(now_s)  # This forgets the processes that have ended, even if no scraper ever asks.
         self._latest[report.process.process] = now_s, report
         for measure in report.grown:
             series = self._series(measure, self._grown)

@@ -155,3 +155,10 @@ def test_metric_names_follow_prometheus_conventions() -> None:
         assert label_of(f"{name}_bucket" if metric.kind is Kind.HISTOGRAM else name) == (
             "le" if metric.kind is Kind.HISTOGRAM else metric.label
         )
+
+
+def test_the_reports_of_ended_processes_are_dropped_without_a_scraper() -> None:
+    totals = NodeMetrics()
+    for number in range(100):
+        totals.add(report(f"run-{number}"), number * (SILENT_AFTER_S + 1))
+    assert [*totals._latest] == ["run-99"]

@@ -304,6 +304,8 @@ class FrameSender:
         if outbox is None:
             return set()
         outbox.is_orphaned = True
+        if not (outbox.busy or outbox.timer or outbox.queue):  # Otherwise its pump drops it.
+            del self.outboxes[destination]
         return {item.id for item in outbox.in_flight if isinstance(item, Envelope)}
 
     def take_back(self, destination: str) -> list[Envelope]:
