@@ -1,7 +1,8 @@
 """The policy in one process. The guard checks every message against it, and a new version replaces it at run time.
 
-The file `AIP_HOME/policy/versions.json` is polled twice a second, with one `stat`. A new version is prepared in a thread
-before it is used. The process then confirms the version, and `aip policy reload` waits for that (`policy/followers.py`).
+The file `AIP_HOME/policy/versions.json` is polled with one `stat`: five times a second while the process decides, and otherwise
+at its heartbeat. A new version is prepared in a thread before it is used. The process then confirms the version, and `aip
+policy reload` waits for that (`policy/followers.py`).
 
 A decision can carry obligations. Each obligation is fulfilled as follows, or else the message is refused:
 
@@ -80,11 +81,12 @@ from aip.runtime.envelope import OWN, Envelope
 from aip.runtime.guard.approval import Grants, digest, digest_of, used
 from aip.runtime.guard.checks import Callee
 from aip.runtime.guard.sessions import sessions_of, state_session
-from aip.runtime.tick import next_tick
+from aip.runtime.tick import Ticker
 from aip.storage import stores
 from aip.storage.settings import Home
 
 from ..ipc.platform_keys import credentials_of
+from ..records.health import BEAT_S
 from .call_rules import (
     LIKE_SEARCH,
     NO_FINDINGS,
@@ -103,8 +105,7 @@ from .seen_labels import SeenLabels
 if TYPE_CHECKING:
     from aip.governance.effects.gateway import Proposal, Ruling
 
-# The interval for polling the policy's version. It matches the heartbeat, to avoid extra wake-ups.
-LOOK_EVERY_S = 0.5
+LOOK_EVERY_S = 0.2  # The interval for polling the policy's version while the process decides.
 FIRST_LOOK_EVERY_S = 0.1
 # How long to wait for the first policy. In a new data directory, the policy is first tested on both policy engines.
 FIRST_S = 60.0
@@ -188,6 +189,7 @@ class LocalPolicy:
         self._isolation = isolation
         self._serving = PolicyWithOwnCalls()
         self.labels = SeenLabels(SessionLabels(stores.LABELS.at(home)), clock)
+        self._ticker, self._has_decided = Ticker(), False
         self._versions_path = rollout.folder(home) / rollout.VERSIONS
         self._stamp: tuple[int, int] | None = None
         self._follower: Follower | None = None
@@ -269,11 +271,16 @@ class LocalPolicy:
     async def follow(self) -> None:
         try:
             while True:
-                await next_tick(LOOK_EVERY_S)
+                await self._ticker.next(lambda: self._has_decided, LOOK_EVERY_S, BEAT_S)
+                self._has_decided = False
                 await self._look()
         finally:
             if self._follower is not None:
                 self._follower.close()
+
+    def _mark_deciding(self) -> None:
+        self._has_decided = True
+        self._ticker.wake()
 
     async def _look(self) -> None:
         stamp = _stamp_of(self._versions_path)
@@ -323,6 +330,7 @@ class LocalPolicy:
 
         `is_counted` means that the message has already passed the rate limits.
         """
+        self._mark_deciding()
         sender, recipient, kind = envelope.sender, envelope.recipient, KINDS[envelope.kind]
         sender_type = sender.partition("/")[0]
         is_person = sender_type in PERSONS
@@ -465,6 +473,7 @@ class LocalPolicy:
 
     async def rule(self, proposal: Proposal) -> Ruling:
         """Allow or deny an effect for the gateway. The ruling omits the obligations that this process fulfils itself."""
+        self._mark_deciding()
         work, rules = _work_of(proposal), self.rules
         if not rules.applies(work):
             return await self._rule(proposal, work, NO_FINDINGS)

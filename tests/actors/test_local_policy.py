@@ -78,6 +78,7 @@ def home(tmp_path: Path) -> Home:
 @pytest.fixture(autouse=True)
 def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_policy, "LOOK_EVERY_S", 0.001)
+    monkeypatch.setattr(local_policy, "BEAT_S", 0.001)
 
 
 @pytest.fixture
@@ -127,6 +128,18 @@ async def test_a_process_waits_for_the_first_policy_of_a_new_home(policy: LocalP
     bring(home, decision(YES))
     await asyncio.wait_for(opening, 60)
     assert passes(policy)
+
+
+async def test_a_process_that_decides_looks_for_a_new_policy_before_its_heartbeat(
+    policy: LocalPolicy, home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await serving(policy, home, YES)
+    monkeypatch.setattr(local_policy, "BEAT_S", 1e9)
+    bring(home, decision(YES, "r2"))
+    taking = asyncio.ensure_future(taken(policy, "r2"))
+    assert not (await asyncio.wait([taking], timeout=0.05))[0]
+    assert passes(policy)
+    await taking
 
 
 async def test_opening_fails_if_no_policy_comes_into_force(

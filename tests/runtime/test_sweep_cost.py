@@ -37,6 +37,27 @@ async def test_a_sweep_looks_at_turns_only_after_a_new_order(count, monkeypatch)
         assert {type(outcome) for outcome in await calls} == {Killed}
 
 
+@pytest.mark.parametrize("is_awaited", [True, False])
+async def test_a_turn_wakes_the_sweeps_of_an_idle_cell(is_awaited, monkeypatch):
+    monkeypatch.setattr("aip.runtime.hosting.cell.IDLE_SWEEP_S", 1e9)
+    begun, ended = asyncio.Event(), asyncio.Event()
+
+    async def idle() -> None:
+        begun.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            ended.set()
+
+    async with platform(aip.agent_of(idle)) as p, asyncio.timeout(60):
+        await asyncio.sleep(0)
+        sending = asyncio.ensure_future((p.call if is_awaited else p.tell)("idle/a", "idle"))
+        await begun.wait()
+        p.kill("idle")
+        await ended.wait()
+        await asyncio.gather(sending, return_exceptions=True)
+
+
 async def test_a_call_that_waits_ten_minutes_is_probed_ten_times():
     sent = []
     calls = open_calls(sent)

@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     from ..guard.checks import Guard
     from ..ports import Checkpoints, Clock, Locator
     from ..terms import Approval, Function, Terms
+    from ..tick import Ticker
     from ..transcripts.transcript import Steps
     from .services import TurnServices
 
@@ -122,6 +123,7 @@ class CellPort(Protocol):
     services: TurnServices
     tasks: Tasks
     threads: Threads
+    ticker: Ticker
     extension: Extension | None
     player_of: Callable[[Envelope], Player | None] | None
 
