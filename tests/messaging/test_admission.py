@@ -92,7 +92,7 @@ class Shop:
             await asyncio.sleep(1)
         await asyncio.sleep(5)
         assert all(progress.state in ENDED for _, progress in self.messages.listed())
-        assert not (self.tasks or self.admission._lanes or self.admission._reserved)
+        assert (self.tasks, self.admission._lanes, self.admission._reserved) == (set(), {}, {})
 
     def most_starts(self, period_s, customer=None):
         times = [at for at, whose, _ in self.starts if customer in (None, whose)]
