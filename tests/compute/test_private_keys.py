@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from jwt.algorithms import ECAlgorithm
 
-from aip.client.deployment.build import AIP_FOLDER
+from aip.client.deployment.plan_code import AIP_FOLDER
 from aip.compute.bundle import files_of, pack, packed
 from aip.compute.private_keys import has_private_key, private_keys
 

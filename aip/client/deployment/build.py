@@ -21,7 +21,6 @@ plain type name, and the others get a hash suffix.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import os
 import random
@@ -30,23 +29,20 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from aip.actors.records.platform import holder_lock_path, read_record
 from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import PoolUse, RunSpec, Submitter, address_of, keys_of
 from aip.actors.root.well_known import well_known_pool
 
 from ...base.formats.amounts import dollars
 from ...base.ids import OWN_CODE, SERVED_BY, WELL_KNOWN, WORKSPACE, council_of, new_id
-from ...base.system.private_file import write_private
 from ...base.system.sized_cache import SizedCache
-from ...compute.bundle import digest_of, files_of, pack, removed_if_refused, warn_once
-from ...compute.inspection import Setup, inspect_code, remembered
+from ...compute.bundle import pack, removed_if_refused, warn_once
+from ...compute.inspection import Setup
 from ...errors import NotFound, PlanInvalid, UsageError
 from ...governance.projects import Demand
 from ...orchestration.egress import is_egress
@@ -60,8 +56,8 @@ from .plan_rules import checked_rules, inner_plans, warn_of_unused_rules
 
 if TYPE_CHECKING:
     from ...compute.environment import Environment
-    from ...compute.imported_code import ImportedCode
     from ...orchestration.schedules import Schedule
+from .plan_code import Code, digest_of_value, embedded_code, in_sandboxes, own_code
 
 NESTED_MAX = 8  # The maximum depth of plans that run other plans. Each level holds a waiting process.
 LLM_AGENTS = ("aip:LLMAgent", "aip.models:LLMAgent", "aip.models.llm_agent:LLMAgent")
@@ -69,7 +65,6 @@ SANDBOXES_PER_CELL = 50  # Each sandbox takes two processes and 22 MiB, so a ful
 # The limit on containerized agents per cell. Each container takes five processes and 80 MiB.
 IMAGES_PER_CELL = 15
 PASSED_BYTES_MAX = 32 << 10  # The size of the cache of plans that have passed their check: 1,024 digests.
-AIP_FOLDER = Path(__file__).parents[2]  # The folder of the `aip` package.
 RECORDS = "aip.records:Records"
 OFFER = "aip.offers:Offer"
 PUBLISHED_PLAN = "aip.actors.published_plan:PublishedPlan"
@@ -82,118 +77,8 @@ Rule = Callable[[Plan], Iterable[Problem]]
 Inspect = Callable[[str, list[str], dict[str, Any]], dict[str, Any]]
 """Takes a bundle's digest, a list of classes and a runtime environment, and returns the manifests of the classes."""
 
-# The application code that this process has imported, by data directory.
-IMPORTED: dict[Path, ImportedCode] = {}
-
 _encode = msgspec.msgpack.Encoder().encode
-_ordered = msgspec.msgpack.Encoder(order="deterministic")
 _passed: SizedCache[bytes, bool] = SizedCache(PASSED_BYTES_MAX)
-
-
-class Code(NamedTuple):
-    """The code that a pool's processes import: a bundle, or only AIP (`folder` is None)."""
-
-    digest: str
-    folder: Path | None
-    # True for a rehearsal, in which even importing the code must have no side effects.
-    is_confined: bool = False
-    environment: Environment | None = None
-    setup: Setup | None = None
-    # The folder of the application that embeds the platform, if the bundle is its code. Such a bundle lacks the other files.
-    application_folder: Path | None = None
-
-    def manifests(self, home: Home, entries: list[str]) -> dict[str, dict[str, Any]]:
-        if not entries:
-            return {}
-        if self.is_confined:
-            from aip.actors.sandboxed import inspect_confined
-
-            return inspect_confined(self.root, entries, self.setup.variables if self.setup else None)
-        if (imported := IMPORTED.get(home.root)) and self.folder in (None, imported.bundle):
-            return imported.manifests(entries)
-        if self.application_folder is not None:
-            return inspect_code(self.application_folder, entries, None, self.setup, is_in_place=True)
-        known_as = f"{self.digest}.{_digest(self.environment)[:12]}" if self.environment else self.digest
-        return inspect_code(
-            self.folder or AIP_FOLDER.parent, entries, home.code / f"{known_as}.manifests.json", self.setup
-        )
-
-    def contained_manifests(
-        self, home: Home, entries: list[str], image: str = ""
-    ) -> dict[str, dict[str, Any]]:
-        """Return the manifest of each class in `entries`, importing it only in a sandbox or in a container of `image`.
-
-        Raises `HostFeatureMissing` or `ImageUnavailable` even if the manifests are cached.
-        """
-        if not entries:
-            return {}
-        from aip.actors.sandboxed import host_features
-
-        from ...compute.sandbox import Demand, require_image
-
-        if image:
-            require_image(host_features().podman, image)
-        else:
-            host_features().require(Demand())
-        if self.application_folder is not None:
-            from ...compute.application_files import complete
-
-            try:
-                complete(self.root, self.application_folder)  # A sandbox sees only the bundle.
-            except (OSError, UsageError) as error:
-                warn_once(
-                    f"warning: sandboxes get only the application's code, and none of its other files: {error}\n"
-                    "  list uploads, logs and databases in .aipignore"
-                )
-        where = f"{self.digest}.{_digest(image)[:12]}" if image else self.digest
-        return remembered(
-            home.code / f"{where}.contained.json", entries, lambda new: _in_sandboxes(self.root, new, image)
-        )
-
-    @property
-    def root(self) -> Path:
-        """The folder of a plan's code."""
-        assert self.folder is not None
-        return self.folder
-
-    def claim(self, kind: str, use: str) -> bool:
-        """Reserve the type name `kind` for the class `use`. Return False if another class reserved it first, even in a race."""
-        if self.folder is None:
-            return True  # Without a folder the class is built in, and built-in names never collide.
-        claim_file = self.folder.with_name(f"{kind}.use")
-        if not claim_file.exists():
-            with contextlib.suppress(FileExistsError):
-                write_private(claim_file, use, sync=False)
-        return claim_file.read_text() == use
-
-
-@cache
-def own_code() -> Code:
-    return Code(digest_of(AIP_FOLDER, files_of(AIP_FOLDER)), None)
-
-
-def _embedded_code(home: Home, folder: Path) -> Code | None:
-    """Return the code of the application that embeds the platform, if `folder` is that application's folder."""
-    imported = IMPORTED.get(home.root)
-    if imported is None and not holder_lock_path(home).exists():
-        return None
-    from ...compute.application_files import is_current
-    from ...compute.imported_code import HeldCode
-
-    record = read_record(home)
-    held = HeldCode.of(home, record.platform_id) if record and record.address else None
-    if (
-        held
-        and not (imported and imported.digest == held.digest)
-        and is_current(home.code / held.digest, folder)
-    ):
-        return Code(held.digest, home.code / held.digest, application_folder=folder)
-    # Use the bundle that was packed at import, because the files may have changed.
-    return (
-        Code(*imported.stored(), application_folder=folder)
-        if imported and imported.folder == folder
-        else None
-    )
 
 
 def is_own(use: str) -> bool:
@@ -204,18 +89,7 @@ def inspect_contained(folder: Path, entries: Sequence[str], image: str = "") -> 
     """Return the manifest of each entry (`module:Class`), importing it in a sandbox or, if `image` is set, a container."""
     with tempfile.TemporaryDirectory(prefix="aip-inspect-") as scratch:
         _, bundle = pack(folder, Path(scratch))  # Packing leaves out files that are not part of the code.
-        return _in_sandboxes(bundle, entries, image)
-
-
-def _in_sandboxes(folder: Path, entries: Sequence[str], image: str) -> dict[str, dict[str, Any]]:
-    from aip.actors.sandboxed import host_features
-
-    from ...compute.sandbox import Demand, inspect_sandboxed
-    from ...compute.working_copy import working_copy
-
-    rng = random.Random(os.urandom(16))
-    with working_copy(folder) as copy:
-        return inspect_sandboxed(copy, entries, host_features(), Demand(), rng, image)
+        return in_sandboxes(bundle, entries, image)
 
 
 @contextmanager
@@ -276,7 +150,7 @@ def prepare(
         keys_of(plan, resolved)  # Raise errors about names here, not during the run.
     now = time.time()
     run = new_id("r", now, random.Random(os.urandom(16)))
-    embedded = _embedded_code(home, folder.resolve())
+    embedded = embedded_code(home, folder.resolve())
     if bundled:
         bundle = Code(*bundled(), application_folder=embedded.application_folder if embedded else None)
     else:
@@ -732,7 +606,7 @@ def single(
     """
     if isolation not in list(Isolation):
         raise UsageError(f"isolation={isolation!r} is invalid: write one of {', '.join(Isolation)}")
-    code = _embedded_code(home, folder.resolve()) or Code(*pack(folder, home.code))
+    code = embedded_code(home, folder.resolve()) or Code(*pack(folder, home.code))
     # Convert `isolation` to the enum, because it is later compared with `is`. The plain string "container" would fail that
     # test, and the code would be imported outside a sandbox.
     agent = _plain("", entry, Isolation(isolation))
@@ -837,13 +711,13 @@ def _kind(agent: AgentSpec, base: str, pool: str, code: Code) -> str:
                 for key, value in config.items()
                 if key != "packed" and (key, value) != ("session", "shared")
             }
-        configured = f".{_digest(config)[:8]}" if config else ""
+        configured = f".{digest_of_value(config)[:8]}" if config else ""
         kind = f"{base}{configured}@{pool}"
         if code.claim(kind, agent.use):
             return kind
     # The manifest of sandboxed code is untrusted, and could claim another class's type name. So always add a digest to the
     # name.
-    return f"{base}.{_digest([agent.use, agent.config, *filter(None, [agent.image])])[:8]}@{pool}"
+    return f"{base}.{digest_of_value([agent.use, agent.config, *filter(None, [agent.image])])[:8]}@{pool}"
 
 
 def _class_and_config(
@@ -916,12 +790,8 @@ def _named(code: Code, spec: PoolSpec, project: str) -> PoolSpec:
     bare = msgspec.structs.replace(
         spec, pool="", types={}, code_root="", configs={}, names={}, outside=frozenset()
     )
-    digest = _digest([code.digest, bare])[:12]
+    digest = digest_of_value([code.digest, bare])[:12]
     return msgspec.structs.replace(spec, pool=f"{project}.{digest}" if project else digest)
-
-
-def _digest(value: Any) -> str:
-    return hashlib.sha256(_ordered.encode(value)).hexdigest()
 
 
 def _warm(agent: AgentSpec, kind: str, run: str) -> list[str]:

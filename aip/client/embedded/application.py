@@ -29,7 +29,7 @@ from ...orchestration.stored_runs import last_view
 from ...runtime.transcripts.typed_values import RECORDED_MODULES
 from ...runtime.turns.frameworks import EARLIER_TOOLS, watch_imports
 from ...storage.settings import DEFAULT_LIMITS, Home
-from ..deployment import build
+from ..deployment import build, plan_code
 from ..deployment.move_to_ray import templates, unfinished_runs
 from ..interface import whoami
 from ..local import Platform
@@ -197,7 +197,7 @@ def imported(home: Home, plan: PlanSource, files: Sequence[str] = ()) -> Iterato
     os.environ.update(added)
     try:
         release = Release.of(home, parsed, source, file, ImportedCode(folder, "", folder, classes), files)
-        code = build.IMPORTED[home.root] = ImportedCode(
+        code = plan_code.IMPORTED[home.root] = ImportedCode(
             Path(release.selection.folder), release.digest, home.code / release.digest, classes
         )
         agents = parse(release.source, file).agents.values()
@@ -214,7 +214,7 @@ def imported(home: Home, plan: PlanSource, files: Sequence[str] = ()) -> Iterato
             _log.warning("%s", warning)
         yield application
     finally:
-        build.IMPORTED.pop(home.root, None)
+        plan_code.IMPORTED.pop(home.root, None)
         for name in added:
             os.environ.pop(name, None)
 
