@@ -22,6 +22,7 @@ from rich.table import Table
 from bench_rows import (
     ask,
     audit,
+    backlog,
     breaker,
     chat,
     cluster,
@@ -255,10 +256,19 @@ def memories(options: Options) -> Iterator[Plain]:
         yield row.plain()
 
 
-def accepting(_: Options) -> Iterator[Plain]:
+def messaging(options: Options) -> Iterator[Plain]:
     with stage() as platform:
         say("sending messages")
         yield from plain(messages.rows(platform))
+    ours: list[Row] = []
+    for host in backlog.HOSTS:
+        say(f"draining backlogs, {host}")
+        for row in backlog.rows(host, backlog.SIZES_LARGE if options.large else backlog.SIZES):
+            ours.append(row)
+            yield row.plain()
+    if options.peers:
+        say(f"asking {backlog.PEER.name} the same")
+        yield from plain(peers.rows(backlog.PEER, ours))
 
 
 def selling(_: Options) -> Iterator[Plain]:
@@ -341,7 +351,7 @@ BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "knowledge": lambda options: (row.plain() for row in knowledge.rows(options.questions, options.large)),
     "workspace": workspaces,
     "idle_memory": idle_memories,
-    "messages": accepting,
+    "messages": messaging,
     "cluster": several_nodes,
     "compute": services,
     "consensus": replicated,

@@ -37,7 +37,7 @@ class Beside(NamedTuple):
     row: str
     factor: float | None = None
     more_is_better: bool = False
-    also: str = ""  # A second row of ours, with the same goal.
+    also: tuple[str, ...] = ()  # Further rows of ours, with the same goal.
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ LOOP = "step of a model's loop, as the client sees it"
 
 def _steps(prefix: str, factor: float | None) -> dict[str, Beside]:
     return {
-        f"{prefix} {shape}": Beside(STEPS.format(shape), factor, also=STEPS_AGAIN.format(shape))
+        f"{prefix} {shape}": Beside(STEPS.format(shape), factor, also=(STEPS_AGAIN.format(shape),))
         for shape in ("chain", "fan")
     }
 
@@ -202,7 +202,7 @@ def _beside(peer: Peer, ours: list[Row], found: list[dict[str, Any]]) -> list[Ro
         _row(known[name], peer, beside, one)
         for one in found
         if (beside := peer.beside.get(one["measure"])) is not None
-        for name in (beside.row, beside.also)
+        for name in (beside.row, *beside.also)
         if name in known
     ]
 
