@@ -10,7 +10,7 @@ class Clerk(aip.Agent):
     async def file(self, number: int) -> int:
         return number
 
-    @aip.capability(approval=True)
+    @aip.capability(approval=aip.Approval("role:approver"))
     async def refund(self) -> None:
         """Wait for a person's approval."""
 
