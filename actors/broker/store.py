@@ -26,13 +26,14 @@ from aip.errors import (
 from aip.governance.audit.feed import ROWS_MAX
 from aip.governance.kill import LEVEL_RULES, KillCheck, KillOrder, Treatment
 from aip.governance.kill.check import refusal
-from aip.governance.kill.orders import MAY_STOP_ANYTHING
+from aip.governance.kill.orders import MAY_STOP_ANYTHING, PLAN
 from aip.governance.projects import DEFAULT
 from aip.messaging import Message, Messages, NewMessage
+from aip.messaging.message_limits import KEPT_S
 from aip.messaging.messages import folder
 from aip.messaging.retries import person_waits
 from aip.messaging.states import Line
-from aip.runtime.addresses import AddressBook
+from aip.runtime.addresses import AddressBook, Service
 from aip.runtime.delivery.frame_auth import BROKER as CLIENT
 from aip.runtime.delivery.peer_identity import PEER, VISITOR, PeerIdentity
 from aip.runtime.guard.approval import Grant
@@ -89,6 +90,7 @@ class MessageStore:
         )
         project.messages.may_be_durable = self.types.may_be_durable
         project.messages.addresses = lambda: self.guard.placement.addresses
+        project.admission.is_blocked = self._is_blocked
         project.messages.trail.on_row = self._has_trail.set
         # A crash may have lost the audit entries for the most recently ended messages, so have them written at startup.
         self._has_trail.set()
@@ -209,6 +211,12 @@ class MessageStore:
             await cell.gate.until_open()
             return cell.placement.addresses
 
+    def _is_blocked(self, service: Service) -> bool:
+        """Return whether a service has no process, or a kill order holds back or throttles all of its messages."""
+        rules = self._broker.kill_check.rules(f"run/{service.run}", PLAN + service.plan)
+        is_held = rules.waiting in (Treatment.WAITS, Treatment.METERED)
+        return is_held or not self.guard.placement.membership.pools.get(service.pool)
+
     def _client(self) -> ClientCell:
         name = f"{CLIENT}{os.getpid()}-{self._broker.rng.getrandbits(24):06x}"
         credentials, limits = self.guard.policy.credentials, self._broker.site.limits
@@ -238,8 +246,8 @@ def _tenant_of(checked: Message | AIPError) -> str | None:
 #   - A person is waiting for the answer in a conversation, and the message has not had to wait before.
 #
 # A waiting message leaves its ordering queue, as sleeping work does. So it neither expires nor blocks other messages. Its error
-# names the target of the kill order. The message is retried when that kill order changes. It is also retried every `AGAIN_S`, in
-# case its run has ended.
+# names the target of the kill order. The message is retried when that kill order changes. A run's message is also retried every
+# `AGAIN_S`, in case the run has ended.
 
 
 AGAIN_S = 3_600.0
@@ -280,7 +288,7 @@ class OrderWaits:
         # An order that an agent issued with `ctx.stop` ends the message instead of making it wait.
         is_of_agent = not order.by.startswith(MAY_STOP_ANYTHING) and "/" in order.by
         if not is_of_agent and (may_wait or message.accepted_at <= order.at <= progress.at):
-            return self._sleep(order, AGAIN_S)
+            return self._sleep(order, AGAIN_S if message.run else KEPT_S)
         return error
 
     def _sleep(self, order: KillOrder, for_s: float) -> Sleeping:

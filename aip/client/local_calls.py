@@ -111,9 +111,9 @@ class Caller:
         return ChatClient(cell, self._owner)
 
     def send(self, messages: Sequence[Sent]) -> list[str | AIPError]:
-        resolved = {
-            target: self._addressed(target) for target in dict.fromkeys(sent.target for sent in messages)
-        }
+        types: dict[str, str] = {}
+        targets = dict.fromkeys(sent.target for sent in messages)
+        resolved = {target: self._addressed(target, types) for target in targets}
         by = whoami()
 
         def made(cell: ClientCell, sent: Sent) -> NewMessage | AIPError:
@@ -139,10 +139,19 @@ class Caller:
 
         return self._platform.get(send())
 
-    def _addressed(self, target: str) -> tuple[str, Rights] | AIPError:
-        """Return a target's address and the rights for messages to it, or the error that refuses such messages."""
+    def _addressed(self, target: str, types: dict[str, str]) -> tuple[str, Rights] | AIPError:
+        """Return a target's address and the rights for messages to it, or the error that refuses such messages.
+
+        `types` remembers the full name of each type, since resolving one takes a request to the registry.
+        """
+        kind, _, key = target.partition("/")
         try:
-            address = target if is_channel(target) else self._platform._address(target)
+            if key and kind in types:
+                address = f"{types[kind]}/{key}"
+            else:
+                address = target if is_channel(target) else self._platform._address(target)
+                if key and address.partition("/")[2] == key:
+                    types[kind] = address.partition("/")[0]
             return address, _as_owner(address)
         except AIPError as error:
             return error

@@ -11,7 +11,8 @@ turns, so a burst for one key delays another key by one turn.
 
 An attempt *starts* when the broker learns that the agent's code runs, from the agent's report or from its answer. That is never
 before the real start, so attempts that waited for a process or in a mailbox cannot exceed a limit by starting together. The
-third row is flow control: a backlog is fed to the agents as fast as they take it up, however long its work then lasts.
+third row is flow control: a backlog is fed to the agents as fast as they take it up, however long its work then lasts. No
+ticket times out while its whole service waits for a process, for slots or for the end of a kill order.
 
 Only the times of starts are journaled (`start_times.py`). The attempts that a crash of the broker has interrupted are still
 `working`. They get their tickets back before any other message, and without a check.
@@ -86,7 +87,7 @@ class _Key(_Group):
 @dataclass(slots=True)
 class _Lane(_Group):
     limits: MessageLimits = _UNLIMITED
-    is_paused: bool = False
+    service: Service | None = None
     waiting: int = 0
     keys: dict[str, _Key] = field(default_factory=dict)  # The keys with waiting or running messages.
     turns: OrderedDict[str, None] = field(default_factory=OrderedDict)  # The keys that may have room.
@@ -122,6 +123,8 @@ class Admission:
         self._clock, self._start_task = clock, start_task
         # Called with each new ticket. The receiver makes the attempt, and then calls `leave`.
         self.on_ticket: Callable[[Line, Ticket], None] = lambda line, ticket: None
+        # Returns whether no attempt can start in a service at the moment, so that further attempts would only wait there.
+        self.is_blocked: Callable[[Service], bool] = lambda service: False
         self.is_held = False  # If true, no further ticket is given.
         self.waiting: dict[Line, Message] = {}  # Lanes may also hold outdated messages, which are not here.
         self._unsorted: list[Message] = []
@@ -242,7 +245,7 @@ class Admission:
         if (lane := self._lanes.get(lane_name)) is None:
             lane = self._lanes[lane_name] = _Lane(lane_name)
         lane.limits = service.limits.get(name, _UNLIMITED) if service and not message.cancels else _UNLIMITED
-        lane.is_paused = bool(service and service.is_paused)
+        lane.service = service
         key_name = f"{lane_name} {key_of(message, agent, lane.limits.key)}"
         if (key := lane.keys.get(key_name)) is None:
             key = lane.keys[key_name] = _Key(key_name)
@@ -291,12 +294,15 @@ class Admission:
 
     def _lane_free_at(self, lane: _Lane, now: float) -> float:
         # A paused service refuses every attempt. A few messages try all the same, and so show people why they wait.
-        if lane.is_paused and (lane.limits != _UNLIMITED or lane.waiting > STARTING_MAX):
+        is_paused = lane.service and lane.service.is_paused
+        if is_paused and (lane.limits != _UNLIMITED or lane.waiting > STARTING_MAX):
             return math.inf
         while len(lane.starting) >= STARTING_MAX:
             id, given_at = next(iter(lane.starting.items()))
-            if given_at <= now < given_at + STARTING_S:
+            if abs(now - given_at) < STARTING_S:  # The ticket may be newer than `now`, or the clock set back.
                 return given_at + STARTING_S
+            if lane.service and self.is_blocked(lane.service):
+                return math.inf
             del lane.starting[id]
         return self._free_at(lane, lane.limits.whole, RUNNING_MAX)
 

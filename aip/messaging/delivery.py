@@ -8,6 +8,7 @@ the journal and the transport are injected.
 from __future__ import annotations
 
 import asyncio
+import heapq
 import random
 from collections.abc import Awaitable, Callable, Container, Coroutine, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
@@ -79,8 +80,11 @@ class Delivery:
         self._sleep = sleep
         self._suspects = Suspects(clock, sleep, start_task, pool_lock)
         self._served: set[Line] = set()
+        # The queues whose first message is in its backoff, each with the end of that pause. They have no task.
+        self._resting: dict[Line, float] = {}
+        self._rest_ends: list[tuple[float, Line]] = []  # A heap of those ends. It may contain stale entries.
         self._is_held = self._is_cut = False
-        # Each message's running attempt or backoff sleep, by id.
+        # Each message's running attempt, by id.
         self._pending: dict[str, asyncio.Future[Any]] = {}
         messages.on_clean_up = self._note_clean_up
         self._admission = admission
@@ -89,7 +93,7 @@ class Delivery:
 
     @property
     def is_idle(self) -> bool:
-        return not self._served and not (self._admission and self._admission.waiting)
+        return not (self._served or self._resting or (self._admission and self._admission.waiting))
 
     def write(self, *written: Written) -> None:
         """Journal records and apply them. This is the only way in which `Messages` changes."""
@@ -152,8 +156,6 @@ class Delivery:
         if progress.state is not State.SCHEDULED:
             changes["due_at"] = 0.0
         self.write(self._messages.resume(id, now, **changes))
-        if (pause := self._pending.get(id)) is not None:
-            pause.cancel()
         self.serve(message.line)
         return True
 
@@ -198,7 +200,7 @@ class Delivery:
 
     def set_alarm(self) -> None:
         """Make the background task that resumes waiting messages wake up at the earliest due time. Start it if necessary."""
-        if self._is_held or (first := self._messages.next_due()) is None:
+        if self._is_held or (first := self._next_due()) is None:
             return
         if self._alarm_at is None:
             self._alarm_at = first[0]
@@ -206,17 +208,27 @@ class Delivery:
         elif first[0] < self._alarm_at and ALARM in self._pending:
             self._pending[ALARM].cancel()
 
+    def _next_due(self) -> tuple[float, str | Line] | None:
+        """Return the earliest due time, with the id of the waiting message or with the resting queue."""
+        ends, waiting = self._rest_ends, self._messages.next_due()
+        while ends and self._resting.get(ends[0][1]) != ends[0][0]:
+            heapq.heappop(ends)
+        return ends[0] if ends and (waiting is None or ends[0][0] < waiting[0]) else waiting
+
     async def _keep_time(self) -> None:
         try:
             count = 0
-            while not self._is_held and (first := self._messages.next_due()) is not None:
-                self._alarm_at, id = first
+            while not self._is_held and (first := self._next_due()) is not None:
+                self._alarm_at, due = first
                 if (left_s := self._alarm_at - self._clock()) > 0 or count == DUE_AT_ONCE:
                     count = 0
                     await self._unless_cancelled(ALARM, self._sleep(min(max(left_s, 0.0), ALARM_S_MAX)))
                 else:
                     count += 1
-                    self._end_wait(id)
+                    if isinstance(due, str):
+                        self._end_wait(due)
+                    else:
+                        self.serve(due)
         finally:
             self._alarm_at = None
 
@@ -284,22 +296,29 @@ class Delivery:
     def serve(self, *lines: Line) -> None:
         """Start delivering each of these queues that has a message, unless it is being delivered."""
         for line in lines:
-            is_new = line[0] and line not in self._served
-            if is_new and (head := self._messages.head(line)) and not self._awaits_ticket(*head):
+            if line[0] and line not in self._served and self._startable(line):
                 self._start(line)
 
     def serve_all(self) -> None:
         """Start delivering the queues that a restart or a full disk has interrupted."""
         waiting = self._admission.waiting if self._admission else ()
-        self.serve(*(line for line in self._messages.lines() if line not in waiting))
+        lines = self._messages.lines()
+        self.serve(*(line for line in lines if line not in waiting and line not in self._resting))
 
-    def _awaits_ticket(self, message: Message, progress: MessageProgress) -> bool:
-        if self._admission is None:
-            return False
-        if progress.due_at <= self._clock():
-            return self._admission.queues(message)
-        self._admission.waiting.pop(message.line, None)
-        return False
+    def _startable(self, line: Line) -> tuple[Message, MessageProgress] | None:
+        """Return a queue's first message if it may start now. Otherwise make it wait for its time or for a ticket."""
+        rested_until, head = self._resting.pop(line, None), self._messages.head(line)
+        if head is None:
+            return None
+        if (due_at := head[1].due_at) <= self._clock():
+            return None if self._admission and self._admission.queues(head[0]) else head
+        if self._admission:
+            self._admission.waiting.pop(line, None)
+        self._resting[line] = due_at
+        if due_at != rested_until:
+            heapq.heappush(self._rest_ends, (due_at, line))
+            self.set_alarm()
+        return None
 
     def _start(self, line: Line, ticket: Ticket | None = None) -> None:
         self._served.add(line)
@@ -314,14 +333,8 @@ class Delivery:
                         await self._attempt_in_turn(*head)
                 finally:
                     self._admission.leave(ticket)
-            while not self._is_held and (head := self._messages.head(line)) is not None:
-                message, progress = head
-                if (pause_s := progress.due_at - self._clock()) > 0:
-                    await self._unless_cancelled(message.id, self._sleep(pause_s))
-                elif self._admission and self._admission.queues(message):
-                    return
-                else:
-                    await self._attempt_in_turn(message, progress)
+            while not self._is_held and (head := self._startable(line)):
+                await self._attempt_in_turn(*head)
         finally:
             self._served.discard(line)
 
@@ -340,7 +353,7 @@ class Delivery:
             self._suspects.leave(message)
 
     async def _unless_cancelled(self, id: str, work: Awaitable[T]) -> asyncio.Future[T]:
-        """Wait for a message's attempt or sleep, which `cancel` can end early, and return its future."""
+        """Wait for an attempt or a sleep, which `cancel` can end early, and return its future."""
         pending = self._pending[id] = asyncio.ensure_future(work)
         try:
             await asyncio.wait({pending})
