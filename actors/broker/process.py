@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -56,6 +56,7 @@ from ..base.process import Process, only_clients
 from ..clients.broker import BrokerClient
 from ..clients.shard import ShardClient
 from ..clients.worker import WorkerClient
+from ..ipc.link import Handler
 from ..ipc.request import handlers_of, handles
 from .approvals import BrokerApprovals
 from .backlog import BrokerBacklog
@@ -84,6 +85,8 @@ UPKEEP_EVERY_S = 5.0
 EXPIRE_EVERY_S = 600.0
 EXPIRE_PAUSE_S = 0.1  # The pause between two batches, which lets other work and snapshots run.
 LEAVE_AFTER_S = 30.0  # The client cell disconnects after this long without a waiting message.
+# The requests whose work goes before any backlog, since a person waits for it.
+OF_PEOPLE = BrokerClient.chat_send.name, BrokerClient.decide.name, BrokerClient.answer.name
 
 
 class Broker(Process):
@@ -118,7 +121,13 @@ class Broker(Process):
             RestoredMessages(self, store),
             *parts,
         )
+        self.methods |= {name: partial(self._for_person, self.methods[name]) for name in OF_PEOPLE}
         partitions.route(self.methods, store.holds)
+
+    def _for_person(self, handler: Handler, payload: bytes) -> Awaitable[bytes]:
+        for project in self.store.projects.values():
+            project.admission.make_way()
+        return handler(payload)
 
     def measures(self) -> Iterable[Measure]:
         return *self._kept_effects.measures(), *self._failed_work.measures(), *self._backlog.measures()

@@ -211,9 +211,9 @@ class MessageStore:
             await cell.gate.until_open()
             return cell.placement.addresses
 
-    def _is_blocked(self, service: Service) -> bool:
-        """Return whether a service has no process, or a kill order holds back or throttles all of its messages."""
-        rules = self._broker.kill_check.rules(f"run/{service.run}", PLAN + service.plan)
+    def _is_blocked(self, service: Service, kind: str) -> bool:
+        """Return whether a service has no process, or a kill order holds back or throttles all messages for `kind`."""
+        rules = self._broker.kill_check.rules(f"run/{service.run}", PLAN + service.plan, f"{kind}/")
         is_held = rules.waiting in (Treatment.WAITS, Treatment.METERED)
         return is_held or not self.guard.placement.membership.pools.get(service.pool)
 

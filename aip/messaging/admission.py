@@ -14,6 +14,9 @@ before the real start, so attempts that waited for a process or in a mailbox can
 third row is flow control: a backlog is fed to the agents as fast as they take it up, however long its work then lasts. No
 ticket times out while its whole service waits for a process, for slots or for the end of a kill order.
 
+People go first. After a chat turn or a decision, other messages get no ticket for `WAY_S` (`make_way`). A backlog that merely
+queued behind such work would still delay each of its many hops, since all of them share a few event loops.
+
 Only the times of starts are journaled (`start_times.py`). The attempts that a crash of the broker has interrupted are still
 `working`. They get their tickets back before any other message, and without a check.
 """
@@ -35,6 +38,7 @@ from ..errors import AIPError
 from ..runtime import codec
 from ..runtime.addresses import AddressBook, Service
 from ..runtime.service_limits import BY_AGENT, BY_SENDER, Limit, MessageLimits
+from ..runtime.token_bucket import TokenBucket
 from .addresses import is_url, unversioned
 from .messages import Messages
 from .retries import person_waits
@@ -46,6 +50,10 @@ STARTING_MAX = 64
 STARTING_S = (
     1.0  # An attempt that has not started by then waits for a process or in a mailbox, and so causes no load.
 )
+# A person's request has to pass the attempts that are on their way. So for `ATTENDED_S` after one, there are fewer of them.
+ATTENDED_STARTING_MAX, ATTENDED_S = 8, 60.0
+WAY_S = 0.1  # A person's request stops the backlog this long, which is enough for the platform's part of the answer.
+WAYS_PER_S, WAYS_AHEAD = 5.0, 10  # These rates leave the backlog at least half of the time.
 LOOK_S = 2.0  # While messages wait, a changed plan and the end of a pause are noticed within this time.
 SORTED_AT_ONCE = 500  # After this many new messages, the loop yields to other tasks.
 
@@ -123,8 +131,8 @@ class Admission:
         self._clock, self._start_task = clock, start_task
         # Called with each new ticket. The receiver makes the attempt, and then calls `leave`.
         self.on_ticket: Callable[[Line, Ticket], None] = lambda line, ticket: None
-        # Returns whether no attempt can start in a service at the moment, so that further attempts would only wait there.
-        self.is_blocked: Callable[[Service], bool] = lambda service: False
+        # Returns whether a service's agent type can start no attempt now, so that further attempts would only wait there.
+        self.is_blocked: Callable[[Service, str], bool] = lambda service, kind: False
         self.is_held = False  # If true, no further ticket is given.
         self.waiting: dict[Line, Message] = {}  # Lanes may also hold outdated messages, which are not here.
         self._unsorted: list[Message] = []
@@ -134,6 +142,13 @@ class Admission:
         heads = filter(None, map(messages.head, messages.lines()))
         self._interrupted = {message.id for message, progress in heads if progress.state is State.WORKING}
         self._has_news: asyncio.Event | None = None  # None unless `_admit_all` runs.
+        self._ways = TokenBucket(WAYS_PER_S, WAYS_AHEAD, clock())
+        self._way_at = -math.inf  # When the backlog last made way for a person.
+
+    def make_way(self) -> None:
+        """Hold the backlog back for a moment, since a person waits for the answer to a request."""
+        if not self._ways.try_acquire(now := self._clock()):
+            self._way_at = now
 
     def queues(self, message: Message) -> bool:
         """Make the first message of a delivery queue wait for a ticket. Return False if this message needs none.
@@ -253,15 +268,18 @@ class Admission:
             self._interrupted.remove(message.id)
             self._give_ticket(message, lane, key)
             return
-        progress = self._messages.get(message.id)[1]
-        # Work goes first if a person waits for it, or has just approved or answered it.
-        is_urgent = bool(progress.approved or progress.answers or progress.decided) or person_waits(message)
+        is_urgent = self._is_urgent(message)
         if key.first is None or is_urgent:
             lane.turns[key_name] = None
         if is_urgent:
             lane.turns.move_to_end(key_name, last=False)
         key.add(message, is_urgent)
         lane.waiting += 1
+
+    def _is_urgent(self, message: Message) -> bool:
+        """Return whether a person waits for this work, or has just approved or answered it."""
+        progress = self._messages.get(message.id)[1]
+        return bool(progress.approved or progress.answers or progress.decided) or person_waits(message)
 
     def _is_current(self, message: Message) -> bool:
         """Return whether a message still waits for a ticket. It may have been cancelled, or have expired."""
@@ -286,6 +304,10 @@ class Admission:
                     if free_at < math.inf:
                         heapq.heappush(lane.due, (free_at, key.name))
                     continue
+                if self._way_at <= now < self._way_at + WAY_S and not self._is_urgent(message):
+                    lane.turns[key.name] = None
+                    lane.turns.move_to_end(key.name, last=False)
+                    return self._way_at + WAY_S
                 self._give_ticket(message, lane, key)
             key.drop_first()
             lane.waiting -= 1
@@ -297,11 +319,12 @@ class Admission:
         is_paused = lane.service and lane.service.is_paused
         if is_paused and (lane.limits != _UNLIMITED or lane.waiting > STARTING_MAX):
             return math.inf
-        while len(lane.starting) >= STARTING_MAX:
+        starting_max = ATTENDED_STARTING_MAX if now < self._way_at + ATTENDED_S else STARTING_MAX
+        while len(lane.starting) >= starting_max:
             id, given_at = next(iter(lane.starting.items()))
             if abs(now - given_at) < STARTING_S:  # The ticket may be newer than `now`, or the clock set back.
                 return given_at + STARTING_S
-            if lane.service and self.is_blocked(lane.service):
+            if lane.service and self.is_blocked(lane.service, lane.name):
                 return math.inf
             del lane.starting[id]
         return self._free_at(lane, lane.limits.whole, RUNNING_MAX)

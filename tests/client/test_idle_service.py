@@ -19,6 +19,7 @@ from aip.actors.root.pools import Pools
 from aip.actors.runs.host import RunProcess
 from aip.actors.runs.run import ActiveRun
 from aip.runtime.delivery.router import Router
+from aip.runtime.hosting import spare_agents
 
 sys.path.append(str(Path(__file__).parent / "embedded_app"))
 import porter
@@ -26,15 +27,14 @@ import porter
 PLAN = {
     "apiVersion": "aip/v2",
     "metadata": {"name": "lodge"},
-    "agents": {"porter": porter.Porter},
+    "agents": {"porter": porter.Porter, "tally": porter.Tally, "book": porter.Book},
 }
 
 
-@pytest.fixture(scope="module")
-def lodge(tmp_path_factory):
-    home = tmp_path_factory.mktemp("lodge")
-    (home / "aip.yaml").write_text("limits: {idle_passivate_s: 1, idle_pool_s: 1, idle_run_s: 1}")
-    with aip.embed(PLAN, home=home) as platform:
+@pytest.fixture
+def lodge(tmp_path):
+    (tmp_path / "aip.yaml").write_text("limits: {idle_passivate_s: 1, idle_pool_s: 1, idle_run_s: 1}")
+    with aip.embed(PLAN, home=tmp_path) as platform:
         yield platform
 
 
@@ -107,6 +107,7 @@ def test_a_backlog_for_many_recipients_starts_a_sleeping_service_once(lodge, mon
     until(is_asleep)
     counting(Pools, "wake")
     counting(Runs, "_revive")
+    counting(type(lodge), "types")
     porter.greeted.clear()
     names = [f"guest-{count}-{number}" for number in range(count)]
     lodge.send_all(
@@ -114,5 +115,34 @@ def test_a_backlog_for_many_recipients_starts_a_sleeping_service_once(lodge, mon
     )
     until(lambda: len(porter.greeted) >= count)
     assert sorted(porter.greeted) == sorted(names)
-    assert counts["_revive"] == 1
+    assert counts["_revive"] == counts["types"] == 1
     assert counts["wake"] < 50  # A slow start repeats the request once a second.
+
+
+@pytest.mark.parametrize("count", [40, 400])
+def test_a_backlog_leaves_few_agents_in_memory_and_unloads_none_that_would_lose_something(
+    tmp_path, monkeypatch, count
+):
+    """A1."""
+
+    def send_all(targets, capability, arguments):
+        ids = platform.send_all(
+            {"target": to, "message": arguments, "capability": capability} for to in targets
+        )
+        for id in ids:
+            until(lambda: platform.message(id)["state"] == "done")  # noqa: B023
+
+    def loaded():
+        (host,) = EMBEDDED.values()
+        processes = [hosted.process for hosted in host._hosted.copy().values()]
+        cells = [process.cell for process in processes if isinstance(process, CellProcess)]
+        cells += [process._run.cell for process in processes if isinstance(process, RunProcess)]
+        return max(len(cell.host.agents) for cell in cells)
+
+    monkeypatch.setattr(spare_agents, "KEPT_MAX", 10)
+    monkeypatch.setattr("aip.messaging.admission.STARTING_MAX", 4)
+    with aip.embed(PLAN, home=tmp_path) as platform:
+        send_all(["lodge.tally/a", "lodge.book/a"], "add", {})
+        send_all([f"lodge.porter/{number}" for number in range(count)], "greet", {"name": "guest"})
+        until(lambda: loaded() < 25)
+        assert [platform.call(f"lodge.{agent}/a", "add") for agent in ("tally", "book")] == [2, 2]

@@ -10,7 +10,7 @@ from simulation.clock import VirtualLoop
 
 from aip.errors import AgentFailed, PlatformUnavailable
 from aip.messaging import Delivery, Message, Messages
-from aip.messaging.admission import RUNNING_MAX, STARTING_MAX, Admission, key_of
+from aip.messaging.admission import ATTENDED_STARTING_MAX, RUNNING_MAX, STARTING_MAX, WAY_S, Admission, key_of
 from aip.messaging.states import ENDED
 from aip.runtime import codec
 from aip.runtime.addresses import AddressBook, Service
@@ -256,3 +256,63 @@ async def test_long_work_without_limits_all_runs_at_once():
 def test_the_key_of_a_message(source, key):
     payload = codec.encode({"order": {"customer": 7, "lines": ["milk", "tea"]}})
     assert key_of(Message("m-1", "client/bob", "a/ada", "do", payload, 0.0), "a/ada", source) == key
+
+
+@pytest.mark.parametrize("count", [300, 3_000])
+def test_a_clock_that_moves_between_two_tickets_does_not_open_the_window(count):
+    async def main():
+        shop, reads = Shop(work_s=0.0, wake_s=0.1), itertools.count()
+        shop.admission._clock = lambda: shop.loop.time() + next(reads) * 1e-9
+        shop.send("a", count)
+        await shop.drained()
+        assert shop.tasks_max <= 2 * STARTING_MAX + 2
+
+    run(main())
+
+
+@pytest.mark.parametrize("count", [300, 3_000])
+def test_a_blocked_service_gets_one_window_of_attempts_however_long_it_waits(count):
+    async def main():
+        shop = Shop(work_s=0.0)
+        until = shop.loop.time() + 600
+        shop.wake_s = lambda: max(0.0, until - shop.loop.time())
+        shop.admission.is_blocked = lambda service, kind: kind == "shop.mailer@" and shop.loop.time() < until
+        shop.send("a", count)
+        await asyncio.sleep(599)
+        assert sum(progress.state == "working" for _, progress in shop.messages.listed()) == STARTING_MAX
+        await shop.drained()
+        assert len(shop.starts) == count
+
+    run(main())
+
+
+@pytest.mark.parametrize("count", [300, 3_000])
+def test_messages_in_their_backoff_share_one_task(count):
+    async def main():
+        shop = Shop(work_s=0.0)
+        shop.failure_chance = 1.0
+        shop.send("a", count)
+        while any(progress.failures < 3 for _, progress in shop.messages.listed()):
+            await asyncio.sleep(1)
+        assert (len(shop.starts), len(shop.tasks), shop.delivery.is_idle) == (3 * count, 1, False)
+        shop.failure_chance = 0.0
+        await shop.drained()
+        assert len(shop.starts) == 4 * count
+
+    run(main())
+
+
+@virtual
+async def test_a_backlog_makes_way_for_people_but_keeps_half_of_the_time():
+    shop = Shop(work_s=0.0, wake_s=0.01)
+    shop.admission.make_way()
+    began = shop.loop.time()
+    shop.send("a", 5_000)
+    await asyncio.sleep(2 * WAY_S)
+    assert min(at for at, *_ in shop.starts) >= began + WAY_S
+    while shop.loop.time() < began + 8:
+        shop.admission.make_way()
+        await asyncio.sleep(WAY_S)
+    assert shop.tasks_max <= 2 * ATTENDED_STARTING_MAX + 2
+    assert len(shop.starts) > 2_000
+    await shop.drained()

@@ -55,6 +55,7 @@ from ..ports import Activated, AgentQuota, PlatformCheckpoints
 from ..state.canary import Tally
 from ..turns.activation import Activation, State
 from ..turns.turn import CURRENT, CellPort, CellTurn, note_refusal
+from .spare_agents import SpareAgents
 
 if TYPE_CHECKING:  # A client's cell has no agents, so it avoids these imports.
     from ...agent import Agent
@@ -107,6 +108,7 @@ class Host:
         self._quota = quota
         self.types = dict(types)
         self.agents: dict[str, Activation] = {}
+        self._spare = SpareAgents(self.agents)
         self.turns: dict[str, CellTurn] = {}  # The running turns, by message id.
         self.took = Durations()  # Turn durations.
         # Agent type -> its canary's start time and turn statistics.
@@ -177,8 +179,9 @@ class Host:
         return [*envelope.chain[start:], envelope.recipient]
 
     def _add(self, address: str, kind: AgentType, cause: Envelope) -> Activation:
-        limits = self._cell.limits
-        mailbox = Mailbox(limits.mailbox_max, limits.pairs_max)
+        for spare in self._spare.displaced_by(cause):
+            self._cell.tasks.start(self.stop(spare))
+        mailbox = Mailbox(self._cell.limits.mailbox_max, self._cell.limits.pairs_max)
         mailbox.seen.update(self._heard.pop(address, ()))
         activation = self.agents[address] = Activation(address, kind, mailbox, self._cell.clock())
         activation.run = cause.run

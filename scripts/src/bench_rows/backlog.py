@@ -36,8 +36,9 @@ SIZES, SIZES_LARGE = (1_000, 10_000), (10_000, 100_000)
 FEW = 16  # The number of recipients in the rows with few of them.
 SENT_TOGETHER = 1_000
 SENDERS, SENT = 32, 1_024  # `bench_peers/peer_dbos_queue.py` has the same numbers.
-PROBES = 15
-PROBE_EVERY_S = 0.1
+BEHIND = 30_000  # The smallest backlog that outlasts the timed actions on a fast machine. It is not drained.
+PROBES = 9
+PROBE_EVERY_S = 0.25  # The backlog makes way for a person, and is at full speed again after this time.
 LOOK_EVERY_S = 0.25
 GROWTH_GOAL = 1.5  # A message of the larger backlog may cost this multiple of one of the smaller.
 DELAY_GOAL = 2.0
@@ -167,13 +168,13 @@ def rates_and_delays(host: str, count: int) -> tuple[list[float], dict[str, list
         for number in range(2 * PROBES):
             if number == PROBES:
                 service.collect(count, count)
-            time.sleep(PROBE_EVERY_S)
-            if number >= PROBES and not service.open_messages():
-                break
             for name, action in actions.items():
+                time.sleep(PROBE_EVERY_S)
                 began_s = time.perf_counter()
                 action(number)
                 delays[name][number >= PROBES].append(1e3 * (time.perf_counter() - began_s))
+        if not service.open_messages():
+            raise RuntimeError(f"a backlog of {count} messages has not lasted for the measurement")
         service.check()
         return rates, delays
 
@@ -209,14 +210,14 @@ def rows(host: str, sizes: tuple[int, int] = SIZES) -> Iterator[Row]:
             BENCH, f"CPU of a message, {name}", cpu_ms, "ms", reference, least_ms, GROWTH_GOAL * least_ms
         )
         yield Row(BENCH, f"peak of added memory, {name}", memory_mib, "MiB")
-    rates, delays = _apart(rates_and_delays, host, large)
+    rates, delays = _apart(rates_and_delays, host, max(large, BEHIND))
     for to, rate in zip(RECIPIENTS, rates, strict=True):
         yield Row(BENCH, RATE.format(to, host), rate, "messages/s", more_is_better=True)
     for action, (usual, behind) in delays.items():
         usual_ms = spread(usual).median
         yield measured(
             BENCH,
-            f"{action} during a backlog of {large:,}, {host}",
+            f"{action} during a backlog of {max(large, BEHIND):,}, {host}",
             behind,
             "ms",
             reference="without a backlog",

@@ -1,6 +1,7 @@
-"""The agent of `test_idle_service.py`. It shares this module's list with the test."""
+"""The agents of `test_idle_service.py`. They share this module's list with the test."""
 
 from collections.abc import AsyncIterator
+from dataclasses import dataclass
 
 import aip
 
@@ -26,3 +27,26 @@ class Porter(aip.Agent):
     async def ask_stream(self, prompt: str) -> AsyncIterator[str]:
         greeted.append(prompt)
         yield "Welcome."
+
+
+class Tally(aip.Agent):
+    count = 0
+
+    @aip.capability
+    async def add(self) -> int:
+        self.count += 1
+        return self.count
+
+
+class Book(aip.Agent):
+    @dataclass
+    class State:
+        count: int = 0
+
+        def add(self) -> int:
+            self.count += 1
+            return self.count
+
+    @aip.capability
+    async def add(self, ctx: aip.Context) -> int:
+        return await ctx.update(Book.State.add)
