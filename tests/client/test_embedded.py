@@ -183,7 +183,7 @@ def test_cells_and_runs_that_end_leave_nothing_behind_and_start_again_without_ra
         assert [host.kill_unadopted(name) for name in kept() if name.startswith("cell-")]
         assert_collected(lambda: [name for name in kept() if name.startswith("cell-")])
 
-        until(lambda: not workers())  # A call that crosses the last moment of an idle run gets `AgentLost`.
+        until(lambda: not workers())
         use_both_agents(platform)
         processes += [weakref.ref(hosted.process) for hosted in workers()]
         until(lambda: not workers())

@@ -1,5 +1,6 @@
-"""The agents of `test_idle_service.py`. They share this module's list with the test."""
+"""The agents of `test_idle_service.py` and `test_backlog_costs.py`. They share this module's list with the test."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
@@ -50,3 +51,12 @@ class Book(aip.Agent):
     @aip.capability
     async def add(self, ctx: aip.Context) -> int:
         return await ctx.update(Book.State.add)
+
+
+class Clock(aip.Agent):
+    @aip.capability
+    async def set_timers(self, names: list[str], at_s: float, ctx: aip.Context) -> None:
+
+        await asyncio.gather(
+            *(ctx.send(f"porter/{name}", {"name": name}, "greet", at=at_s) for name in names)
+        )
