@@ -51,6 +51,7 @@ class Lodge(ExitStack):
     def restart(self):
         self.platform.pause(self.run)
         self.send_all()
+        self.until_asleep()
         self.close()
         self.open(self.home)
         self.platform.resume(self.run)
@@ -64,9 +65,11 @@ class Lodge(ExitStack):
         self.platform.lift("lodge.porter")
 
     def pausing_order(self):
-        self.platform.kill("lodge.porter", "a drill", "pause")
+        self.platform.pause(self.run)
         self.send_all()
-        until(lambda: self.platform.status()["backlog"][0]["running"])
+        self.platform.kill("lodge.porter", "a drill", "pause")
+        self.platform.resume(self.run)
+        until(lambda: self.platform.status()["backlog"][0]["ready"] < COUNT)
         time.sleep(3 * admission.STARTING_S)
         self.platform.lift("lodge.porter")
 
@@ -104,6 +107,6 @@ def test_each_message_of_a_backlog_is_handled_once_and_waits_at_no_cost(tmp_path
         until(lambda: len(porter.greeted) >= COUNT)
     assert sorted(porter.greeted) == sorted(lodge.names)
     # A kill order refuses each message once, which records that the message waits for it.
-    assert counts["attempts"] <= COUNT * (1 + (cause == "kill_order")) + 3 * WINDOW
+    assert counts["attempts"] <= COUNT * (1 + cause.endswith("order")) + 3 * WINDOW
     assert counts["most"] < COUNT / 2
     assert counts["wakes"] < COUNT / 4
