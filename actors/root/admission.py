@@ -12,6 +12,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from aip.base.ids import type_of
 from aip.errors import AIPError, Killed, NotFound
 from aip.governance.kill.orders import PLAN
 from aip.governance.projects import FairScheduler, ProjectStore, RunQueued
@@ -20,16 +21,20 @@ from aip.governance.projects.quota import PoolAgents
 from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, ENDED
 from aip.orchestration.stored_runs import last_view
 from aip.runtime.journal.disk_space import is_no_room, with_room
+from aip.runtime.state.version_routing import ALL
 from aip.storage.settings import Home
 
 from ..base.process import Process
 from ..clients.orchestrator import OrchestratorClient
+from ..clients.registry import RegistryClient
 from ..clients.run import RunClient
+from ..clients.shard import ShardClient
 from ..ipc.request import handles
 from ..records.declarations import Declarations, Kind, RunRecord
 from ..records.run_spec import Ownership, RunSpec, folder, ownership, plan_name, plans_of, read_spec
 from ..retention.wiring import Retention
 from ..runs.service import service_pool
+from ..runs.service_update import keyed_agents
 from .autoscaler_hints import LINE
 from .capacity import node_capacity, refuse_unplaceable, slot_requests, slots_in_reach
 from .pools import LOOK_EVERY_S, Pools, refuse_in_lockdown
@@ -148,16 +153,42 @@ class Runs:
             return existing
         await self.admit()
         await self.refuse_unplaceable(run)
+        returning: dict[str, list[str]] = {}
         if (service := service_pool(run)) is not None:
             await self.pools.refuse_taken_names(service.spec)
             await self.schedules.check(run)
+            if returning := await self._returning_types(run):
+                run = msgspec.structs.replace(run, predecessors={**run.predecessors, **returning})
         await self.quotas.accept(run, is_bound)
+        for kind, later in returning.items():
+            await ShardClient(self.process.peers).succeed(
+                successor=kind, predecessors=later, by=run.submitted_by
+            )
         self.write(Kind.RUN, _encode(RunRecord(run.run, run.idempotency_key, time.time())))
         if service is not None:
             await self.pools.declare_service(service)
         await self.durable()
         await self.queue.begin(run.run)
         return run.run
+
+    async def _returning_types(self, new: RunSpec) -> dict[str, list[str]]:
+        """Map each type with a `key` in a new service to the version that the update of an ended service gave its agents.
+
+        The new service takes those agents back, as an update to its code would. They stay with a version that is a canary,
+        that is deployed without a plan, or that another service uses.
+        """
+        shard, found = ShardClient(self.process.peers), {}
+        for kind in {new.types[name] for name in keyed_agents(new)}:
+            if later := type_of(await shard.successor(f"{kind}/any")):
+                found[kind] = later
+        if not found:
+            return {}
+        records = await RegistryClient(self.process.peers).manifests()
+        used = {*new.types.values(), *(record.name for record in records if not record.in_plans_only)}
+        used.update(kind for kind, upgrade in (await shard.upgrades()).items() if upgrade.share < ALL)
+        for run in {pool.spec.run for pool in self.pools.by_name.values()} - {""}:
+            used.update((await asyncio.to_thread(read_spec, self._home, run)).types.values())
+        return {kind: [later] for kind, later in found.items() if later not in used}
 
     async def refuse_unplaceable(self, run: RunSpec) -> None:
         self.process.host.check_run(run)

@@ -94,14 +94,15 @@ def keyed_successions(known: RunSpec, fresh: RunSpec) -> dict[str, list[str]]:
     Such an agent has a fixed address that belongs to no run.
     """
     by_type = {}
-    for name in _keyed(fresh):
+    for name in keyed_agents(fresh):
         old = known.types.get(name)
-        if name in _keyed(known) and old and old not in fresh.types.values() and not is_well_known(old):
+        if name in keyed_agents(known) and old and old not in fresh.types.values() and not is_well_known(old):
             by_type[fresh.types[name]] = [old]
     return by_type
 
 
-def _keyed(spec: RunSpec) -> list[str]:
+def keyed_agents(spec: RunSpec) -> list[str]:
+    """Return the names of a service's agents that have a `key` in the plan."""
     others = {*spec.serves, *spec.folders(), WORKSPACE}
     return [name for name in spec.types if name not in others and not name.startswith(("models.", "tools."))]
 

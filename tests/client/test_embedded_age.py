@@ -1,6 +1,7 @@
 """Code that retention has removed can be submitted again, and an application starts whenever its service was cancelled."""
 
 import json
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -180,3 +181,37 @@ def test_the_gateway_finds_a_service_as_soon_as_it_is_submitted(shop, tmp_path, 
         assert statuses() == (404, 404)
         shop.submit(tmp_path / "app/plan.yaml", {})
         assert statuses() == (200, 403)  # The webhook is found, and lacks its signature.
+
+
+RELEASE = """
+import sys
+import aip
+
+class Till(aip.Agent):
+    @aip.capability
+    async def ring(self, ctx: aip.Context) -> list:
+        return await ctx.call("book", "sign", {})
+
+class Book(aip.Agent):
+    async def on_start(self, ctx: aip.Context) -> None:
+        self.signed = ctx.restored or []
+
+    @aip.capability
+    async def sign(self, ctx: aip.Context) -> list:
+        await ctx.checkpoint(signed := [*self.signed, VERSION])
+        return signed
+
+plan = {"metadata": {"name": "shop"}, "agents": {"till": Till, "book": {"use": Book, "key": "main"}}}
+with aip.embed(plan, home=sys.argv[1]) as platform:
+    print(*platform.call("shop.till/a", "ring", {}))
+    if VERSION == "new":
+        platform.cancel(platform.runs()[0]["run"])
+"""
+
+
+def test_earlier_code_that_is_submitted_after_a_cancellation_gets_its_keyed_agents_back(tmp_path):
+    (program := tmp_path / "app/shop.py").parent.mkdir()
+    for version in ("old", "new", "old"):
+        program.write_text(f"VERSION = {version!r}{RELEASE}")
+        said = subprocess.check_output([sys.executable, program, tmp_path / "home"], text=True)
+    assert said == "old new old\n"
