@@ -26,6 +26,7 @@ from acceptance.user import OUTPUT_SHOWN_CHARS, Failed, User  # noqa: E402
 from aip.actors.launch.ray_head import free_port  # noqa: E402
 from aip.storage.settings import Home  # noqa: E402
 from soak.faults import REPLACED_WITHIN_S, Fault, Faults  # noqa: E402
+from soak.life import operations  # noqa: E402
 from soak.load import Load, expect_none  # noqa: E402
 from soak.manager import Manager  # noqa: E402
 from soak.meter import SAMPLE_EVERY_S, Meter  # noqa: E402
@@ -48,7 +49,7 @@ def _faults(_context: click.Context, _option: click.Parameter, given: Sequence[s
     "of an hour to reach their limits at the rate 1, so a short test fails on them.",
     epilog="\b\nExamples:\n  scripts/soak --minutes 60 --seed 7\n  scripts/soak --minutes 0\n"
     "  scripts/soak --fault kill:broker --fault freeze:gateway --fault outage:20\n"
-    "  scripts/soak --restores 20 --embedded",
+    "  scripts/soak --restores 20 --embedded\n  scripts/soak --life 8 --embedded",
 )
 @click.option(
     "--minutes",
@@ -81,18 +82,37 @@ def _faults(_context: click.Context, _option: click.Parameter, given: Sequence[s
     help="In place of all else: take a backup, lose the data directory and restore it, for so many seeds from --seed on.",
 )
 @click.option(
-    "--embedded", is_flag=True, help="With --restores: run the platform by `aip.embed`, not on Ray."
+    "--life",
+    default=0,
+    type=click.IntRange(0),
+    metavar="ROUNDS",
+    help="In place of all else: deploy, update, roll back, cancel, collect, back up and restart, in so many rounds.",
+)
+@click.option(
+    "--embedded", is_flag=True, help="With --restores or --life: run the platform by `aip.embed`, not on Ray."
 )
 @click.option("--keep", is_flag=True, help="Leave the folder behind, with all samples in work/samples.jsonl.")
 def main(
-    minutes: float, rate: float, seed: int, only: list[Fault], restores: int, embedded: bool, keep: bool
+    minutes: float,
+    rate: float,
+    seed: int,
+    only: list[Fault],
+    restores: int,
+    life: int,
+    embedded: bool,
+    keep: bool,
 ) -> None:
-    if (embedded and not restores) or (restores and only):
-        raise click.UsageError("--embedded needs --restores, which takes no --fault")
+    if sum(map(bool, (restores, life, only))) > 1:
+        raise click.UsageError("choose one of --restores, --life and --fault")
+    if embedded and not (restores or life):
+        raise click.UsageError("--embedded needs --restores or --life")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # So that the platform is ended on the way out.
     try:
         if restores:
             passed = restore(range(seed, seed + restores), rate, embedded, keep)
+        elif life:
+            with fresh_user(here=True, keep=keep) as user:
+                passed = live(user, life, rate, seed, embedded)
         else:
             with fresh_user(here=True, keep=keep) as user:
                 passed = soak(user, 0.0 if only else minutes * 60, rate, seed, only)
@@ -113,6 +133,14 @@ def restore(seeds: range, rate: float, is_embedded: bool, keep: bool) -> list[bo
     passed = [run_check(f"seed {seed}", check, seed) for seed in seeds]
     click.echo("\n".join(summary(outcomes)))
     return passed
+
+
+def live(user: User, rounds: int, rate: float, seed: int, is_embedded: bool) -> list[bool]:
+    life = operations.Life(user, seed, rate, is_embedded, click.echo)
+    life.live(rounds)
+    click.echo(f"operations: {dict(life.done)}")
+    passed = [run_check(check.__name__, check, life) for check in operations.CHECKS]
+    return [*passed, run_check(audit_log_verifies.__name__, audit_log_verifies, user)]
 
 
 def soak(user: User, duration_s: float, rate: float, seed: int, only: Sequence[Fault]) -> list[bool]:

@@ -88,16 +88,16 @@ class Meter(threading.Thread):
                     cost.cpu_s,
                 )
         sizes, files = Counter[str](), Counter[str]()
-        _add_files(self._home.root, "", sizes, files)
+        add_files(self._home.root, "", sizes, files)
         if (record := read_record(self._home)) is not None:
-            _add_files(Path(record.temp_dir), "temporary/", sizes, files)
+            add_files(Path(record.temp_dir), "temporary/", sizes, files)
         self._read_cpu()
         cpu_s = self._ended_cpu_s + sum(self._cpu_s.values())
         done, kept = self._operations()
         return Sample(time.monotonic() - self.began_s, done, cpu_s, uses, sizes, files, kept)
 
 
-def _add_files(root: Path, prefix: str, sizes: Counter[str], files: Counter[str]) -> None:
+def add_files(root: Path, prefix: str, sizes: Counter[str], files: Counter[str]) -> None:
     """Count by the folders of `root`, and by those of `state`. Files that go meanwhile do not count."""
     for folder, folders, names in os.walk(root):
         parts = Path(folder).relative_to(root).parts

@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import httpx2
 
@@ -185,17 +186,9 @@ class Payables:
         invoice.state, invoice.ended_s = ended["state"], time.time()
 
     def _post(self, invoice: Invoice) -> str:
-        """Deliver a webhook as Standard Webhooks 1.0 says. Returns its message."""
-        body, at = json.dumps({"type": "invoice.received", "data": invoice.order}), str(int(time.time()))
-        signature = base64.b64encode(hmac.digest(SECRET, f"{invoice.name}.{at}.{body}".encode(), "sha256"))
-        headers = {
-            "content-type": "application/json",
-            "webhook-id": invoice.name,
-            "webhook-timestamp": at,
-            "webhook-signature": f"v1,{signature.decode()}",
-        }
+        """Deliver a webhook, and return its message."""
         try:
-            answer = self._hooks.post(HOOK, content=body, headers=headers)
+            answer = self._hooks.post(HOOK, **signed_webhook(invoice.name, invoice.order))
         except httpx2.TransportError as error:
             raise GatewayUnreachable(repr(error)) from error
         if not answer.is_success:  # A sender of webhooks repeats them after any status.
@@ -230,6 +223,19 @@ class Payables:
 
 def webhook_secret() -> str:
     return f"whsec_{base64.b64encode(SECRET).decode()}"
+
+
+def signed_webhook(id: str, data: object) -> dict[str, Any]:
+    """Return the content and the headers of an invoice's webhook, as Standard Webhooks 1.0 defines them."""
+    body, at = json.dumps({"type": "invoice.received", "data": data}), str(int(time.time()))
+    signature = base64.b64encode(hmac.digest(SECRET, f"{id}.{at}.{body}".encode(), "sha256"))
+    headers = {
+        "content-type": "application/json",
+        "webhook-id": id,
+        "webhook-timestamp": at,
+        "webhook-signature": f"v1,{signature.decode()}",
+    }
+    return {"content": body, "headers": headers}
 
 
 def lost_work(invoices: Iterable[Invoice], payments: Mapping[str, Sequence[float]]) -> Iterator[str]:
