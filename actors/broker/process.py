@@ -25,7 +25,15 @@ from typing import Any
 import msgspec
 
 from aip.base.ids import TOPIC, type_of
-from aip.errors import AIPError, BudgetExceeded, DeadlineExceeded, InvalidPayload, Killed, PlatformUnavailable
+from aip.errors import (
+    AIPError,
+    ApprovalNeeded,
+    BudgetExceeded,
+    DeadlineExceeded,
+    InvalidPayload,
+    Killed,
+    PlatformUnavailable,
+)
 from aip.file import LEFT_OUT
 from aip.governance.effects.connector import KeyedSemaphore
 from aip.governance.projects import DEFAULT
@@ -46,7 +54,7 @@ from aip.runtime.hosting.drain import Step, Work
 from aip.runtime.journal.disk_space import with_room
 from aip.runtime.new_message import GIVEN_KEY
 from aip.runtime.ports import CellLost, NotSent
-from aip.runtime.service_limits import REPORT_START, STARTED
+from aip.runtime.service_limits import NOT_STARTED, REPORT_START, STARTED
 from aip.runtime.transcripts.lifetime import FIRST_DUE
 from aip.runtime.waits import CANCEL
 from aip.storage.settings import Home
@@ -224,6 +232,10 @@ class Broker(Process):
         """Make one delivery attempt and return the agent's answer. Raises the error that ended the attempt."""
         try:
             return await self._attempt(message, answers)
+        except ApprovalNeeded as needed:
+            if needed.details.pop(NOT_STARTED, False):
+                self.store.project(message.tenant).admission.started(message.id, counts=False)
+            raise
         except (Killed, DeadlineExceeded) as error:
             raise self.store.orders.outcome(
                 self.store.project(message.tenant).messages, message, error
@@ -241,7 +253,11 @@ class Broker(Process):
         async with self._places.acquire(message.recipient), self.store.joined() as cell:
             await cell.gate.until_open()  # Wait first, because a refusal would count as a failed attempt.
             approved = self.store.approved(message)
-            credential = self.store.guard.renewed(message, approved)
+            try:
+                credential = self.store.guard.renewed(message, approved)
+            except AIPError:
+                self.store.project(message.tenant).admission.started(message.id, counts=False)
+                raise
             if message.run:
                 await asyncio.to_thread(check_payer, self.site.home, message)
             labels = [("message", message.work_of), ("sender", message.sender)]

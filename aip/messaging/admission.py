@@ -254,9 +254,10 @@ class Admission:
 
     def _sort(self, message: Message, book: AddressBook) -> None:
         agent = unversioned(book.public(book.forwarded(message.recipient, message.run) or message.recipient))
-        service, name = book.served(agent)
+        service, name = book.served(agent, message.recipient)
+        kind = type_of(unversioned(service.public_address(name, "any")) if service else agent)
         # A clean-up is not limited, since the end of its service may wait for it.
-        lane_name = f"{type_of(agent)}{' clean-ups' if message.cancels else ''}"
+        lane_name = f"{kind} clean-ups" if message.cancels else kind
         if (lane := self._lanes.get(lane_name)) is None:
             lane = self._lanes[lane_name] = _Lane(lane_name)
         lane.limits = service.limits.get(name, _UNLIMITED) if service and not message.cancels else _UNLIMITED
@@ -354,4 +355,5 @@ def key_of(message: Message, agent: str, source: str) -> str:
             value = value[int(part)]
         else:
             value = value.get(part) if isinstance(value, dict) else None
-    return "" if value is None else str(value)
+    is_whole = isinstance(value, float) and value.is_integer()
+    return "" if value is None else str(int(value) if is_whole else value)

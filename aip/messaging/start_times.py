@@ -31,8 +31,9 @@ class StartTimes:
 
     def apply(self, payload: bytes) -> None:
         group, period_s, now = _start.decode(payload)
-        times = self._groups[group][1] if group in self._groups else deque()
-        while times and times[0] + period_s <= now:
+        # After an update of the period, a start counts no longer than it would have before, whether or not `expire` has run.
+        before_s, times = self._groups.get(group) or (period_s, deque())
+        while times and times[0] + min(period_s, before_s) <= now:
             times.popleft()
         times.append(now)
         self._groups[group] = period_s, times
@@ -41,8 +42,8 @@ class StartTimes:
         """Return the time from which `limit` allows another start, if `reserved` attempts are about to start as well."""
         if (room := limit.starts - reserved) <= 0:
             return math.inf
-        times = self._groups[group][1] if group in self._groups else ()
-        return times[-room] + limit.period_s if len(times) >= room else 0.0
+        before_s, times = self._groups.get(group, (0.0, ()))
+        return times[-room] + min(limit.period_s, before_s) if len(times) >= room else 0.0
 
     def expire(self, now: float) -> None:
         """Forget the groups that have had no start for a whole period."""

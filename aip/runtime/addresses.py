@@ -31,6 +31,7 @@ import msgspec
 from ..base.ids import (
     WELL_KNOWN,
     is_standing,
+    name_in_plan,
     plain_type,
     project_of,
     served_key,
@@ -194,10 +195,16 @@ class AddressBook:
             return self.public(own)
         return self.forwarded(address, "") or address
 
-    def served(self, public: str) -> tuple[Service | None, str]:
-        """Return the service and the name of the agent that has this public address, or (None, "")."""
-        service, name = self._public.get((project_of(public), public.partition("@")[0]), (None, ""))
-        return service, name
+    def served(self, public: str, given: str) -> tuple[Service | None, str]:
+        """Return the service and the name of the agent with the address `given`, whose public form is `public`, or (None, "").
+
+        An agent that was spawned without a key has no name. It counts as the service's agent of its type, if that is unique.
+        """
+        if owner := self._public.get((project_of(public), public.partition("@")[0])):
+            return owner
+        own = self.service_of(given)
+        owners = [owner for owner in self._owners.get(given.partition("/")[0], ()) if owner[0] is own]
+        return owners[0] if owners and not name_in_plan(given) else (None, "")
 
     def owned_types(self) -> set[str]:
         """Return all types whose agents outside of runs are twins."""

@@ -12,6 +12,9 @@ BY_AGENT, BY_SENDER, BY_ARGUMENT = "agent", "sender", "arguments."
 # The label by which the broker asks an agent to report the start of a message's code, and the text of that progress report.
 STARTED = "aip:started"
 REPORT_START = STARTED, "1"
+NOT_STARTED = (
+    "not_started"  # In the details of an error: an approval is needed before any code of the agent runs.
+)
 REPORT_AFTER_S = 0.05  # Work that ends sooner sends no report, since its answer serves as one.
 
 

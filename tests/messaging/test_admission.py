@@ -11,6 +11,7 @@ from simulation.clock import VirtualLoop
 from aip.errors import AgentFailed, PlatformUnavailable
 from aip.messaging import Delivery, Message, Messages
 from aip.messaging.admission import ATTENDED_STARTING_MAX, RUNNING_MAX, STARTING_MAX, WAY_S, Admission, key_of
+from aip.messaging.start_times import StartTimes, start_record
 from aip.messaging.states import ENDED
 from aip.runtime import codec
 from aip.runtime.addresses import AddressBook, Service
@@ -254,7 +255,7 @@ async def test_long_work_without_limits_all_runs_at_once():
     ],
 )
 def test_the_key_of_a_message(source, key):
-    payload = codec.encode({"order": {"customer": 7, "lines": ["milk", "tea"]}})
+    payload = codec.encode({"order": {"customer": 7.0, "lines": ["milk", "tea"]}})
     assert key_of(Message("m-1", "client/bob", "a/ada", "do", payload, 0.0), "a/ada", source) == key
 
 
@@ -316,3 +317,16 @@ async def test_a_backlog_makes_way_for_people_but_keeps_half_of_the_time():
     assert shop.tasks_max <= 2 * ATTENDED_STARTING_MAX + 2
     assert len(shop.starts) > 2_000
     await shop.drained()
+
+
+@pytest.mark.parametrize("expires", [False, True])
+def test_a_longer_period_does_not_revive_earlier_starts(expires):
+    starts = StartTimes()
+    for at in range(10):
+        starts.apply(start_record(b"all", 1.0, at / 10)[1])
+    if expires:
+        starts.expire(60.0)
+    assert starts.next_start(b"all", Limit(0, 2, 3_600.0), 0) < 60
+    for at in 60.0, 61.5:
+        starts.apply(start_record(b"all", 3_600.0, at)[1])
+    assert [starts.next_start(b"all", Limit(0, most, 3_600.0), 0) for most in (2, 3)] == [3_660.0, 0.0]

@@ -7,7 +7,12 @@ from aip.orchestration.parse import parse
 from aip.orchestration.parse.check import check
 from aip.runtime.service_limits import Limit, MessageLimits
 
-MANIFEST = {"capabilities": {"mail": {"input": {"type": "object", "properties": {"customer": {}}}}}}
+PARAMETERS = {
+    "customer": {},
+    "order": {"type": "object", "properties": {"buyer": {}}},
+    "event": {"type": "object"},
+}
+MANIFEST = {"capabilities": {"mail": {"input": {"type": "object", "properties": PARAMETERS}}}}
 
 
 def plan(limits, agent="", rest=""):
@@ -51,7 +56,21 @@ def test_a_limit_that_cannot_be_obeyed_is_refused(arguments, text):
     assert text in str(raised.value.details)
 
 
-def test_a_misspelled_argument_is_refused():
-    (problem,) = check(plan("{each: {key: arguments.costumer.id}}"), {"mailer": MANIFEST})
-    assert "no capability has the parameter" in problem.message
-    assert "customer" in problem.suggestion
+@pytest.mark.parametrize(
+    ("path", "wrong", "meant"),
+    [
+        ("costumer.id", "costumer", "customer"),
+        ("order.byer", "order.byer", "buyer"),
+        ("event.account.id", "event.account", "data"),
+    ],
+)
+def test_a_path_that_no_argument_has_is_refused(path, wrong, meant):
+    trigger = "triggers: {new: {cron: '0 * * * *', agent: mailer}}"
+    (problem,) = check(plan(f"{{each: {{key: arguments.{path}}}}}", rest=trigger), {"mailer": MANIFEST})
+    assert problem.message.endswith(f"no capability has arguments.{wrong}")
+    assert meant in problem.suggestion
+
+
+@pytest.mark.parametrize("path", ["order.buyer", "event.data.account", "customer.0.id"])
+def test_a_path_that_an_argument_may_have_is_taken(path):
+    assert check(plan(f"{{each: {{key: arguments.{path}}}}}"), {"mailer": MANIFEST}) == []

@@ -60,6 +60,10 @@ from ..plan import (
 from .agents import ANY_TOOL, MODEL_AGENTS, TOOL_SERVER, servers_without_owner
 from .problem import PROBLEMS_MAX, Problem, quoted
 
+EVENT, EVENT_FIELDS = (
+    "event",
+    ("id", "type", "data"),
+)  # The parameter that gets a trigger's event, and its fields.
 MODELS = "models."  # The prefix of the agent names of a plan's models.
 # Maps likely misspellings of a budget unit to the right name. The keys have no `_` and no plural `s`.
 _MEANT_UNITS = {
@@ -184,14 +188,23 @@ class _Check:
         key, manifest = agent.message_limits and agent.message_limits.key, self._manifests.get(agent.name)
         if not (key and key.startswith(BY_ARGUMENT) and manifest) or manifest.get("open_ended"):
             return
-        name = key.split(".")[1]
+        path = tuple(takewhile(lambda name: not name.isdecimal(), key.split(".")[1:]))
         inputs = [capability.get("input", True) for capability in manifest["capabilities"].values()]
-        known = sorted({parameter for schema in inputs for parameter in _properties(schema)})
-        if name not in known:
-            message = (
-                f"agents.{agent.name}.message_limits.each.key: no capability has the parameter {quoted(name)}"
+        gaps = [missing_field(schema, schema, path) if _properties(schema) else (0, []) for schema in inputs]
+        # The schema of the parameter for a trigger's event is that of any map.
+        is_of_trigger = path[:1] == (EVENT,) and any(
+            trigger.agent == agent.name for trigger in self._plan.typed_triggers
+        )
+        if is_of_trigger and None in gaps and path[1:] and path[1] not in EVENT_FIELDS:
+            gaps = [(1, list(EVENT_FIELDS))]
+        if gaps and None not in gaps:
+            at = max(gap[0] for gap in gaps if gap)
+            known = sorted({name for gap in gaps if gap and gap[0] == at for name in gap[1]})
+            where = ".".join(("arguments", *path[: at + 1]))
+            message = f"agents.{agent.name}.message_limits.each.key: no capability has {where}"
+            yield _problem(
+                "check.config", agent.position, message, nearest(path[at], known) or _listed(known)
             )
-            yield _problem("check.config", agent.position, message, nearest(name, known) or _listed(known))
 
     def _serves(self, agent: AgentSpec) -> Iterator[Problem]:
         """Report `serves` patterns that overlap with those of an earlier model."""

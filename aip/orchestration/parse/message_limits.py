@@ -7,7 +7,6 @@ from . import vocabulary as v
 from .reader import Key, Section, duration, integer, map_of, text
 
 STARTS_MAX = 1_000_000  # The broker remembers the time of each start in the period.
-PERIOD_S_MAX = 31 * 86_400.0
 _EXAMPLE = "write concurrency: 10, or starts: 100 with per: 1m"
 
 
@@ -18,9 +17,7 @@ def _keys(whose: str) -> dict[str, Key]:
             integer(1, STARTS_MAX),
             f"At most this many {whose} start within any period of the length `per`. Each attempt counts.",
         ),
-        "per": Key(
-            duration(PERIOD_S_MAX), "The limit `starts` applies to a period of this length, such as `1m`."
-        ),
+        "per": Key(duration(), "The limit `starts` applies to a period of this length, such as `1m`."),
     }
 
 
@@ -48,9 +45,9 @@ def message_limits(agent: Section) -> MessageLimits | None:
     if (section := agent.read("message_limits")) is None:
         return None
     each = section.read("each")
-    if each is not None and not each.entries:
+    if each is not None and each.node.value == {}:
         section.problem("each", "plan.missing", f"{each.what} sets no limit", _EXAMPLE)
-    if not section.entries:
+    if section.node.value == {}:
         agent.problem("message_limits", "plan.missing", f"{section.what} sets no limit", _EXAMPLE)
     if each is None:
         return MessageLimits(_limit(section))

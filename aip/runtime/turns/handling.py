@@ -22,11 +22,11 @@ from ..delivery.calls import receipt_check
 from ..delivery.frames import Outbox
 from ..delivery.live_text import PassageWriter, is_summary
 from ..durable.open_calls import HAS_CLEANED_UP, OpenCall
-from ..envelope import Kind, Part, ProgressUpdate, Taken
+from ..envelope import Kind, Part, Taken
 from ..guard import approval
 from ..new_message import GIVEN_KEY
 from ..outages import PROBE
-from ..service_limits import REPORT_AFTER_S, REPORT_START, STARTED
+from ..service_limits import NOT_STARTED
 from ..terms import Terms
 from ..transcripts.lifetime import ONLY_CONTINUE, ServiceEnded
 from ..transcripts.transcript import AGAIN, PlatformSteps
@@ -37,6 +37,7 @@ from .effect_keys import under_given_key
 from .own_effect import of_capability
 from .review import Review
 from .rules import under_own_rules
+from .start_report import owes_report, reporting
 from .state_labels import StateLabels
 from .turn import DIVERGED, CellTurn, note_refusal
 
@@ -112,7 +113,14 @@ async def _answer(turn: CellTurn) -> bytes:
     is_decided = approval.Grants.of(envelope) or (envelope.answers and approval.has_denied_calls(envelope))
     if terms.approval is None and not turn.has_rules() and not is_decided:
         return await _begin(turn, instance, spec, terms, envelope.payload)
-    return await Review(turn, spec, terms).run(lambda: _begin(turn, instance, spec, terms, envelope.payload))
+    try:
+        return await Review(turn, spec, terms).run(
+            lambda: _begin(turn, instance, spec, terms, envelope.payload)
+        )
+    except ApprovalNeeded as needed:
+        if owes_report(turn):
+            needed.details[NOT_STARTED] = True
+        raise
 
 
 def _cancels(turn: CellTurn) -> bool:
@@ -233,20 +241,9 @@ async def _handle(
     turn: CellTurn, instance: Agent, spec: Capability | None, terms: Terms, given: Any
 ) -> bytes:
     cell, envelope = turn.cell, turn.envelope
-    if REPORT_START in envelope.labels and not hasattr(type(instance), "_passes_on"):
-        # The label is removed, since the turn's own calls would inherit it.
-        labels = tuple(label for label in envelope.labels if label != REPORT_START)
-        turn.envelope = msgspec.structs.replace(envelope, labels=labels)
-        report = asyncio.get_running_loop().call_later(
-            REPORT_AFTER_S,
-            cell.router.send,
-            envelope.origin,
-            ProgressUpdate(envelope.id, None, STARTED),
-        )
-        try:
-            return await _handle(turn, instance, spec, terms, given)
-        finally:
-            report.cancel()
+    if owes_report(turn):
+        work = functools.partial(_handle, turn, instance, spec, terms, given)
+        return await reporting(turn, work, needs_thread=spec is not None and spec.kind == "sync")
     turn.runs_unrecorded = turn.recorder is None
     if spec is None:
         name = envelope.capability

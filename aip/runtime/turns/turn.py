@@ -162,6 +162,7 @@ class CellTurn:
         "envelope",
         "has_failed",
         "has_given_key",
+        "on_thread",
         "parts",
         "questions",
         "recorder",
@@ -193,6 +194,9 @@ class CellTurn:
         self.begun = False
         self.runs_unrecorded = False  # True once the code of a non-durable capability has started.
         self.task: asyncio.Task[Any] | None = None
+        self.on_thread: Callable[[], None] | None = (
+            None  # Called on the cell's loop when the turn gets a thread.
+        )
         self.credited = 0
         self.wake: asyncio.Event | None = None
         self.parts: dict[str, None] = {}  # The budget accounts that `ctx.split` created in this turn.
@@ -463,6 +467,8 @@ class CellTurn:
         refusal = self.stopped or self.cell.guard.fence.peek(self.envelope, self.cell.clock())
         if refusal is not None:
             raise refusal
+        if on_thread := self.on_thread:
+            self.cell.tasks.call(on_thread)
 
     def reply(self, answer: Any) -> bytes:
         """Encode the answer as the reply's payload. For a stream, send the answer as its only part."""
