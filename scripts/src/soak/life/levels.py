@@ -50,6 +50,8 @@ BOUNDED = (
     "aip.runtime.delivery.frames.FrameReceiver._last",  # SOURCES_MAX
     "aip.runtime.delivery.live_text.",  # KEPT_S
     "aip.runtime.delivery.peer_identity.PeerVerifier._newest",  # NAMES_MAX
+    "aip.runtime.hosting.spare_agents.",  # KEPT_MAX
+    "aip.storage.settings.Home",  # It is part of the key of each cached plan in `plan_rules.py`.
     "aip.telemetry.metrics.",  # SILENT_AFTER_S and LABELS_MAX
 )
 
