@@ -35,6 +35,7 @@ jobs:
           - acceptance
           - conformance
           - restores
+          - life
           - soak
           - growth
     steps:
