@@ -101,7 +101,7 @@ async def test_an_accepted_message_waits_for_disk_space_without_a_failed_attempt
     await world.fill()
     (id,) = await broker.store.keep(checked)
     await world.until_asked(3)
-    assert (await world.sender.ask("message", id=id))["state"] == "working"
+    assert (await world.sender.ask("message", id=id))["state"] == "accepted"
     world.has_room = True
     assert (await world.sender.until(str(id), "done"))["failures"] == 0
 
