@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from ..base.system.listing import run_ids
 from ..storage import stores
-from ..storage.backup_status import backup_status
+from ..storage.backup_status import backup_status, read_progress
 from ..storage.settings import Home
 from ..storage.settings.backups import NAME, BackupSettings
 from ..storage.settings.current import CurrentSettings
@@ -36,6 +37,10 @@ def check_backups(home: Home, now_s: float) -> BackupCheck:
     if status.is_late or status.age_s is None:
         hint = "only a running platform makes backups: see `aip status`"
         return BackupCheck(f"{age}, and a scheduled one is due", False, hint)
+    progress = read_progress(home)
+    if not settings.command and progress and progress.file and not os.path.exists(progress.file):
+        hint = "run `aip backup FILE`; if another program moves the files, make it the `backups.command`"
+        return BackupCheck(f"{age}, but its file {progress.file} is gone", False, hint)
     if not settings.command and _is_on_same_disk(home.root, Path(settings.folder)):
         hint = "choose a folder on another disk, or set `backups.command` to copy each file elsewhere"
         return BackupCheck(f"{age}, but {settings.folder} is on the disk of the data directory", False, hint)

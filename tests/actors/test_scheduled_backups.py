@@ -131,6 +131,7 @@ async def test_a_backup_that_is_moved_or_deleted_is_not_made_again_before_its_ti
     schedule.restart()
     await schedule.after(14 * 3_600)
     assert (schedule.status(), schedule.count("backup.written")) == ((False, ""), 1)
+    assert ("is gone" in check_backups(schedule.home, schedule.now_s).text) == (not command)
     await schedule.after(3_600)
     assert schedule.count("backup.written") == 2
 
