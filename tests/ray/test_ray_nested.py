@@ -84,6 +84,7 @@ def test_a_child_ends_with_its_parent(platform, tmp_path, end):
 
 def test_child_run_is_limited_to_its_tasks_budget(platform):
     view = last(platform.watch(platform.submit(FOLDER / "spender.yaml", {"tokens": 40})))
+    assert view["state"] == "succeeded", view["error"]
     assert (view["outputs"], view["spend"]["spent"]["tokens"]) == ({"bought": 40}, 40)
     view = last(platform.watch(platform.submit(FOLDER / "spender.yaml", {"tokens": 60})))
     assert view["state"] == "failed"
