@@ -366,7 +366,8 @@ async def test_a_sale_costs_one_request_and_no_task_of_its_own(
     monkeypatch.setattr(loop, "create_task", started := Mock(wraps=loop.create_task))
     client.made.costs.clear()
     await shop("echo", "2")
+    await asyncio.ensure_future(asyncio.sleep(0))  # This control shows that new tasks are seen.
     names = [call.args[0].__qualname__ for call in started.call_args_list]
-    assert names
+    assert "sleep" in names
     assert [name for name in names if name.startswith("Sales.")] == []
     assert client.made.costs["buy"] == 1

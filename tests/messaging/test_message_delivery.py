@@ -175,7 +175,9 @@ async def test_cancelling_a_message_ends_its_pause_for_those_behind_it() -> None
     world.delivery.serve(("a/1", "b/1"))
     await pausing.wait()
     world.delivery.cancel("m-1")
-    await asyncio.wait(world.tasks, timeout=120)
+    async with asyncio.timeout(120):
+        while not world.delivery.is_idle:
+            await asyncio.sleep(0)
     assert [str(progress.state) for _, progress in world.messages.listed()] == ["done", "cancelled"]
     await world.end()
     world.executor.shutdown()
