@@ -47,9 +47,8 @@ from .states import Line, Message, State
 
 RUNNING_MAX = 10_000  # The most attempts that run for an agent type whose plan gives no `concurrency`.
 STARTING_MAX = 64
-STARTING_S = (
-    1.0  # An attempt that has not started by then waits for a process or in a mailbox, and so causes no load.
-)
+# An attempt that has not started after this time waits for a process or in a mailbox, and so causes no load.
+STARTING_S = 1.0
 # A person's request has to pass the attempts that are on their way. So for `ATTENDED_S` after one, there are fewer of them.
 ATTENDED_STARTING_MAX, ATTENDED_S = 8, 60.0
 WAY_S = 0.1  # A person's request stops the backlog this long, which is enough for the platform's part of the answer.

@@ -23,9 +23,8 @@ from .states import ENDED, Message, MessageProgress, State, age_from
 if TYPE_CHECKING:
     from ..results.status import Backlog, ServiceBacklog
 
-STALE_TIMES_MAX = (
-    64  # A heap is rebuilt once it has this many entries more than twice the times that are in use.
-)
+# A heap is rebuilt once it has this many entries more than twice the times that are in use.
+STALE_TIMES_MAX = 64
 
 
 class _Counts:
@@ -59,9 +58,8 @@ class _Counts:
 
 class BacklogIndex:
     def __init__(self) -> None:
-        self._counts: dict[
-            str, _Counts
-        ] = {}  # By the recipients' address, with a placeholder for the agent's key.
+        # The counts are kept by the recipients' address, with a placeholder for the agent's key.
+        self._counts: dict[str, _Counts] = {}
 
     def count(self, message: Message, progress: MessageProgress, count: int) -> None:
         """Add `count` messages that have this recipient and progress. A negative `count` removes them."""
