@@ -291,9 +291,10 @@ def test_an_approval_mentions_a_doubt_under_the_same_key():
 @pytest.mark.parametrize(
     ("rule", "mentioned"),
     [
-        ({"capability": "till.settle"}, [True, False]),
+        pytest.param({"capability": "till.settle"}, [True, False], marks=pytest.mark.nightly),
         ({"capability": "till.transfer", "when": "effect.args.invoice > 0"}, [True, False]),
-        ({"capability": "till.transfer"}, [True, True]),  # The approval has no arguments to compare.
+        # This approval has no arguments to compare.
+        pytest.param({"capability": "till.transfer"}, [True, True], marks=pytest.mark.nightly),
     ],
 )
 def test_the_approvers_of_a_rule_resolve_its_effect(rule, mentioned, tmp_path):
