@@ -20,6 +20,7 @@ MS_REMOUNT, MS_BIND, MS_REC, MS_PRIVATE, MS_STRICTATIME = 32, 4_096, 16_384, 1 <
 MNT_DETACH = 2
 
 _AT_FDCWD = -100
+_MFD_CLOEXEC = 1
 _AT_RECURSIVE = 0x8000
 _PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_CAPBSET_DROP, _PR_SET_NO_NEW_PRIVS = 1, 4, 24, 38
 _PR_SET_CHILD_SUBREAPER, _PR_CAP_AMBIENT, _PR_CAP_AMBIENT_CLEAR_ALL = 36, 47, 4
@@ -30,8 +31,8 @@ _LANDLOCK_VERSION, _LANDLOCK_PATH_BENEATH = 1, 1
 
 # The numbers that differ by architecture. The other system calls used here have the same number everywhere.
 _NUMBERS = {
-    "x86_64": {"seccomp": 317, "pivot_root": 155, "capset": 126},
-    "aarch64": {"seccomp": 277, "pivot_root": 41, "capset": 91},
+    "x86_64": {"seccomp": 317, "pivot_root": 155, "capset": 126, "memfd_create": 319},
+    "aarch64": {"seccomp": 277, "pivot_root": 41, "capset": 91, "memfd_create": 279},
 }
 _PIDFD_OPEN, _MOUNT_SETATTR = 434, 442
 _LANDLOCK_CREATE, _LANDLOCK_ADD, _LANDLOCK_RESTRICT = 444, 445, 446
@@ -102,6 +103,11 @@ def die_with_parent(signal: int) -> None:
 def pidfd_open(pid: int) -> int:
     """Open a pidfd for a process. A Python built for old kernels, such as conda-forge's, lacks `os.pidfd_open`."""
     return _syscall(_PIDFD_OPEN, "pidfd_open", pid, 0)
+
+
+def memfd_create(name: str) -> int:
+    """Create an anonymous file that is closed on exec. conda-forge's Python lacks `os.memfd_create` too."""
+    return _syscall(_NUMBERS[machine()]["memfd_create"], "memfd_create", name.encode(), _MFD_CLOEXEC)
 
 
 def adopt_orphans() -> None:

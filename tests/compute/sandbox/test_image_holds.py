@@ -17,6 +17,7 @@ import aip.testing
 from aip.compute.sandbox import ImageUnavailable, SandboxLimits, SandboxLost, process, remove_leftovers
 from aip.compute.sandbox.image import monitor
 from aip.compute.sandbox.image.podman import IMPORTED, LABEL, environment, process_id, runtime_here
+from aip.compute.sandbox.kernel import pidfd_open
 from aip.compute.sandbox.limits import IMAGE_PROCESSES_MAX
 
 
@@ -200,7 +201,7 @@ def test_killing_any_supervising_process_leaves_no_container_behind(victims):
         agent, conmon = map(int, told.split())
         client = next(child for child in keeper.children() if "run" in child.cmdline())
         pids = {"cell": cell.pid, "keeper": keeper.pid, "podman": client.pid, "conmon": conmon}
-        watched = os.pidfd_open(agent)
+        watched = pidfd_open(agent)
         for victim in victims:
             os.kill(pids[victim], signal.SIGKILL)
         assert has_ended(watched, 30.0), "its process is still there"

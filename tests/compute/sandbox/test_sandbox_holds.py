@@ -22,6 +22,7 @@ from skipped_deadlines import DEADLINE_S, expired
 import aip.testing
 from aip.actors import sandboxed
 from aip.compute.sandbox import SandboxLost, process, seccomp
+from aip.compute.sandbox.kernel import pidfd_open
 from aip.compute.sandbox.limits import UNSENT_BYTES_MAX
 from aip.errors import AgentFailed, DeadlineExceeded, UnknownCapability
 from aip.runtime.envelope import Kind
@@ -306,7 +307,7 @@ async def test_the_process_dies_with_its_cell():
     launcher = int(cell.stdout.readline())
     agents = [child.pid for child in psutil.Process(launcher).children()]
     assert len(agents) == 1
-    watched = {pid: os.pidfd_open(pid) for pid in (launcher, *agents)}
+    watched = {pid: pidfd_open(pid) for pid in (launcher, *agents)}
     cell.kill()
     cell.wait()
     cell.stdout.close()

@@ -74,7 +74,7 @@ async def test_a_command_has_no_network_no_secrets_and_no_files_of_the_host(each
             "unshare -U true",
             "mount -t tmpfs x /tmp",
             "prlimit --pid 1 --nofile=0",
-            "python -c 'import os; os.memfd_create(\"x\")'",
+            "python -c 'import ctypes, sys; sys.exit(ctypes.CDLL(None).memfd_create(b\"x\", 0) < 0)'",
         ]
         async with workspace() as tools:
             assert [one for one in refused if (await tools.run(one))["exit_code"] == 0] == []

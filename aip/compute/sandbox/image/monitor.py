@@ -29,7 +29,7 @@ from typing import IO
 
 import msgspec
 
-from ..kernel import machine, pidfd_open
+from ..kernel import machine, memfd_create, pidfd_open
 from ..launcher import NICE, SPEC_BYTES_MAX, Event
 from ..limits import IMAGE_CORES, IMAGE_PROCESSES_MAX, SandboxLimits
 from ..seccomp import container_profile
@@ -96,7 +96,7 @@ def _start_pause(spec: ContainerSpec) -> subprocess.Popen[bytes]:
 def _start_podman(spec: ContainerSpec, first: int) -> subprocess.Popen[bytes]:
     if sys.platform != "linux":
         raise OSError("containers can run on Linux only")
-    filter_ = os.memfd_create("profile")
+    filter_ = memfd_create("profile")
     os.write(filter_, container_profile(machine()))
     command = run_command(
         spec,
