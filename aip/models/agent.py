@@ -62,6 +62,7 @@ class ChatAnswer(TypedDict):
     files: NotRequired[int]  # The number of files that the messages link to.
     # Sentences that tell the user which content of files or of the prompt the model did not receive.
     left_out: NotRequired[list[str]]
+    warning: NotRequired[str]  # Why the answer may be incomplete, although it counts as done.
     # The `model` and error `code` of each model that failed before a fallback answered.
     instead_of: NotRequired[list[dict[str, str]]]
 
@@ -71,6 +72,7 @@ class EmbedAnswer(TypedDict):
 
     vectors: list[list[float]]
     usage: dict[str, Any]
+    left_out: NotRequired[list[str]]  # A sentence that says so if the server has cut a text.
 
 
 class ModelAgent(Agent):
@@ -181,8 +183,7 @@ class ModelAgent(Agent):
         """
         request = embeddings.checked_request(texts, dimensions, task, title)
         with self._exchange(ctx, limit, wait=True) as exchange:
-            answer: EmbedAnswer = await exchange.embed(request)  # type: ignore[assignment]
-            return answer
+            return cast(EmbedAnswer, _with_notice(ctx, await exchange.embed(request), exchange))
 
     @contextmanager
     def _exchange(self, ctx: Context, limit: dict[str, int] | None, wait: bool) -> Iterator[Exchange]:
@@ -216,7 +217,10 @@ class ModelAgent(Agent):
 
 
 def _with_notice(ctx: Context, answer: dict[str, Any], exchange: Exchange) -> dict[str, Any]:
-    """Tell the user and the log if the server has cut the prompt of this answer."""
+    """Tell the user and the log if the server has cut the prompt of this answer, or if the answer may be incomplete."""
+    if exchange.warning and not answer.get("instead_of"):
+        ctx.log.warning("%s", exchange.warning)
+        answer = {**answer, "warning": exchange.warning}
     if not exchange.cut_notice or answer.get("instead_of"):
         return answer
     ctx.log.warning("%s", exchange.cut_notice)

@@ -2,13 +2,39 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import replace
 
 from .chat import Answer, Request
-from .endings import BROKEN, MALFORMED, WORDS, broken_off, word_of
+from .endings import BROKEN, MALFORMED, NO_REASON, WORDS, broken_off, word_of
 from .errors import Declined, EmptyAnswer, Filtered, Garbage, ModelFailed, OutputLimitReached
 
 AGAIN_HINT = "ask again; if it recurs, simplify the tools or the schema, or use another model"
+
+
+def as_declared(answer: Answer, done_reasons: Container[str]) -> Answer:
+    """Return `answer`, as done if the plan declares that its reason means so."""
+    if word_of(answer.finish if answer.has_reason else NO_REASON) not in done_reasons:
+        return answer
+    done = "tool_calls" if answer.tool_calls else "stop"
+    return replace(answer, finish=done, has_reason=True)
+
+
+def ending_warning(answer: Answer, request: Request) -> str:
+    """Return a warning for a usable answer that may be incomplete, or else ""."""
+    if answer.tool_calls:
+        return ""
+    if not answer.has_reason:
+        return (
+            "The answer has no finish reason, so it may be incomplete. "
+            f"If this server never sends one, write `done_reasons: [{NO_REASON}]` for the model."
+        )
+    is_mute = not answer.text and not request.stop
+    return (
+        "The model ended without a word after its tools' results, so its work may be unfinished."
+        if is_mute
+        else ""
+    )
 
 
 def cut_at(answer: Answer, limit: int) -> Answer:
@@ -40,7 +66,10 @@ def ending_error(answer: Answer) -> ModelFailed | None:
         fault = "the model wrote no usable answer"
     else:
         fault = "the answer ended for a reason that AIP does not know, so it may be incomplete"
-        hint = "look the reason up at the vendor; if it means a complete answer, upgrade AIP or report the reason"
+        hint = (
+            "look the reason up at the vendor; if it means a complete answer, "
+            f"write `done_reasons: [{word_of(finish)}]` for the model in the plan"
+        )
     return Garbage(f"{fault} (finish_reason {finish})", hint=hint, cost_unknown=False)
 
 

@@ -120,6 +120,9 @@ class Answer:
     extra: Mapping[str, Any] = field(default_factory=dict)
     citations: tuple[Citation, ...] = ()
     sources: tuple[str, ...] = ()  # The URLs that the model's searches found, if the endpoint reports them.
+    # False if the endpoint gave no reason, so that `finish` follows from the content.
+    has_reason: bool = field(default=True, compare=False)
+    fingerprint: str = field(default="", compare=False)  # The endpoint's `system_fingerprint`.
 
     @property
     def thought(self) -> bool:
@@ -271,6 +274,8 @@ def checked_answer(
         extra=extra,
         citations=citations,
         sources=tuple(dict.fromkeys(page["url"] for page in (*found, *citations))),
+        has_reason=bool(word),
+        fingerprint=as_text(document.get("system_fingerprint")),
     )
 
 
@@ -491,6 +496,7 @@ class StreamedAnswer(EventStream):
         self._finish = ""
         self._usage: Mapping[str, Any] | None = None
         self._checks = 0
+        self._fingerprint: Any = None
 
     def _event(self, data: bytes) -> Iterator[str]:
         try:
@@ -510,6 +516,7 @@ class StreamedAnswer(EventStream):
             return
         document = decoded(data)
         self._usage = as_mapping(document.get("usage")) or self._usage
+        self._fingerprint = document.get("system_fingerprint") or self._fingerprint
         if document.get("error"):
             raise self._broken(document["error"])
         if not document.get("choices"):
@@ -607,7 +614,8 @@ class StreamedAnswer(EventStream):
         )
         text, refusal = "".join(self._text), "".join(self._refusal)
         cited = citations_in([(text, self._cited)])
-        return checked_answer(text, calls, self._finish, {"usage": self._usage}, refusal, extra, cited)
+        document = {"usage": self._usage, "system_fingerprint": self._fingerprint}
+        return checked_answer(text, calls, self._finish, document, refusal, extra, cited)
 
 
 # Extra fields -----------------------------------------------------------------------------------------------------------

@@ -24,6 +24,7 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator, model_valida
 from .. import secret
 from ..errors import UsageError
 from . import extra_settings
+from .endings import BROKEN, FINISHES, word_of
 from .prices import Prices as Prices
 from .profiles.catalogue import with_listed
 from .profiles.names import with_defaults
@@ -34,6 +35,7 @@ RETRIES_MAX = 10
 TOKENS_MAX = 100_000_000  # No context window is nearly this large, so a larger number is a typo.
 SEED_MAX = 2**53 - 1  # The largest integer that every JSON parser represents exactly.
 FALLBACKS_MAX = 8
+REASONS_MAX = 16
 CLOUD_PREFIX = "cloud:"
 # The `api_key` values that take a key from the machine's cloud credentials (`cloud.py`).
 CLOUD_KEYS = ("cloud:azure", "cloud:vertex", "cloud:bedrock")
@@ -83,6 +85,10 @@ class ModelConfig(BaseModel):
     fallback: tuple[str, ...] = Field(default=(), max_length=FALLBACKS_MAX)  # Other models of the plan.
     serves: tuple[str, ...] = ()  # Patterns such as `gpt-4*`. Code that names a matching model gets this one.
     web_search: bool = False  # Whether calls may use the vendor's web search, whose cost is unbounded.
+    # The server's own finish reasons for a complete answer (`endings.py`).
+    done_reasons: tuple[str, ...] = Field(default=(), max_length=REASONS_MAX)
+    # True if only the model's name has raised `max_output_tokens`. A call then falls back to the usual limit if it is refused.
+    is_output_limit_implied: bool = False
 
     @model_validator(mode="before")
     @classmethod
@@ -124,6 +130,15 @@ class ModelConfig(BaseModel):
                 "and Azure's version in `api_version`"
             )
         return value.rstrip("/")
+
+    @field_validator("done_reasons")
+    @classmethod
+    def _have_no_other_meaning(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+        words = tuple(map(word_of, value))
+        for word in words:
+            if word in BROKEN or FINISHES.get(word, "stop") not in ("stop", "tool_calls"):
+                raise ValueError(f"`{word}` means an answer that is not complete; leave it out")
+        return words
 
     @field_validator("api_key")
     @classmethod

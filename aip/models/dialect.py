@@ -37,7 +37,7 @@ from . import chat, history, messages, meter, responses
 from .chat import Answer, EventStream, Request
 from .config import ModelConfig
 from .errors import ModelFailed, PromptTooLong, Rejected
-from .profiles.names import ANSWER_TOKENS, THINKING_OUTPUT_TOKENS
+from .profiles.names import ANSWER_TOKENS
 from .profiles.traits import traits_of
 
 OTHER_LIMIT_FIELD = {"max_tokens": "max_completion_tokens", "max_completion_tokens": "max_tokens"}
@@ -232,14 +232,9 @@ class Dialect:
         if (self._asks_notes or has_display) and re.search("display|beta", error.message):
             self._asks_notes = False
             return {**body, "thinking": messages.ADAPTIVE} if has_display else body
-        config, field = (
-            self.config,
-            next(name for name in (self.codec.limit_field, *OTHER_LIMIT_FIELD) if name in body),
-        )
-        is_implied = not config.provider and config.reasoning is None and traits_of(config.model).thinks
-        return (
-            {**body, field: ANSWER_TOKENS} if is_implied and body[field] == THINKING_OUTPUT_TOKENS else None
-        )
+        field = next(name for name in (self.codec.limit_field, *OTHER_LIMIT_FIELD) if name in body)
+        is_implied = self.config.is_output_limit_implied and body[field] > ANSWER_TOKENS
+        return {**body, field: ANSWER_TOKENS} if is_implied else None
 
     def _without_refused_fields(
         self, body: dict[str, Any], request: Request, words: str

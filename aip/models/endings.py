@@ -7,13 +7,14 @@
     paused      pause_turn              the answer is continued (`exchange.py`)
     ask again   the endpoint's word     the answer is discarded with its tool calls, and the request is retried
 
-A reason that is not listed here is never a success: the request is retried too. So is an answer that announces a tool call and
-has none. An answer without any reason counts as done only if it has text or a tool call, since some servers send no reasons.
-A `stop` at exactly the output limit counts as cut, because some servers never say `length`. `answer_checks.py` applies
-these rules to an answer.
+A reason that is not listed here or in the model's `done_reasons` is never a success: the request is retried too. So is an answer
+that announces a tool call and has none. An answer without any reason counts as done only if it has text or a tool call, since
+some servers send no reasons. Such a text comes with a warning. A `stop` at exactly the output limit counts as cut, because some
+servers never say `length`. `answer_checks.py` applies these rules to an answer.
 
 Sources: the types of the packages `openai`, `anthropic`, `google-genai` and `botocore`, with which a test compares these tables;
-pydantic-ai's `models` for Cohere, Hugging Face, Mistral, OpenRouter and Z.ai.
+pydantic-ai's `models` for Cohere, Hugging Face, Mistral, OpenRouter and Z.ai; SGLang's `BaseFinishReason` for its early
+releases; Baidu's Qianfan for `normal`; earendil-works/pi#2107 for `end`.
 """
 
 from __future__ import annotations
@@ -24,14 +25,17 @@ from .errors import CutOff, ModelFailed
 
 FINISH_CHARS_MAX = 80
 PAUSED = "pause_turn"
-NO_REASON = "none"  # The `finish` of an answer that has no reason, no text and no tool call.
+# The `finish` of an answer that has no reason, no text and no tool call. In `done_reasons`, it stands for a missing reason.
+NO_REASON = "none"
 WORDS = {
-    "stop": "stop end_turn stop_sequence eos eos_token complete completed",
+    "stop": "stop end_turn stop_sequence eos eos_token complete completed end normal finish_matched_token "
+    "finish_matched_str",
     "tool_calls": "tool_calls tool_call tool_use function_call",
-    "length": "length max_tokens max_output_tokens max_messages model_length model_context_window_exceeded continuation",
+    "length": "length max_tokens max_output_tokens max_messages model_length model_context_window_exceeded continuation "
+    "finish_length",
     "content_filter": "content_filter content_filtered refusal guardrail_intervened sensitive safety recitation language "
     "blocklist prohibited_content spii image_safety image_prohibited_content image_recitation escalation model_armor "
-    "pup_limited_disabled",
+    "pup_limited_disabled error_toxic",
     PAUSED: PAUSED,
 }
 FINISHES = {word: finish for finish, words in WORDS.items() for word in words.split()}

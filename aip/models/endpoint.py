@@ -165,18 +165,20 @@ class Endpoint:
             return embeddings.read_answer(body, request)
 
     async def fetch(self, url: str, timeout_s: float, body: Mapping[str, Any] | None) -> Mapping[str, Any]:
-        """Return the JSON object at a URL of this endpoint's server, or {} if the server has none. With `body`, use POST."""
+        """Return the JSON object at a URL of this endpoint's server, also that of an error, or else {}. With `body`, use POST."""
         import aiohttp
 
         # The request for the answer follows, and reports a server that is down. A ValueError is a header that is not allowed.
         with suppress(OSError, aiohttp.ClientError, ModelFailed, ValueError):
             async with asyncio.timeout(timeout_s):
                 headers = self._headers({key: await key.current(timeout_s) for key in self._keys()})
-                method = "GET" if body is None else "POST"
+                method, data = (
+                    ("GET", None) if body is None else ("POST", io.BytesIO(msgspec.json.encode(body)))
+                )
                 async with self._session().request(
-                    method, url, json=body, headers=headers, allow_redirects=False
+                    method, url, data=data, headers=headers, allow_redirects=False
                 ) as response:
-                    return decoded(await _body_of(response)) if response.ok else {}
+                    return decoded(await _body_of(response))
         return {}
 
     async def stream(self, request: Request, timeout_s: float) -> AsyncGenerator[str | Answer, None]:

@@ -33,14 +33,14 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from ..base.formats.amounts import HeldBudget, Reserve, figure, money_limit, unit_name
-from ..errors import DeadlineExceeded
+from ..errors import BudgetExceeded, DeadlineExceeded
 from ..runtime.backoff import Backoff, asked_pause_s
-from . import embeddings, meter, structured_output, tool_forms
-from .answer_checks import answer_error, cut_at, is_silent
+from . import embeddings, meter, structured_output, tool_forms, tool_names
+from .answer_checks import answer_error, as_declared, cut_at, ending_warning, is_silent
 from .chat import PARTS, Answer, Request, check_extra_size
 from .config import ModelConfig
 from .embeddings import Embeddings, EmbedRequest
-from .endings import PAUSED
+from .endings import NO_REASON, PAUSED, broken_off
 from .errors import (
     CallLimitReached,
     EmptyAnswer,
@@ -53,6 +53,7 @@ from .errors import (
 )
 from .local_window import LocalWindow
 from .meter import Bound, Usage
+from .profiles.names import ANSWER_TOKENS
 from .profiles.traits import traits_of
 from .route import is_unsent
 
@@ -142,6 +143,8 @@ class _AdaptiveRequest:
         self._is_basic = (
             bool(request.tools and model.refused_schemas) and _digest(self._tools) in model.refused_schemas
         )
+        self.names = tool_names.new_names(request, model.config.model)
+        request = tool_names.renamed(request, self.names) if self.names else request
         request = tool_forms.with_plain_tools(request, model.config)
         request = tool_forms.with_basic_tools(request) if self._is_basic else request
         if tool_forms.forces_tool(request) and not model.takes_forced_tool:
@@ -167,6 +170,14 @@ class _AdaptiveRequest:
         self._is_basic, self.request = True, tool_forms.with_basic_tools(self.request)
         return True
 
+    def cheaper(self) -> bool:
+        """Give up the room for thinking that only the model's name has implied, and return whether the request had any."""
+        config = self._model.config
+        if not config.is_output_limit_implied or meter.output_limit(self.request, config) <= ANSWER_TOKENS:
+            return False
+        self.request = replace(self.request, max_output_tokens=ANSWER_TOKENS)
+        return True
+
     def accepted(self) -> None:
         self._model.refuses_forced_tool |= self._unforced
         if self._refused and self._schema is not None:
@@ -188,6 +199,7 @@ class Exchange:
     reported_requests: int = 0  # Requests with reported usage. The cost of the others is estimated.
     was_empty: bool = False  # Whether an attempt got an empty answer.
     cut_notice: str = ""  # Tells the user that the server has cut the last answer's prompt.
+    warning: str = ""  # Tells the developer why the last answer may be incomplete.
 
     async def chat(self, request: Request) -> dict[str, Any]:
         """Return the complete answer. Raises an error of `errors.py`, or the error of a budget, kill order or deadline."""
@@ -220,10 +232,13 @@ class Exchange:
                 async with aclosing(self._streamed(pieces.request(sent.request))) as parts:
                     async for part in parts:
                         if isinstance(part, Answer):
-                            answer = self._whole(pieces, part, sent.request)
+                            answer = await self._whole(pieces, part, sent)
                         else:
                             begun = True
                             yield {"delta": part}
+            except (BudgetExceeded, CallLimitReached):
+                if not sent.cheaper():
+                    raise
             except ModelFailed as error:
                 if begun:
                     self._count_on(error, failures + 1)
@@ -259,6 +274,8 @@ class Exchange:
                 failures += 1
                 await self._pause(error, failures)
             else:
+                if (window := self.model.window) is not None:
+                    self.cut_notice = await window.embedding_notice(request.texts, answer.usage)
                 return {"vectors": answer.vectors, "usage": self.used.as_json()}
 
     # Attempts -------------------------------------------------------------------------------------------------------
@@ -271,7 +288,10 @@ class Exchange:
                 current = pieces.request(sent.request)
                 bound = meter.bound(current, self.model.config)
                 piece = await self._paid(bound, partial(self.model.sender.send, current))
-                answer = self._whole(pieces, piece, sent.request)
+                answer = await self._whole(pieces, piece, sent)
+            except (BudgetExceeded, CallLimitReached):
+                if not sent.cheaper():
+                    raise
             except ModelFailed as error:
                 if not sent.again(error):
                     failures += 1
@@ -289,22 +309,28 @@ class Exchange:
             self.model.remember_refused(schema)
         return value, problems or structured_output.cut_problems(answer.text, answer.finish)
 
-    def _whole(self, pieces: Continuation, piece: Answer, request: Request) -> Answer | None:
+    async def _whole(self, pieces: Continuation, piece: Answer, sent: _AdaptiveRequest) -> Answer | None:
         """Return the complete answer, or None if it takes another request: the vendor paused it, or the model was silent.
 
         An unusable answer is paid for, and raises the error that `answer_checks.py` gives it.
         """
         if (answer := pieces.add(piece)) is None:
             return None
-        limit = meter.output_limit(request, self.model.config)
-        answer = cut_at(answer, limit)
-        self.cut_notice = self.model.window.notice(request, piece) if self.model.window else ""
+        request, config, window = sent.request, self.model.config, self.model.window
+        limit = meter.output_limit(request, config)
+        answer = tool_names.restored(answer, sent.names) if sent.names else answer
+        answer = cut_at(as_declared(answer, config.done_reasons), limit)
+        self.cut_notice = await window.notice(request, piece) if window else ""
+        if window and window.is_ollama and not answer.has_reason:
+            # Ollama omits the reason only if it has given up, as it does when a model repeats one token.
+            raise broken_off(NO_REASON)
         if (failed := answer_error(answer, request, limit)) is not None:
             failed.hint = self.cut_notice or failed.hint
             raise failed
         if is_silent(answer) and self.model.config.retries and not self.was_empty:
             self.was_empty = True
             return None
+        self.warning = ending_warning(answer, request)
         return answer
 
     async def _pause(self, error: ModelFailed, failures: int) -> None:

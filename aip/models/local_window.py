@@ -5,15 +5,17 @@
     llama.cpp, vLLM            is refused                               `/v1/models`, once a request has files
 
 Ollama drops the oldest messages first, and then the beginning of the rest, with the instructions (`server/prompt.go` and
-`runner/llamarunner/runner.go` in its source). Three things guard against that:
+`runner/llamarunner/runner.go` in its source). Four things guard against that:
 
 1. The window sizes attachments and earlier turns, whose cuts are marked (`attachments.py`, `input/window.py`).
 2. A prompt that certainly exceeds Ollama's window is refused before it is sent, as another server would refuse it.
 3. An answer from any server gets a notice if its usage shows a cut: the prompt filled the window, or the server counted fewer
    tokens than the prompt has at least.
+4. Otherwise Ollama is asked whether it drops the oldest message. Its OpenAI endpoints ignore `truncate: false`, so they cannot
+   be told to refuse such a prompt.
 
-AIP has no tokenizer. So a small cut goes unnoticed if Ollama drops whole messages, and the rest still has as many tokens as
-`tokens_min` counts in all. Budget reservations never rely on a window from here.
+Ollama is known by its provider, by its port, or by the fingerprint of its first answer. Budget reservations never rely on a
+window from here.
 """
 
 from __future__ import annotations
@@ -22,17 +24,21 @@ import asyncio
 import math
 import re
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 from urllib.parse import urlsplit
 
 from . import meter
-from .chat import Answer, Request, are_counts, as_mapping, text_of
+from .chat import Answer, Request, are_counts, as_mapping, request_body, text_of
 from .config import TOKENS_MAX, ModelConfig
+from .embeddings import TEXT_TOKENS
 from .errors import PromptTooLong
 from .profiles.names import PROVIDERS, is_relayed
 
 OLLAMA_TOKENS = 4_096  # Ollama's window below 24 GiB of video memory (docs.ollama.com, "Context length").
+OLLAMA_FINGERPRINT = "fp_ollama"  # The `system_fingerprint` of its answers (`openai/openai.go`).
+RENDER_ONLY = "_debug_render_only"  # With this field, Ollama returns the prompt that is left after its cuts.
 KEPT_S = 5.0  # How long a window is kept. A server may be restarted with another one.
 LOOKUP_S = 5.0  # The time limit for reading a server's list of models.
 # At other servers than Ollama, a lower count of prompt tokens is taken for a placeholder, since no window is that small.
@@ -42,7 +48,7 @@ COUNTED_TOKENS_MIN = 1_024
 _MARKS = r"!-&(-/:-@\[-`{-~"
 _PIECE = re.compile(rf"[0-9]{{1,4}}|[^\s0-9{_MARKS}]{{1,16}}|(?<![{_MARKS}])[{_MARKS}]++(?![^\s0-9])")
 
-# Fetches a URL within a time limit, with POST if there is a body. The result is a JSON object, or {} after any failure.
+# Fetches a URL within a time limit, with POST if there is a body. The result is a JSON object, or {} if there is none.
 Fetch = Callable[[str, float, Mapping[str, Any] | None], Awaitable[Mapping[str, Any]]]
 
 
@@ -66,22 +72,27 @@ class LocalWindow:
             f":{urlsplit(PROVIDERS['ollama'].base_url).port}"
         )
         is_hosted = is_relayed(config.model) or url.hostname == "ollama.com"
-        self._is_ollama = (config.provider == "ollama" or is_at_its_port) and not is_hosted
-        self._cure = (
+        self.is_ollama = (config.provider == "ollama" or is_at_its_port) and not is_hosted
+        self._may_be_ollama = not (config.provider or is_hosted or self.is_ollama)
+        self._root = config.base_url.removesuffix("/v1")
+
+    @property
+    def _cure(self) -> str:
+        return (
             "restart Ollama with a larger OLLAMA_CONTEXT_LENGTH"
-            if self._is_ollama
+            if self.is_ollama
             else "give the server a larger window"
         )
 
     async def config(self, *, has_files: bool) -> ModelConfig:
         """Return the model's settings with the window that is in force: the smaller of the plan's and the server's."""
         config = self._config
-        if self._is_ollama or (has_files and self._is_plain and config.context_tokens is None):
+        if self.is_ollama or (has_files and self._is_plain and config.context_tokens is None):
             async with self._lock:
                 if time.monotonic() - self._read_at_s > KEPT_S:
-                    self.tokens = await (self._of_ollama() if self._is_ollama else self._listed())
+                    self.tokens = await (self._of_ollama() if self.is_ollama else self._listed())
                     self._read_at_s = time.monotonic()
-        assumed = OLLAMA_TOKENS if self._is_ollama else None
+        assumed = OLLAMA_TOKENS if self.is_ollama else None
         tokens = min(filter(None, (self.tokens, config.context_tokens)), default=assumed)
         return (
             config
@@ -90,7 +101,7 @@ class LocalWindow:
         )
 
     async def _of_ollama(self) -> int | None:
-        root, name = self._config.base_url.removesuffix("/v1"), self._config.model
+        root, name = self._root, self._config.model
         running = await self._fetch(f"{root}/api/ps", LOOKUP_S, None)
         if "models" in running and not _entry(running["models"], "name", name):
             # Only a loaded model has a window. A request without a prompt loads it, as the first chat would.
@@ -107,29 +118,70 @@ class LocalWindow:
 
     def check(self, request: Request) -> None:
         """Raise `PromptTooLong` if Ollama would certainly cut this prompt."""
-        if self._is_ollama and self.tokens and (least := tokens_min(request)) >= self.tokens:
+        if self.is_ollama and self.tokens and (least := tokens_min(request)) >= self.tokens:
             raise PromptTooLong(
                 f"the prompt has at least {least:,} tokens, "
                 f"and Ollama gives {self._config.model} a context window of {self.tokens:,}",
                 hint=f"{self._cure}, or send less",
             )
 
-    def notice(self, request: Request, answer: Answer) -> str:
-        """Return a sentence for the user if the answer's usage shows that the server has cut the prompt, or else ""."""
+    async def notice(self, request: Request, answer: Answer) -> str:
+        """Return a sentence for the user if the server has cut the prompt of this answer, or else ""."""
         read, written = ((answer.usage or {}).get(name) for name in ("prompt_tokens", "completion_tokens"))
+        if answer.fingerprint == OLLAMA_FINGERPRINT and self._may_be_ollama:
+            # A gateway may pass the fingerprint on. Only Ollama itself also states a window.
+            if tokens := await self._of_ollama():
+                self.is_ollama, self.tokens = True, tokens
+            self._may_be_ollama = False
         if not (read and written is not None and are_counts(read, written)):
             return ""
         window = self.tokens or self._config.context_tokens or OLLAMA_TOKENS
-        if self._is_ollama and (read == window or (self.tokens and read + written > window)):
+        may_be_cut = read >= COUNTED_TOKENS_MIN or (self.is_ollama and meter.prompt_bytes(request) > window)
+        if self.is_ollama and (read == window or (self.tokens and read + written > window)):
             fault = f"the prompt and the answer overflowed the context window of {window:,} tokens"
-        else:
-            may_be_cut = read >= COUNTED_TOKENS_MIN or (
-                self._is_ollama and meter.prompt_bytes(request) > window
-            )
-            if not may_be_cut or read >= (least := tokens_min(request)):
-                return ""
+        elif may_be_cut and read < (least := tokens_min(request)):
             fault = f"only {read:,} of the prompt's {least:,} or more tokens reached the context window"
+        elif self.is_ollama and self.tokens and await self._drops_oldest(request, window):
+            fault = f"the oldest messages did not fit into the context window of {window:,} tokens"
+        else:
+            return ""
         return f"The server of {self._config.model} has dropped a part of the prompt: {fault}. To prevent this, {self._cure}."
+
+    async def _drops_oldest(self, request: Request, window: int) -> bool:
+        """Return whether Ollama renders the same prompt with and without the oldest message. The model does not run for this."""
+        talk = [at for at, message in enumerate(request.messages) if message["role"] != "system"]
+        if len(talk) < 2 or self._config.api != "chat" or meter.prompt_tokens_max(request) <= window:
+            return False
+
+        async def rendered(messages: tuple[Mapping[str, Any], ...]) -> Any:
+            body = request_body(replace(request, messages=messages), self._config, 1) | {RENDER_ONLY: True}
+            document = await self._fetch(f"{self._config.base_url}/chat/completions", LOOKUP_S, body)
+            return (as_mapping(document.get("_debug_info")) or {}).get("rendered_template")
+
+        whole = await rendered(request.messages)
+        return bool(whole) and whole == await rendered(
+            request.messages[: talk[0]] + request.messages[talk[0] + 1 :]
+        )
+
+    async def embedding_notice(self, texts: Sequence[str], usage: Mapping[str, Any]) -> str:
+        """Return a sentence for the user if Ollama has cut the longest of these texts, or else "".
+
+        Its `/v1/embeddings` always cuts. Its own `/api/embed` can refuse instead, so it gets that one text again.
+        """
+        if not self.is_ollama or not are_counts(read := usage["prompt_tokens"]):
+            return ""
+        await self.config(has_files=False)
+        longest = max(texts, key=lambda text: len(text.encode()))
+        if not self.tokens or min(read, len(longest.encode())) + TEXT_TOKENS < self.tokens:
+            return ""
+        body = {"model": self._config.model, "input": longest, "truncate": False}
+        refusal = await self._fetch(f"{self._root}/api/embed", self._config.timeout_s, body)
+        if "context length" not in str(refusal.get("error")):
+            return ""
+        return (
+            f"Ollama has embedded only the beginning of texts[{texts.index(longest)}], and perhaps of others: "
+            f"{self._config.model} reads {self.tokens:,} tokens. To prevent this, divide the texts."
+        )
 
 
 def _entry(listed: Any, key: str, name: str) -> Mapping[str, Any]:

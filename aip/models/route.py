@@ -64,9 +64,8 @@ def route_to(base_url: str) -> Route:
     if not place:
         return Route(base_url, None, variable, "is not a valid URL")
     if parts.scheme not in ("http", "https"):
-        return Route(
-            base_url, None, variable, f"names a {parts.scheme} proxy, and AIP supports only HTTP proxies"
-        )
+        fault = f"names a {parts.scheme} proxy, and AIP supports only HTTP proxies"
+        return Route(base_url, None, variable, f"{fault}; if it speaks HTTP too, write http://{place}")
     return Route(f"{base_url} (through the proxy {place} of {variable})", proxy, variable)
 
 

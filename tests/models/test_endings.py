@@ -10,8 +10,10 @@ from scripted_server import USAGE, Raw, Reply, Say, scripted
 from vendors import events
 
 from aip import models
+from aip.client.deployment.model_settings import with_prices
 from aip.models import answer_checks, endings, responses
 from aip.models.proxy.exchange import AnswerReader
+from aip.orchestration.parse import parse
 from aip.testing import platform
 
 WRITER = "models.writer/any"
@@ -136,3 +138,57 @@ def test_the_proxy_reads_the_usage_of_a_malformed_call_that_has_no_message():
     )
     assert reader.usage(is_whole=True) == USAGE
     assert isinstance(answer_checks.ending_error(reader.answer), models.Garbage)
+
+
+@whole_and_streamed
+async def test_a_plan_declares_its_servers_word_for_done_as_the_error_says(streamed):
+    with scripted(Say("Paid.", finish="Finished")) as server:
+        with pytest.raises(models.Garbage) as raised:
+            await answer_of(server, streamed, retries=0)
+        assert "`done_reasons: [finished]`" in raised.value.hint
+        answer = await answer_of(server, streamed, done_reasons=["finished"])
+    assert (answer["text"], answer["finish"], "warning" in answer) == ("Paid.", "stop", False)
+
+
+@pytest.mark.parametrize(
+    ("word", "problems"), [("finished", 0), ("none", 0), ("MAX_TOKENS", 1), ("abort", 1)]
+)
+def test_a_plan_cannot_declare_a_known_failure_as_done(word, problems):
+    settings = {"base_url": "http://127.0.0.1:1/v1", "model": "m", "done_reasons": [word]}
+    written = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": "p"}, "models": {"m": settings}}
+    plan = parse(json.dumps(written | {"agents": {"a": {"use": "a:A"}}}).encode(), "plan.yaml")
+    assert len(with_prices(plan, 0.0, {})[1]) == problems
+
+
+@whole_and_streamed
+async def test_text_without_a_reason_has_a_warning_and_fails_at_ollama(streamed):
+    whole = Reply({"choices": [{"message": {"content": "Paid."}, "finish_reason": None}]})
+    with scripted(events([{"content": "Paid."}], None) if streamed else whole) as server:
+        assert "done_reasons: [none]" in (await answer_of(server, streamed))["warning"]
+        assert "warning" not in await answer_of(server, streamed, done_reasons=["none"])
+        with pytest.raises(models.CutOff):
+            await answer_of(server, streamed, provider="ollama", retries=0)
+
+
+async def test_an_empty_answer_to_a_tools_result_has_a_warning():
+    with scripted(Say("")) as server:
+        assert "may be unfinished" in (await answer_of(server, False))["warning"]
+
+
+@whole_and_streamed
+@pytest.mark.parametrize(("name", "sent"), [("gemini-2.5-flash", "any__3d"), ("small-1", "3d")])
+async def test_only_gemini_sees_another_name_for_a_tool_that_begins_with_a_digit(name, sent, streamed):
+    tools = [{"type": "function", "function": {"name": tool}} for tool in ("3d", "_3d")]
+    called = {**CALLED, "function": {"name": "3d", "arguments": "{}"}}
+    messages = [AFTER_A_TOOL[0], {**AFTER_A_TOOL[1], "tool_calls": [called]}, AFTER_A_TOOL[2]]
+    asked = {"messages": messages, "tools": tools, "tool_choice": tools[0]}
+    with scripted(Say(calls=((sent, {}), ("_3d", {})))) as server:
+        async with platform(model(server, model=name)) as p:
+            if streamed:
+                *_, answer = [part async for part in p.stream(WRITER, "chat_stream", **asked)]
+            else:
+                answer = await p.call(WRITER, "chat", **asked)
+    (body,) = server.requests
+    named = body["tools"][0], body["tool_choice"], body["messages"][1]["tool_calls"][0]
+    assert {entry["function"]["name"] for entry in named} == {sent}
+    assert [call["function"]["name"] for call in answer["message"]["tool_calls"]] == ["3d", "_3d"]

@@ -11,6 +11,7 @@ from model_kit import model
 from scripted_server import Reply, Say, Status, scripted
 
 from aip.client.deployment.model_settings import with_prices
+from aip.errors import BudgetExceeded
 from aip.models import PromptTooLong, meter
 from aip.models.chat import Request
 from aip.models.config import ModelConfig
@@ -160,3 +161,60 @@ def test_the_least_count_is_below_that_of_the_real_tokenizer():
     assert (
         1_382 // 2 <= tokens_min(Request(tuple(asking(lamps(100))))) <= 1_382
     )  # As Ollama counted it for SmolLM2.
+
+
+@pytest.mark.parametrize(
+    ("budget", "limit", "sent"),
+    [(10**6, None, 16_384), (10_000, None, 4_096), (10**6, {"tokens": 10_000}, 4_096)],
+)
+async def test_room_for_thinking_that_only_the_name_implies_yields_to_a_tight_budget(budget, limit, sent):
+    with scripted(Say("Hi.")) as server:
+        config = with_defaults({"base_url": server.url, "model": "gpt-5"})
+        async with platform(model(server, **config), budget={"tokens": budget}) as p:
+            await p.call(WRITER, "chat", messages=asking("hi"), limit=limit)
+            _ = [part async for part in p.stream(WRITER, "chat_stream", messages=asking("hi"), limit=limit)]
+    assert [body["max_tokens"] for body in server.requests] == [sent] * 2
+
+
+@pytest.mark.parametrize(("written", "budget"), [({"max_output_tokens": 16_384}, 10_000), ({}, 4_000)])
+async def test_a_budget_refuses_a_written_limit_and_one_that_it_cannot_cover_at_all(written, budget):
+    with scripted(Say("Hi.")) as server:
+        config = with_defaults({"base_url": server.url, "model": "gpt-5", **written})
+        async with platform(model(server, **config), budget={"tokens": budget}) as p:
+            with pytest.raises(BudgetExceeded):
+                await p.call(WRITER, "chat", messages=asking("hi"))
+    assert not server.requests
+
+
+@pytest.mark.parametrize(("kept", "is_cut"), [(2, True), (3, False)])
+async def test_ollama_at_any_port_is_asked_whether_it_drops_the_oldest_message(kept, is_cut):
+    def ollama(body):
+        if body.get("_debug_render_only"):
+            return Reply({"_debug_info": {"rendered_template": str(body["messages"][-kept:])}})
+        choice = {"message": {"content": "Read."}, "finish_reason": "stop"}
+        return Reply({"choices": [choice], "usage": counted(490).usage, "system_fingerprint": "fp_ollama"})
+
+    messages = [*asking("I am Ada."), {"role": "assistant", "content": "Hello."}, *asking(lamps(35))]
+    with scripted(ollama) as server:
+        server.pages = {"/api/ps": running(512)}
+        async with platform(model(server, model="qwen3")) as p:
+            answer = await p.call(WRITER, "chat", messages=messages)
+    assert ("oldest messages" in str(answer.get("left_out"))) == is_cut
+
+
+@pytest.mark.parametrize(
+    ("lines", "again", "is_cut"),
+    [
+        (1, None, False),
+        (30, Reply({"embeddings": [[1.0]]}), False),
+        (60, Reply({"error": "the input length exceeds the context length"}, 400), True),
+    ],
+)
+async def test_a_text_that_ollama_has_cut_for_its_vector_is_reported(lines, again, is_cut):
+    vectors = Reply({"data": [{"embedding": [1.0]}] * 2, "usage": {"prompt_tokens": 512}})
+    with scripted(vectors, again) as server:
+        server.pages = {"/api/ps": running(512)}
+        async with platform(model(server, **OLLAMA)) as p:
+            answer = await p.call(WRITER, "embed", texts=["a lamp", lamps(lines)])
+    assert ("texts[1]" in str(answer.get("left_out"))) == is_cut
+    assert server.paths == ["/v1/embeddings", *(["/api/embed"] if again else [])]

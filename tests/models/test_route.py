@@ -63,6 +63,7 @@ async def test_a_proxy_that_fails_is_named_and_nothing_is_charged(scheme, does, 
                 _ = [part async for part in p.stream(WRITER, "chat_stream", messages=HELLO)]
             assert not p.spent.get("tokens")
         assert "hunter2" not in str(raised.value) + raised.value.hint
+        assert ("write http://127.0.0.1:" in str(raised.value)) == (scheme == "socks5")
         assert (
             lines.empty()
             if scheme == "socks5"

@@ -243,11 +243,15 @@ def _model(url: str | None, name: str | None, key: str) -> dict[str, Any]:
     if key and not secret.is_reference(key):
         raise UsageError("--api-key takes a secret's name, not the key", hint="write --api-key secret:NAME")
     options = {"base_url": url, "model": name, "api_key": key}
-    settings = with_defaults({field: value for field, value in options.items() if value})
+    settings = with_defaults(written := {field: value for field, value in options.items() if value})
     if not {"base_url", "model"} <= settings.keys():
         hint = "give --model PROVIDER:NAME, or --model-url and --model-name"
         raise UsageError("the model's URL or name is missing", hint=hint)
-    return settings if "provider" in settings else {**settings, "max_output_tokens": MODEL_TOKENS_MAX}
+    return (
+        settings
+        if "provider" in settings
+        else with_defaults({**written, "max_output_tokens": MODEL_TOKENS_MAX})
+    )
 
 
 def _ask_model(

@@ -15,7 +15,7 @@ from ...orchestration.parse.agents import models_of
 from ...orchestration.plan import AgentSpec, Plan
 
 # The optional model settings that need more validation than their JSON Schema gives (`aip/models/extra_settings.py`).
-_EXTRA = frozenset({"reasoning", "seed", "headers", "extra_body"})
+_EXTRA = frozenset({"reasoning", "seed", "headers", "extra_body", "done_reasons"})
 # The price components that a vendor bills on top of input and output tokens.
 _DEARER = ("cache_write", "tiers", "request")
 

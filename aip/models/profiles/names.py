@@ -75,6 +75,8 @@ def with_defaults(config: Mapping[str, Any]) -> dict[str, Any]:
     if reasoning != "none" and (reasoning is not None or traits_of(name).thinks):
         needed = reasoning + ANSWER_TOKENS if isinstance(reasoning, int) else 0
         implied |= {**SLOW, "max_output_tokens": max(THINKING_OUTPUT_TOKENS, needed)}
+        if provider is None and reasoning is None and "max_output_tokens" not in config:
+            implied["is_output_limit_implied"] = True
     return {**implied, **config, **named}
 
 

@@ -261,5 +261,10 @@ MODEL = map_of(
             "cost.",
             False,
         ),
+        "done_reasons": Key(
+            at_most(v.REASONS_MAX, texts(), "has {} reasons"),
+            "These finish reasons of the server mean that an answer is complete, besides those that AIP "
+            "knows. `none` stands for a missing reason.",
+        ),
     }
 )

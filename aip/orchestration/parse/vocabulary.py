@@ -117,6 +117,7 @@ EFFORT_FORM = r"^[a-z]{1,16}$"  # Any word is allowed, since vendors add effort 
 SEED_MAX = 2**53 - 1
 FALLBACKS_MAX = 8
 # The maximum number of model name patterns in one model's `serves` list, since all pairs of patterns are checked for overlap.
+REASONS_MAX = 16
 SERVED_MAX = 32
 SERVED_FORM = r"^(?!.*\*\*)[A-Za-z0-9*][A-Za-z0-9*._:/@+-]{0,199}$"
 # The maximum number of entries in a command, an environment, a set of headers or a tool list.
