@@ -278,6 +278,23 @@ def test_a_removed_child_is_not_started_again_without_fresh(shop, fulfil):
     assert shop.ended(run)["state"] == "succeeded"
 
 
+@pytest.mark.parametrize("by", ["retry", "later task", "concurrent task"])
+def test_a_child_that_has_succeeded_is_charged_once_under_its_key(shop, by):
+    child = shop.plan({"a": call("think")})
+    sub = runs(child, idempotency_key="${{ inputs.order }}", budget={"tokens": 40})
+    tasks = {
+        "sub": sub,
+        "next": call("label", "sub") if by == "retry" else {**sub, "needs": ["sub"] * (by == "later task")},
+    }
+    view = shop.ended(
+        run := shop.submit(shop.plan(tasks, limits={"budget": {"tokens": 100}}), shop.order(fails=1))
+    )
+    if by == "retry":
+        shop.platform.retry(run, "sub")
+        view = shop.ended(run)
+    assert (view["state"], len(shop.children(run)), view["spend"]["spent"]["tokens"]) == ("succeeded", 1, 10)
+
+
 @pytest.mark.parametrize(("tokens", "state"), [(100, "succeeded"), (25, "failed")])
 def test_the_attempts_of_a_child_share_the_budget_and_each_cost_counts_once(shop, tokens, state):
     tasks = {

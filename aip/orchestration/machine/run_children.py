@@ -7,6 +7,8 @@ The error of such a task's attempt says what became of the child:
     has the detail `child_started`: false     was never submitted
     has the detail `child_started`: true      may still be at work, so the run's end cancels it in a clean-up task
     is another time-out or a cancellation     the same
+
+If the child has succeeded, the attempt's last event has the child's id as its `agent`, and has charged what it had spent.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ class Child:
 @dataclass(slots=True)
 class Children:
     by_unit: dict[tuple[str, int, int], Child] = field(default_factory=dict)  # By task, generation and unit.
-    charged: dict[str, dict[str, int]] = field(default_factory=dict)  # By the id of a child that has failed.
+    charged: dict[str, dict[str, int]] = field(default_factory=dict)  # By the id of a child that has ended.
 
     def of(self, task: TaskRun, unit: int) -> Child:
         return self.by_unit.setdefault((task.name, task.generation, unit), Child())
@@ -45,7 +47,7 @@ class Children:
     def attempt_failed(self, attempt: Attempt, error: ErrorRecord, spent: Mapping[str, int]) -> bool:
         """Note a failed attempt, and return whether its child is known not to be at work."""
         if child := error.details.get(ENDED_CHILD):
-            self._charge(child, spent)
+            self.charge(child, spent)
             return True
         if (has_started := error.details.get(CHILD_STARTED)) is False:
             self._never_started(attempt.task, attempt.unit)
@@ -54,7 +56,7 @@ class Children:
     def cleaned_up(self, task: TaskRun, unit: int, event: AttemptSucceeded) -> None:
         """Note the result of a clean-up, which is the id of the cancelled child, or "" if there was none."""
         if isinstance(event.value, bytes) and (child := msgspec.msgpack.decode(event.value)):
-            self._charge(child, event.spent)
+            self.charge(child, event.spent)
         else:
             self._never_started(task, unit)
 
@@ -62,7 +64,7 @@ class Children:
         if not self.of(task, unit).may_be_removed:
             del self.by_unit[task.name, task.generation, unit]
 
-    def _charge(self, child: str, spent: Mapping[str, int]) -> None:
+    def charge(self, child: str, spent: Mapping[str, int]) -> None:
         if spent:
             add(self.charged.setdefault(child, {}), spent)
 

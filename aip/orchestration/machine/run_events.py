@@ -296,7 +296,7 @@ class AttemptSucceeded(Event, frozen=True, array_like=True, tag="attempt_succeed
     lease: int
     value: Value
     spent: dict[str, int] = {}
-    agent: str = ""  # The address of the agent, if the registry chose it.
+    agent: str = ""  # The address of the agent, if the registry chose it, or the id of the child run.
 
 
 class AttemptFailed(Event, frozen=True, array_like=True, tag="attempt_failed"):

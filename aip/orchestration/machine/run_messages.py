@@ -45,7 +45,7 @@ class Failed(msgspec.Struct, frozen=True):
 
 
 class AgentFound(msgspec.Struct, frozen=True):
-    """The registry has chosen an agent for an attempt. Its address is journaled with the attempt's outcome."""
+    """The registry has chosen an attempt's agent, or its child run has succeeded. `address` is journaled with its outcome."""
 
     attempt: str
     lease: int

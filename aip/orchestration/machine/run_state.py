@@ -809,6 +809,8 @@ class Run:
         else:
             self.replicas_last[task.number, attempt.unit] = attempt.replica
         task.worked_s += event.at_s - attempt.started_at_s
+        if task.spec.plan and not isinstance(event, ev.AttemptFenced) and event.agent:
+            self.children.charge(event.agent, event.spent)
         if task.charged_ahead:
             ahead, reported = Counter(task.charged_ahead), Counter(spent)
             is_last = task.units is None or task.units.running <= 1

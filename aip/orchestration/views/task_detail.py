@@ -61,7 +61,8 @@ def attempts(run: Run, events: Iterable[ev.AnyEvent], name: str) -> list[Attempt
             if isinstance(event, ev.AttemptFenced):
                 attempt["state"] = "lost"
             elif isinstance(event, ev.AttemptSucceeded | ev.AttemptFailed):
-                attempt |= {"spent": dict(event.spent), "agent": event.agent or attempt["agent"]}
+                found = "" if run.tasks[name].spec.plan else event.agent
+                attempt |= {"spent": dict(event.spent), "agent": found or attempt["agent"]}
                 attempt["state"] = "succeeded"
                 if isinstance(event, ev.AttemptFailed):
                     state = "waited" if event.is_wait else "failed"
