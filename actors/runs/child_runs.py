@@ -60,6 +60,7 @@ class ChildRuns:
         self._lent = LentBudgets()
         # The submissions and resumptions under way, by idempotency key. They outlast an attempt that is cancelled.
         self._beginning: dict[str, asyncio.Task[str | AIPError]] = {}
+        self._charging: dict[str, int] = {}  # The lease of the last attempt that has charged each child.
 
     async def run(self, start: msg.StartRun, spent: dict[str, int]) -> bytes:
         """Run the child to its end, and return its encoded outputs or raise its error. Its cost is added to `spent`."""
@@ -76,6 +77,7 @@ class ChildRuns:
             if isinstance(child, AIPError):
                 raise child
             view = await self._wait(start, child)
+            await self._take_turn_to_charge(start, child)
         except asyncio.CancelledError:
             # If this process is exiting, the run's next process waits for the child. A kill order stops the child itself.
             if not active.driver.closed and active.kill_order() is None:
@@ -85,7 +87,17 @@ class ChildRuns:
             self._lent.give_back(start.budget_account, start.idempotency_key)
             raise
         self._charge(start, child, view, spent)
-        return codec.encode(outputs_of(view, child))
+        outputs = codec.encode(outputs_of(view, child))
+        active.driver.submit(msg.AgentFound(start.attempt, start.lease, child))
+        return outputs
+
+    async def _take_turn_to_charge(self, start: msg.StartRun, child: str) -> None:
+        """Wait until the run knows what another attempt has charged for `child`, since tasks with one key share a child."""
+        while self._charging.get(child) in self._active.machine.run.in_flight:  # noqa: ASYNC110 - its end has no event here
+            await asyncio.sleep(VIEW_WAIT_S)
+        in_flight = self._active.machine.run.in_flight
+        self._charging = {other: lease for other, lease in self._charging.items() if lease in in_flight}
+        self._charging[child] = start.lease
 
     async def _until_begun(self, start: msg.StartRun) -> None:
         while (earlier := self._beginning.get(start.idempotency_key)) is not None:

@@ -386,11 +386,13 @@ def _with_tools(request: Request, is_needed: bool) -> Request:
     if not readers:
         return request
     calls = (call for message in request.messages for call in message.get("tool_calls") or ())
-    if (is_needed and request.tool_choice != "none") or any(
+    may_call = request.tool_choice != "none"
+    has_answered = any(message["role"] == "assistant" for message in request.messages)
+    if (is_needed and (may_call or has_answered)) or any(
         call.get("function", {}).get("name") in readers for call in calls
     ):
         # Few endpoints support a response schema and tool calls in the same answer.
-        return replace(request, schema=None)
+        return replace(request, schema=None) if may_call else request
     tools = tuple(tool for tool in request.tools if not is_reading_tool(tool))
     return replace(request, tools=tools, tool_choice=request.tool_choice if tools else None)
 

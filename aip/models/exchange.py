@@ -162,6 +162,10 @@ class _AdaptiveRequest:
         if tool_forms.forces_tool(self.request) and "tool_choice" in error.message:
             self._unforced, self.request = True, tool_forms.unforced(self.request)
             return True
+        # Some endpoints refuse a schema beside tools. The schema matters more than tools that may not be called.
+        if (bare := tool_forms.without_idle_tools(self.request)) is not self.request:
+            self.request = bare
+            return True
         if self.request.schema is not None:
             self._refused, self.request = True, structured_output.spelled_out(self.request)
             return True

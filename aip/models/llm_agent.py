@@ -104,7 +104,7 @@ from .input.model_tools import (
 from .input.reading_tools import Library, is_reading_tool
 from .input.tool_list import ToolList
 from .input.window import MARK_CHARS, READ, READ_TOOL, WINDOW_BYTES_MAX, Window, room_bytes, size_bytes
-from .input.workspace_tools import attach, without_undone
+from .input.workspace_tools import attach, attachments_of, without_undone
 from .llm_settings import (
     BYTES_MAX,
     CLASS_SETTINGS,
@@ -115,7 +115,7 @@ from .llm_settings import (
     warn_of_attribute,
 )
 from .summary import FAILURES_MAX, INCOMPLETE, Summariser
-from .team import TEAM, AskBudget, Children, Team
+from .team import TEAM, AskBudget, Children, Handover, Team
 
 CALL_S_MAX = 86_400.0  # The time limit of a model call, unless its turn ends earlier.
 REMEMBERED_BYTES_MAX = 16 * 2**10  # The longest text that a memory store accepts.
@@ -319,6 +319,7 @@ class LLMAgent(Agent):
         # Streamed output could not be repaired to fit a schema.
         streams = streamed and (self._schema is None or bool(tools))
         library, left_out = Library(ctx, tools), dict[str, None]()
+        handover = Handover(attachments_of(prompt, history))
         while True:
             limits.begin_step()
             library.note(messages := window.messages())
@@ -349,7 +350,7 @@ class LLMAgent(Agent):
                 break
             if acts and any(call.name == READ for call in calls):
                 allowed.setdefault(READ, _READ)
-            checked, results = limits.check(calls), [""] * len(calls)
+            checked, results = await handover.marked(ctx, limits.check(calls)), [""] * len(calls)
             called = [allowed[call.name].capability for call in calls if call.name in allowed]
             if len(called) < len(calls) and isinstance(durable := turn_of(ctx), DurableTurn):
                 durable.check_tools(called)
@@ -382,7 +383,7 @@ class LLMAgent(Agent):
                 yield {"tool": call.name, "result": result_text(result)}
         value = answer["text"]
         if self._schema is not None:
-            value = await self._structured(children.ctx, window, answer, spent, pictures)
+            value = await self._structured(children.ctx, window, step, answer, spent, pictures)
             yield {"spent": spent.in_detail()}
             yield {"delta": structured_output.text_of(value)}
         elif answer["finish"] == "length":
@@ -404,6 +405,7 @@ class LLMAgent(Agent):
             yield {"state": {"window": _Kept(window.summary, *until, self._memory.room_bytes)._asdict()}}
         last = {"answer": value, "usage": spent.as_json(), "steps": limits.steps, "refused": limits.refused}
         last |= {"extra": extra} if extra else {}
+        left_out |= dict.fromkeys(handover.left_out())
         last |= {"left_out": list(left_out)} if left_out else {}
         yield {**last, "model": answer["model"]} if answer.get("instead_of") else last
 
@@ -479,7 +481,7 @@ class LLMAgent(Agent):
             begun, messages = False, pictures.shown([*window.messages(), *more])
             arguments = {**request, **settings, "messages": messages, "limit": spent.left()}
             names = [tool["function"]["name"] for tool in request.get("tools", ())]
-            # Offer `READ` from the start, so that the list of tools stays the same. The model's agent may hold it back.
+            # Offer `READ` from the start, so that the list of tools stays the same.
             has_own = not all(map(is_reading_tool, request.get("tools", ())))
             if (
                 (has_own or (window.has_cuts and window.work()))
@@ -553,21 +555,30 @@ class LLMAgent(Agent):
                 yield part
 
     async def _structured(
-        self, ctx: Context, window: Window, answer: dict[str, Any], spent: _Spent, pictures: Pictures
+        self,
+        ctx: Context,
+        window: Window,
+        step: dict[str, Any],
+        answer: dict[str, Any],
+        spent: _Spent,
+        pictures: Pictures,
     ) -> Any:
-        """Return the valid value in an answer, having the model repair it without tools if necessary. Raises `Unstructured`.
+        """Return the valid value in an answer, having the model repair it if necessary. Raises `Unstructured`.
 
-        Few endpoints support a response schema and tool calls in the same answer, so steps with tools omit the schema.
+        Few endpoints support a response schema and tool calls in the same answer, so steps with tools omit the schema. A repair
+        has the schema and the tools of the last `step`, but forbids calling them.
         """
         value, problems = self._output.parsed(answer["text"])
         problems = problems or structured_output.cut_problems(answer["text"], answer["finish"])
         more: list[dict[str, Any]] = []
-        request = {"schema": self._schema}
+        request = {**step, "schema": self._schema, "tool_choice": "none" if "tools" in step else None}
         for _ in range(structured_output.REPAIRS_MAX):
             if not problems:
                 break
             words = f"Give that answer in the form that was asked for. It does not fit: {'; '.join(problems)}"
-            more += [answer["message"], {"role": "user", "content": words}]
+            # Some servers ignore `tool_choice`, and a call without a result would make the next request invalid.
+            plain = {"role": "assistant", "content": answer["text"] or "[A tool call, which was not made.]"}
+            more += [plain if answer["tool_calls"] else answer["message"], {"role": "user", "content": words}]
             (answer,) = [
                 part async for part in self._think(ctx, window, request, spent, pictures, False, more)
             ]

@@ -21,6 +21,7 @@ from .errors import Garbage, Unstructured
 from .input.window import without_idle_read
 from .meter import Usage
 from .routing.fallback import model_name
+from .tool_forms import without_idle_tools
 
 _WORDS = re.compile(r"\s*\S+\s*|\s+")
 
@@ -182,8 +183,11 @@ class _Scripted(Agent):
         )
         check_search_allowed(self.config["web_search"] or request.web_search is None, model_name(ctx.agent))
 
-        if (needed := without_idle_read(request.tools, messages)) != request.tools:
-            request, given["tools"] = replace(request, tools=needed), list(needed)
+        # Tests compare lists of tools, so a script is not shown those that only keep the list the same for a vendor.
+        needed = without_idle_tools(replace(request, tools=without_idle_read(request.tools, messages)))
+        if needed.tools != request.tools:
+            request = needed
+            given.update(tools=list(needed.tools) or None, tool_choice=needed.tool_choice)
 
         async def answer(sent: Request) -> dict[str, Any]:
             given["messages"] = list(sent.messages)

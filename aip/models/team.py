@@ -16,8 +16,9 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Annotated, Any
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, StringConstraints
@@ -25,10 +26,12 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from ..agent import Context, turn_of
 from ..base.ids import child_key, levels_below, type_of
 from ..errors import AgentFailed, AgentLost, AIPError, BudgetExceeded, Refused, UnknownCapability, UsageError
+from ..file import File, links_in
 from ..runtime.agent_error import note_cure
 from ..runtime.envelope import WAITED_S_MAX
 from ..runtime.guard.credential import CAPABILITIES_FORM, PATTERNS_MAX
 from ..runtime.transcripts.transcript import party
+from .ask_limits import CheckedCall
 from .input.model_tools import DOC_CHARS_MAX, Found, Reference, chosen
 
 # The maximum nesting depth of child agents, the same as in AIP's `strict` policy. Each level adds two levels to the tree of
@@ -45,6 +48,11 @@ CHILD_S_MAX = 3_600.0  # The time limit of a child in a turn without a deadline.
 MARK_CHARS = 16
 TEAM = "aip.team"  # A placeholder agent name for team members' tools, since each call gets a new child agent.
 ASK = "ask"
+# The note names no file, since the lead may have kept a file back on purpose.
+NOT_HANDED = (
+    "\n\n[The agent that asks you has attachments that it did not hand on with this request. If you need one, do not guess "
+    "its content: answer that the request must contain the file's link.]"
+)
 
 
 class AskBudget(BaseModel):
@@ -230,6 +238,43 @@ class Children:
                 if losses > LOST_MAX:
                     raise
                 await asyncio.sleep(LOST_PAUSE_S * losses)
+
+
+class Handover:
+    """Marks the attachments of one ask that its model does not hand on when it delegates.
+
+    No file is forwarded unasked, because a delegate may have tools or a model that the file must not reach.
+    """
+
+    def __init__(self, attachments: Sequence[File]) -> None:
+        self._names = {file.sha256: file.name for file in attachments}
+        self._handed: dict[str, set[str]] = {}  # The digests of the files that each delegate has got.
+
+    async def marked(self, ctx: Context, calls: list[CheckedCall]) -> list[CheckedCall]:
+        """Return `calls`, with a note in each delegated prompt that lacks the link of an attachment."""
+        return [await self._marked(ctx, call) for call in calls] if self._names else calls
+
+    async def _marked(self, ctx: Context, call: CheckedCall) -> CheckedCall:
+        if (tool := call.tool) is None or not (tool.is_ask or tool.agent == TEAM):
+            return call
+        linked = {file.sha256 for file in links_in(str(call.arguments))}
+        delegate = tool.capability if tool.agent == TEAM else tool.agent or tool.name
+        self._handed.setdefault(delegate, set()).update(linked)
+        prompt = call.arguments.get("prompt")
+        if not (tool.is_ask and isinstance(prompt, str)) or linked.issuperset(self._names):
+            return call
+        # Work that an earlier release has begun must repeat its calls without the note.
+        if turn_of(ctx).is_durable and not await ctx.patched("aip.handover"):
+            return call
+        return replace(call, arguments={**call.arguments, "prompt": prompt + NOT_HANDED})
+
+    def left_out(self) -> list[str]:
+        """Return a notice for each attachment that a delegate got in none of its calls."""
+        return [
+            f"{name}: It was not handed on to {', '.join(lacking)}."
+            for sha256, name in self._names.items()
+            if (lacking := [delegate for delegate, got in self._handed.items() if sha256 not in got])
+        ]
 
 
 async def _type_of(ctx: Context, name: str) -> str:

@@ -14,8 +14,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from .chat import Request, as_mapping
-from .input.window import without_idle_read
-from .profiles.traits import traits_of
 from .tool_schemas import Schema, basic, described, portable, target_of
 
 if TYPE_CHECKING:
@@ -36,11 +34,14 @@ def with_plain_tools(request: Request, config: ModelConfig | None = None) -> Req
     """Return the request with its tools in the form that an endpoint gets first."""
     if not request.tools:
         return request
-    tools, api = request.tools, config.api if config else "chat"
-    # A vendor may bind a model's reasoning to the list of tools, so that list must not grow with the first cut text.
-    if api == "chat" and not (config and traits_of(config.model).thinks):
-        tools = without_idle_read(tools, request.messages)
-    return replace(request, tools=tuple(_plain_tool(tool, checks_names=api == "messages") for tool in tools))
+    checks_names = config is not None and config.api == "messages"
+    return replace(request, tools=tuple(_plain_tool(tool, checks_names) for tool in request.tools))
+
+
+def without_idle_tools(request: Request) -> Request:
+    """Return a request for a typed answer without its tools, if it forbids calling them."""
+    is_idle = request.tools and request.schema is not None and request.tool_choice == "none"
+    return replace(request, tools=(), tool_choice=None) if is_idle else request
 
 
 def with_basic_tools(request: Request) -> Request:

@@ -17,6 +17,7 @@ from pydantic import BaseModel
 import aip
 from aip.adapters import langgraph, openai_agents
 from aip.adapters import pydantic_ai as adapted
+from aip.adapters.calls.request_view import View
 from aip.errors import InputNeeded
 from aip.messaging.chat_log import Output
 from aip.messaging.chat_output import Answering
@@ -251,6 +252,7 @@ async def test_a_graph_recorded_before_the_file_tools_replays_its_answer(
         with monkeypatch.context() as before, pytest.raises(InputNeeded) as needed:
             before.setattr(tool_list, "chosen", as_released)
             before.setattr(reading_tools.Library, "offered", lambda *_: {})
+            before.setattr(View, "_may_read", lambda _: False)
             await p.call("support/a", "ask", **ask)
         p.answers[questions_in(needed.value)[0].id] = "true"
         assert await p.call("support/a", "ask", **ask) == "First."

@@ -13,7 +13,7 @@ from scripted_server import Reply, Say, Status, scripted
 
 import aip
 from aip.errors import Denied, NotFound, UsageError
-from aip.models import llm_agent
+from aip.models import llm_agent, team
 from aip.models.attachments import HANDED_BY_LINK
 from aip.models.summary import FAILURES_MAX, LACKING
 from aip.runtime import codec
@@ -24,6 +24,7 @@ from aip.runtime.turns import turn
 from aip.testing import ScriptedModel, configured, platform, tool_call
 
 STALE = "Invalid `signature` in `thinking` block. The block is bound to a different conversation."
+BILL = {"type": "object", "properties": {"usd": {"type": "integer"}}, "required": ["usd"]}
 HISTORY = {"turns_max": 20, "bytes_max": 200_000}
 
 
@@ -100,14 +101,52 @@ async def test_a_cut_result_changes_no_tool_of_a_thinking_model():
     assert claude.refused == 0
 
 
-async def test_other_models_get_read_more_with_the_first_cut():
+async def test_only_a_scripted_model_does_not_see_read_more_from_the_start():
     with scripted(Say(calls=(("page", {"words": 9_000}),)), Say("Done.")) as server:
         async with platform(clerk(), model(server)) as p:
             await p.call("clerk/a", "ask", prompt="Read.")
     async with platform(clerk(), writer := ScriptedModel("writer", "Done.")) as p:
         await p.call("clerk/a", "ask", prompt="Read.")
     offered = ["read_more" in names(request) for request in (*server.requests, *writer.requests)]
-    assert offered == [False, True, False]
+    assert offered == [True, True, False]
+
+
+@pytest.mark.parametrize("files", [[], [aip.File("a.txt", "lamp " * 90_000)]], ids=["plain", "cut file"])
+async def test_the_repair_of_typed_output_changes_no_tool(files):
+    def repaired(request):
+        reply = claude(request)
+        if "output_config" in request and not claude.refused:
+            usage = {"input_tokens": 9, "output_tokens": 1}
+            return Reply(
+                {
+                    "stop_reason": "end_turn",
+                    "content": [{"type": "text", "text": '{"usd": 2}'}],
+                    "usage": usage,
+                }
+            )
+        return reply
+
+    claude = Claude()
+    with scripted(repaired) as server:
+        async with platform(clerk(output=BILL), model(server, api="messages")) as p:
+            assert await p.call("clerk/a", "ask", prompt="Bill.", files=files) == {"usd": 2}
+    first, _, repair = server.requests
+    assert (repair["tools"], repair["tool_choice"]) == (first["tools"], {"type": "none"})
+    assert ("open_page" in names(repair)) == bool(files)
+
+
+async def test_a_repair_drops_its_tools_if_the_endpoint_refuses_them_beside_a_schema():
+    with scripted(Say("Two."), Status(400), Say('{"usd": 2}')) as server:
+        async with platform(clerk(output=BILL), model(server)) as p:
+            assert await p.call("clerk/a", "ask", prompt="Bill.") == {"usd": 2}
+    assert server.requests[-1].keys() & {"tools", "tool_choice", "response_format"} == {"response_format"}
+
+
+async def test_a_tool_call_in_a_repair_is_neither_made_nor_sent_back():
+    with scripted(Say("Two."), Say(calls=(("draw", {}),)), Say('{"usd": 2}')) as server:
+        async with platform(clerk(output=BILL), model(server)) as p:
+            assert await p.call("clerk/a", "ask", prompt="Bill.") == {"usd": 2}
+    assert not any("tool_calls" in message for message in server.requests[-1]["messages"])
 
 
 async def test_a_picture_of_an_earlier_turn_is_marked_and_costs_one_refusal():
@@ -176,6 +215,44 @@ async def test_a_lead_is_told_how_to_hand_on_a_file():
     async with platform(clerk(team=["member"]), member, writer) as p:
         await p.call("clerk/a", "ask", prompt="Have it read.", files=[aip.File("a.csv", "4711")])
     assert writer.requests[1]["messages"][0]["content"].endswith("4711\n[end of a.csv]")
+    assert team.NOT_HANDED not in writer.requests[1]["messages"][0]["content"]
+
+
+@pytest.mark.parametrize(("setting", "tool"), [("team", "member"), ("tools", "ask")])
+async def test_an_attachment_that_is_not_handed_on_is_marked(setting, tool):
+    kept, handed = aip.File("a.csv", "4711"), aip.File("b.csv", "4712")
+    writer = ScriptedModel("writer", "Stored.", tool_call(tool, prompt=handed.link), "Which?", "Done.")
+    member = configured(aip.LLMAgent, "member", {"model": "writer"})
+    async with platform(clerk(**{setting: ["member"]}), member, writer) as p:
+        await p.call("clerk/a", "ask", prompt="Store.", files=[kept, handed])
+        history = [{"role": "user", "content": kept.link}, {"role": "assistant", "content": "Stored."}]
+        *_, last = await p.call("clerk/a", "ask_stream", prompt=handed.link, history=history)
+    read = writer.requests[2]["messages"][0]["content"]
+    assert (team.NOT_HANDED in read, "4712" in read, "a.csv" in read) == (True, True, False)
+    assert last["left_out"] == ["a.csv: It was not handed on to member."]
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+async def test_a_delegate_that_waits_goes_on_with_the_prompt_that_it_began_with(
+    is_older, monkeypatch, tmp_path
+):
+    async def unmarked(self, ctx, calls):
+        return calls
+
+    (rules := tmp_path / "rules.yaml").write_text(
+        "rules: [{name: held, capability: clerk.page, then: approval}]"
+    )
+    if is_older:
+        monkeypatch.setattr(team.Handover, "marked", unmarked)
+    writer = ScriptedModel(
+        "writer", tool_call("clerk", prompt="Read."), tool_call("page", words=1), "Read.", "Done."
+    )
+    lead = configured(aip.LLMAgent, "lead", {"model": "writer", "team": ["clerk"]})
+    async with platform(lead, clerk(), writer, policy=rules, approver=lambda _: not monkeypatch.undo()) as p:
+        assert await p.call("lead/a", "ask", prompt="Go.", files=[aip.File("a.csv", "4711")]) == "Done."
+        assert len(p.approvals) == 1
+    prompts = [request["messages"][0]["content"] for request in writer.requests[1:3]]
+    assert prompts == ["Read." + ("" if is_older else team.NOT_HANDED)] * 2
 
 
 # Summaries --------------------------------------------------------------------------------------------------------------

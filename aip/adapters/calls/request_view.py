@@ -20,7 +20,7 @@ import msgspec
 
 from ...agent import Context, turn_of
 from ...errors import AIPError
-from ...models.input.model_tools import Tool, error_text, result_text
+from ...models.input.model_tools import TOOLS_MAX, Tool, error_text, result_text
 from ...models.input.reading_tools import Library
 from ...models.input.tool_list import ends_the_ask
 from ...models.input.window import FREED_PART, READ, READ_TOOL, Message, Window, room_bytes, size_bytes
@@ -165,7 +165,9 @@ class View:
 
     def _may_read(self) -> bool:
         names = [tool["function"]["name"] for tool in self._tools]
-        return self._window.has_cuts and bool(names) and READ not in names and len(self._read) < 2 * READS_MAX
+        # `READ` is offered before any text is cut, so that the list of tools stays the same.
+        has_room = self._window.has_cuts or len(names) + len(self._reading) < TOOLS_MAX
+        return has_room and bool(names) and READ not in names and len(self._read) < 2 * READS_MAX
 
     async def _result(self, call: Mapping[str, Any]) -> str:
         try:

@@ -133,6 +133,7 @@ class Tool:
     is_effect: bool = False
     # Whether the tool changes something. This is true of effects, and of MCP tools listed in their server's `effects` setting.
     writes: bool = False
+    is_ask: bool = False  # Whether this is the `ask` of an `LLMAgent` or of an adapted agent.
 
     def outcome_of(self, error: AIPError) -> AIPError:
         """Return `error`, or `EffectInDoubt` if this tool is an effect that timed out.
@@ -206,7 +207,7 @@ def offered(found: Iterable[Found]) -> dict[str, Tool]:
         own_s = spec.get("timeout_s")
         timeout_s = own_s + QUEUED_S_MAX if isinstance(own_s, int | float) and own_s > 0 else None
         schema = spec.get("input") or _OPEN
-        if (
+        if is_ask := (
             list(named := schema.get("properties") or {}) == ["prompt", "files"]
             and "aip-file:" in str(named["files"])
             and schema.get("required") == ["prompt"]
@@ -218,7 +219,7 @@ def offered(found: Iterable[Found]) -> dict[str, Tool]:
             }
         is_effect = spec.get("effect") is True
         tools[name] = Tool(
-            name, agent, capability, doc, schema, timeout_s, is_effect, is_effect or "writes" in spec
+            name, agent, capability, doc, schema, timeout_s, is_effect, is_effect or "writes" in spec, is_ask
         )
     if len(tools) > TOOLS_MAX:
         raise UsageError(

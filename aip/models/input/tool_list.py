@@ -1,8 +1,10 @@
-"""Finds the tools to offer to an agent's model, omitting servers that are down. `LLMAgent` and the adapters use it.
+"""Finds the tools to offer to an agent's model, also if a server is down. `LLMAgent` and the adapters use it.
 
 The `tools` setting names agents and MCP servers. An agent's description is fetched once, at the first prompt, so the agent need
 not exist earlier. An MCP server's description is fetched for each prompt, since its tools may change and depend on the user. If
-a server is down, `ToolList.found` omits its tools and reports that. Any other failure to fetch a description is raised.
+a server is down, the agent keeps the description that it got last for the same user. So the list of tools stays the same, and
+a call of such a tool fails. Without that description, `ToolList.found` omits the server's tools and reports that. Any other
+failure to fetch a description is raised.
 
 In a durable turn, the servers' tool lists are recorded. So every attempt to answer a prompt has the same tools, even if a
 server has gone down since. The model's recorded answers therefore still name valid tools.
@@ -67,11 +69,14 @@ class ToolList:
         self._others = [agent for agent in agents if not is_server(agent)]
         self._described: dict[str, Mapping[str, Any]] = {}
         self._silent: set[str] = set()
+        self._last: dict[
+            str, tuple[str, Mapping[str, Any]]
+        ] = {}  # Each server's last description, with its user.
 
     async def found(self, ctx: Context, gaps: list[str] | None = None) -> list[Found]:
         """Return the tools for one prompt, in their configured order.
 
-        If an entry of the `tools` setting names an MCP server that is down, append a notice to `gaps`.
+        If an entry of the `tools` setting loses its tools because their MCP server is down, append a notice to `gaps`.
         """
         for agent in self._others:
             if agent not in self._described:
@@ -102,7 +107,7 @@ class ToolList:
         return tools
 
     async def _of_servers(self, ctx: Context) -> dict[str, list[list[Any]]]:
-        """Map each configured entry, such as `tools.git`, to its `[name, description]` pairs. Omit servers that are down."""
+        """Map each configured entry, such as `tools.git`, to its `[name, description]` pairs. Omit undescribed servers."""
         described: dict[str, Mapping[str, Any]] = {}
         for outcome in await asyncio.gather(
             *(self._describe(ctx, server, described) for server in self._servers), return_exceptions=True
@@ -123,6 +128,7 @@ class ToolList:
         self._silent.discard(server)
         try:
             described[server] = await ctx.call(server, "aip.describe", timeout_s=timeout_s)
+            self._last[server] = ctx.principal.id, described[server]
         except NotReplayed:
             return  # A replay of a transcript starts no server, and takes its tools from the recording.
         except AIPError as error:
@@ -130,7 +136,10 @@ class ToolList:
                 self._silent.add(server)
             elif not _is_down(error):
                 raise
-            ctx.log.warning("%s is down, and this ask goes without its tools: %s", server, error.message)
+            if (last := self._last.get(server)) and last[0] == ctx.principal.id:
+                described[server] = last[1]
+            how = "keeps its last list of" if server in described else "goes without its"
+            ctx.log.warning("%s is down, and this ask %s tools: %s", server, how, error.message)
 
 
 def _given(owner: Agent) -> dict[str, Any]:

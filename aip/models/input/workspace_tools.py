@@ -9,13 +9,21 @@ import msgspec
 
 from ...agent import Context
 from ...base.ids import WORKSPACE
-from ...file import links_in
+from ...file import File, links_in
 from .chat_history import Exchange, History
 from .model_tools import Tool
 
 
 def _names(tools: Mapping[str, Tool]) -> set[str]:
     return {name for name, tool in tools.items() if tool.agent == WORKSPACE}
+
+
+def attachments_of(prompt: str, history: History | None) -> list[File]:
+    """Return the files that `prompt` and the user's messages in `history` link to, newest first."""
+    earlier = (
+        str(message.get("content")) for message in reversed(history or ()) if message.get("role") == "user"
+    )
+    return links_in("\n".join([prompt, *earlier]))
 
 
 async def attach(
@@ -27,10 +35,7 @@ async def attach(
     """
     if not (offered := [tool for tool in tools.values() if tool.agent == WORKSPACE]):
         return []
-    earlier = (
-        str(message.get("content")) for message in reversed(history or ()) if message.get("role") == "user"
-    )
-    if not (links := " ".join(file.link for file in links_in("\n".join([prompt, *earlier])))):
+    if not (links := " ".join(file.link for file in attachments_of(prompt, history))):
         return []
     names = await ctx.call(WORKSPACE, "attach", {"links": links}, timeout_s=offered[0].timeout_s)
     return [f"{name}: It is not in the workspace, because it is gone or has no room there." for name in names]

@@ -27,6 +27,14 @@ def without_gone_pictures(payload: bytes) -> bytes:
     return codec.encode(request)
 
 
+def without_read_more(payload: bytes) -> bytes:
+    """Return a model request without the tool `read_more`, which older releases added last, and only once a text was cut."""
+    match codec.decode(payload) if b"read_more" in payload else None:
+        case {"tools": [*tools, {"function": {"name": "read_more"}}]} as request:
+            return codec.encode({**request, "tools": tools})
+    return payload
+
+
 def unmarked(capability: str, payload: bytes) -> bytes:
     """Return the arguments in `payload` as older AIP releases sent them, or b"" if there is nothing to convert."""
     if capability != "attach" and GAP.encode() not in payload:

@@ -12,7 +12,7 @@ from .. import codec
 from ..terms import Terms
 from ..transcripts.transcript import ACTS, EMBED, Origin, Step, StepKind
 from .keyless import KEYLESS
-from .older_marks import unmarked, without_gone_pictures
+from .older_marks import unmarked, without_gone_pictures, without_read_more
 from .replay import Identity
 from .turn_keys import Scope, Unsettled
 
@@ -141,6 +141,7 @@ def _older_forms(asked: StepRequest) -> set[bytes]:
     forms = {asked.payload, unmarked(asked.capability, asked.payload)} - {b""}
     if asked.kind == "model":
         forms |= set(map(without_gone_pictures, forms))
+        forms |= set(map(without_read_more, forms))
         forms = forms.union(*map(older_requests, forms))
     return forms - {asked.payload}
 

@@ -1,4 +1,4 @@
-"""An MCP server that is down takes its own tools away, and not the whole ask."""
+"""An MCP server that is down fails no ask, and changes no list of tools that an agent already has."""
 
 from __future__ import annotations
 
@@ -48,17 +48,19 @@ def results(request: dict[str, Any]) -> list[str]:
     return [one["content"] for one in request["messages"] if one["role"] == "tool"]
 
 
-async def test_tools_of_a_down_server_are_dropped_with_a_warning_and_return(
+async def test_a_down_server_keeps_its_tools_once_they_are_known(
     down: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    model = ScriptedModel("writer", "a", "b", tool_call("die"), "c", "d", "e")
+    model = ScriptedModel("writer", "a", "b", tool_call("die"), "c", tool_call("greet", name="Ada"), "d", "e")
     async with platform(Host, model, server(down)) as p:
         for is_down in (True, False, True, True, False):
             down.touch() if is_down else down.unlink()
             await p.call("host/a", "ask", prompt="Hello")
-    assert offers(model) == [1, 3, 3, 3, 1, 3]
+    assert offers(model) == [1, 3, 3, 3, 3, 3, 3]
     assert results(model.requests[3])[0].startswith("error: ")
-    assert caplog.text.count("tools.x is down, and this ask goes without its tools") == 2
+    assert results(model.requests[5])[0].startswith("error: ")
+    assert caplog.text.count("tools.x is down, and this ask goes without its tools") == 1
+    assert caplog.text.count("tools.x is down, and this ask keeps its last list of tools") == 1
 
 
 async def test_a_repeated_attempt_has_the_tools_of_the_first_though_the_server_is_back(down: Path) -> None:
