@@ -29,7 +29,9 @@ def without_gone_pictures(payload: bytes) -> bytes:
 
 def without_read_more(payload: bytes) -> bytes:
     """Return a model request without the tool `read_more`, which older releases added last, and only once a text was cut."""
-    match codec.decode(payload) if b"read_more" in payload else None:
+    if b"read_more" not in payload:
+        return payload
+    match codec.decode(payload):
         case {"tools": [*tools, {"function": {"name": "read_more"}}]} as request:
             return codec.encode({**request, "tools": tools})
     return payload
