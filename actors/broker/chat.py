@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
 import msgspec
 
-from aip.base.ids import name_of_key, new_id, unversioned
+from aip.base.ids import key_of, name_of_key, new_id, unversioned, well_known
 from aip.errors import AIPError, ApprovalDenied, NotFound, UsageError
 from aip.file import SCHEME
 from aip.messaging import Messages, NewMessage, QueueFull, State, chat_branches, chat_order, chat_views, chats
@@ -37,6 +38,7 @@ from aip.runtime.guard.approval import denial_in
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.guard.correction import corrections
 from aip.runtime.guard.question import decode_answers, encode_answers
+from aip.storage import stores
 
 from ..base.process import Process, only_clients
 from ..clients.broker import Answer, BrokerClient, ChatCaller, ChatNews
@@ -432,6 +434,14 @@ class BrokerChat:
     @handles(BrokerClient.chat_turns)
     async def _turns(self, who: ChatCaller, conversation: str) -> list[str]:
         return [turn.id for turn in self._find(who, conversation)[1].turns]
+
+    @handles(BrokerClient.chat_memories)
+    async def _memories(self, who: ChatCaller, conversation: str) -> list[str]:
+        keys = [self._find(who, conversation)[1].key]
+        with suppress(UsageError):  # A person whose id is too long for an address has no memory.
+            keys.append(key_of(who.person))
+        folder = stores.MEMORY.at(self._broker.site.home) / (who.tenant or "default")
+        return [f"{well_known('memory', who.tenant)}/{key}" for key in keys if (folder / key).is_dir()]
 
     @handles(BrokerClient.chat_show)
     async def _show(self, who: ChatCaller, conversation: str, last: int) -> ConversationView:

@@ -30,7 +30,7 @@ from aip.messaging.chat_order import agent_state
 from aip.messaging.chat_output import Answering, OpenPassage, with_charge
 from aip.messaging.chats import Chats, parameters
 from aip.messaging.turn_log import TurnLog, text_of
-from aip.models.input.chat_history import SHORTENED
+from aip.models.input.chat_history import SHORTENED, UNNAMED_USER
 from aip.runtime import codec
 from aip.runtime.delivery.live_text import LIVE
 from aip.runtime.guard.sessions import REPLACED, turn_mark
@@ -85,6 +85,7 @@ class LiveTurns:
         marks = [turn_mark(chat.turns[at].id) for at in range(place) if at not in on_branch]
         live = LIVE, str(len(text_of(chat.turns[place].output.events)))
         labels = [live, (REPLACED, " ".join(marks))] if marks else [live]
+        labels += [(UNNAMED_USER, "1")] if chat.user else []
         return [*labels, (SHORTENED, "1")] if is_shortened(chat, place) else labels
 
     def charge(self, turn: Turn, id: str, usage: Mapping[str, int]) -> None:

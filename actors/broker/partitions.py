@@ -80,7 +80,7 @@ B = BrokerClient
 # These requests go to the partition of the person whom they concern. Their handlers verify that with `Partitions.check`.
 BY_PERSON: tuple[Request[..., Any], ...] = (
     *(B.chat_send, B.chat_effect, B.chat_leave, B.chat_turns, B.chat_events, B.chat_resume, B.chat_stop),
-    *(B.chat_list, B.chat_show, B.chat_rename, B.chat_rate, B.chat_delete, B.chat_charge),
+    *(B.chat_list, B.chat_show, B.chat_rename, B.chat_rate, B.chat_delete, B.chat_charge, B.chat_memories),
     *(B.upload, B.download, B.open_file, B.store_file, B.read_file, B.view_file),
     *(B.open_workspace, B.read_workspace, B.write_workspace),
 )

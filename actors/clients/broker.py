@@ -538,6 +538,10 @@ class BrokerClient(OnDemandClient):
         """Return the turn ids of all branches of a conversation."""
 
     @idempotent
+    async def chat_memories(self, who: ChatCaller, conversation: str) -> list[str]:
+        """Return the addresses of the person's memory and of the conversation's own, as far as they have contents."""
+
+    @idempotent
     async def chat_events(
         self,
         who: ChatCaller,

@@ -294,6 +294,8 @@ class AsyncChat:
     rename = _awaited(ChatAPI.rename)
     rate = _awaited(ChatAPI.rate)
     delete = _awaited(ChatAPI.delete)
+    memory = _awaited(ChatAPI.memory)
+    forget = _awaited(ChatAPI.forget)
 
 
 async def _answered(call: CallRequest, needed: InputNeeded) -> CallRequest:

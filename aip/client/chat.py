@@ -14,7 +14,7 @@ from ..errors import AIPError, ErrorRecord, from_record
 
 if TYPE_CHECKING:
     from ..file import File, Files
-    from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
+    from ..results.chat import ChatAgent, ConversationRow, ConversationView, MemoryItem, TurnEvent, TurnView
 
 Maps = Sequence[Mapping[str, Any]]
 
@@ -110,7 +110,22 @@ class ChatAPI(Protocol):
         """
 
     def delete(self, conversation: str) -> None:
-        """Remove a conversation from the disk, with its transcripts and its agent's state."""
+        """Remove a conversation from the disk, with its transcripts, its agent's state and what the person's memory has of it."""
+
+    def memory(self, *, after: int = 0, limit: int = LISTED) -> list[MemoryItem]:
+        """List the items of this person's memory (docs/guides/memory.md), the oldest first.
+
+        Args:
+            after: The id of the last item on the previous page.
+            limit: The maximum number of items, up to 1,000; by default 100.
+        """
+
+    def forget(self, ids: Sequence[int]) -> int:
+        """Remove items of this person's memory from the disk, and return how many went.
+
+        A message takes its facts with it, and a fact the exchanges that it was made of. Raises `NotFound` for an id that the
+        memory never had.
+        """
 
 
 def error_of(event: Mapping[str, Any]) -> AIPError | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import AsyncGenerator, Awaitable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypedDict, TypeVar, Unpack
 
@@ -16,19 +16,24 @@ from aip.actors.clients.rule_memory import RuleMemoryClient
 from aip.actors.clients.shard import ShardClient, all_doubts
 from aip.actors.records.deployed_types import TypeRecord, current_types
 
-from ..base.ids import new_id
+from ..base.ids import key_of, new_id, well_known
 from ..errors import InvalidPayload, NotFound, UsageError
 from ..file import File, Files, opened, with_links
+from ..memory.items import FACT
 from ..messaging.chats import is_for_chat
-from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
+from ..results.chat import ChatAgent, ConversationRow, ConversationView, MemoryItem, TurnEvent, TurnView
 from ..runtime import codec
 from ..runtime.delivery.live_text import LiveText
+from ..runtime.guard.conversations import conversation_of
+from ..runtime.guard.credential import OWNER_ROLE, Claims
 from ..runtime.state.open_doubts import with_doubts
 from .chat import Maps
 from .chat_events import turn_events
 from .typed_results import check_sent
 
 T = TypeVar("T")
+
+MEMORY_TIMEOUT_S = 120.0  # The first call to a memory starts its process.
 
 
 def chat_agents(types: Mapping[str, TypeRecord]) -> list[ChatAgent]:
@@ -152,12 +157,40 @@ class ChatClient:
         await shard.erase_conversations(person, tenant, by=person, mark=mark)
         await shard.erase_transcripts(person, tenant, by=person, messages=turns)
         await RuleMemoryClient(self._cell.peers, timeout_s=ASK_TIMEOUT_S).forget_conversations(chats=[mark])
+        # The platform erases these as its owner, like the transcripts. So a rule or an order against the person cannot keep them.
+        owner = Claims(person, (OWNER_ROLE,), project=tenant)
+        for memory in await self._broker.chat_memories(self._who, conversation):
+            erased = {"person": person, "session": conversation_of(row["address"])}
+            await self._cell.call(
+                memory, "erase", erased, MEMORY_TIMEOUT_S, person=owner if tenant else None, tenant=tenant
+            )
         try:
             await self._broker.chat_delete(self._who, conversation)
         except NotFound:
             # A broker restart can cause this request to be sent twice. The first copy has then already deleted the
             # conversation.
             return
+
+    async def memory(self, after: int, limit: int) -> list[MemoryItem]:
+        return list(map(_memory_item, await self._ask_memory("history", after=after, limit=limit)))
+
+    async def forget(self, ids: Sequence[int]) -> int:
+        return int(await self._ask_memory("forget", ids=_read(ids, list[int], "ids")))
+
+    async def _ask_memory(self, capability: str, **arguments: Any) -> Any:
+        address = f"{well_known('memory', self._who.tenant)}/{key_of(self._who.person)}"
+        return await self._cell.call(address, capability, arguments, MEMORY_TIMEOUT_S, **self._rights)
+
+
+def _memory_item(item: Mapping[str, Any]) -> MemoryItem:
+    speaker = item.get("speaker")
+    return {
+        "id": item["id"],
+        "text": item["text"],
+        "at": item["at"],
+        "kind": "fact" if speaker == FACT else "reply" if speaker else "message",
+        "is_replaced": "replaced_by" in item,
+    }
 
 
 async def _sent(request: Awaitable[T]) -> T:

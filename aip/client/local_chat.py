@@ -119,3 +119,5 @@ class LocalChat(ChatAPI):
     rename = _waited(ChatAPI.rename)
     rate = _waited(ChatAPI.rate)
     delete = _waited(ChatAPI.delete)
+    memory = _waited(ChatAPI.memory)
+    forget = _waited(ChatAPI.forget)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from typing import Any, cast
 from urllib.parse import quote
 
 from ..errors import NotFound
 from ..file import File, Files, links_in, opened, with_links
-from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
+from ..results.chat import ChatAgent, ConversationRow, ConversationView, MemoryItem, TurnEvent, TurnView
 from .chat import LISTED, TURNS, ChatAPI, Maps
 from .typed_results import check_sent
 
@@ -89,6 +89,14 @@ class RemoteChat(ChatAPI):
 
     def delete(self, conversation: str) -> None:
         self._request("DELETE", _path(conversation))
+
+    def memory(self, *, after: int = 0, limit: int = LISTED) -> list[MemoryItem]:
+        return cast(
+            list[MemoryItem], self._request("GET", "/chat/memory", params={"after": after, "limit": limit})
+        )
+
+    def forget(self, ids: Sequence[int]) -> int:
+        return int(self._post("/chat/memory/forget", {"ids": list(ids)})["forgotten"])
 
 
 def _path(conversation: str) -> str:

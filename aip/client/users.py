@@ -211,3 +211,5 @@ class _UserChat(ChatAPI):
     rename = _limited(ChatAPI.rename)
     rate = _limited(ChatAPI.rate)
     delete = _limited(ChatAPI.delete)
+    memory = _limited(ChatAPI.memory)
+    forget = _limited(ChatAPI.forget)

@@ -18,7 +18,7 @@ from ..errors import NotFound, Undelivered
 from ..file import File
 from ..governance.projects import Role
 from ..messaging.chats import is_for_chat, parameters
-from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
+from ..results.chat import ChatAgent, ConversationRow, ConversationView, MemoryItem, TurnEvent, TurnView
 from .access.auth import Caller
 from .access.end_users import is_offered, shown
 
@@ -140,6 +140,13 @@ class CallersChat:
 
     async def rate(self, conversation: str, turn: str, rating: str, comment: str) -> None:
         await self._client().rate(conversation, turn, rating, comment)
+
+    async def memory(self, after: int, limit: int) -> list[MemoryItem]:
+        return await self._client().memory(after, limit)
+
+    async def forget(self, ids: list[int]) -> int:
+        async with self._service.chat_load.deleting:
+            return await self._client().forget(ids)
 
     async def delete(self, conversation: str) -> None:
         client = self._client()

@@ -5,7 +5,7 @@
     hits = await ada.recall(query="where does Ada live?")
 
 A memory's contents are in its own journal on the control node, so they survive passivation, `aip down`, and upgrades of AIP. It
-uses neither a language model nor the network.
+uses a language model only if it is asked to `consolidate`.
 """
 
 from __future__ import annotations
@@ -21,14 +21,16 @@ import msgspec
 from typing_extensions import TypedDict
 
 from ..agent import Agent, Context, capability
-from ..base.ids import name_of_key, owner_of_memory, person_name, project_of
+from ..base.ids import name_of_key, owner_of_memory, person_name, project_of, type_of
 from ..base.system import release_free_memory, user_name
 from ..errors import InvalidPayload, NotFound
 from ..runtime.guard.conversations import conversation_owner, is_of_another, owner_name
 from ..runtime.journal.log import JournalFailed
 from ..storage.settings import Home
+from .consolidation import KNOWN_MAX, facts_of, request_for
 from .contents import NAME_CHARS_MAX, Contents, Erasure, check_count
 from .contents import RELATIONS_MAX as RELATIONS_IN_ALL_MAX
+from .facts import NewFact, pending, reply_before
 from .items import Found, Item, Query, Relation
 from .rows import ItemRow, RelationRow, Time, moment, relation_of, said_at_s, said_of, seconds
 from .store import MemoryStore, folder_of, folders, size_of
@@ -46,6 +48,8 @@ QUERY_CHARS_MAX = 4_000  # A longer query is a document; callers should search f
 # The maximum number of entries in each list of an erasure report. The counts cover all entries.
 LISTED_MAX = 1_000
 LISTED_CHARS_MAX = 200  # Texts in an erasure report are cut to this length; `item` returns the full text.
+ASKED_CHARS_MAX = 200  # The end of the question that a message answers joins the search for known facts.
+MODEL_S_MAX = 600.0  # The time limit of the model call that consolidates one message.
 
 
 class Remembered(TypedDict):
@@ -73,6 +77,16 @@ class Hit(Remembered):
     weak: bool  # True if the hit is among the best available but matches the query poorly.
     reasons: dict[str, float]
     path: NotRequired[list[str]]  # The entities and relations that lead to the hit.
+    outdated: NotRequired[bool]  # True if the text states a fact that was superseded since.
+
+
+class Exchange(TypedDict):
+    """A person's message that has no facts yet, with what a model needs in order to find them."""
+
+    message: str
+    asked: str  # The agent's reply before the message.
+    at: str
+    known: list[Remembered]
 
 
 class Statement(TypedDict):
@@ -264,6 +278,61 @@ class Memory(Agent):
         return [_hit(item, match) for item, match in hits]
 
     @capability
+    async def consolidate(
+        self, key: str, id: int, session: str, model: str, ctx: Context, reply: int = 0
+    ) -> list[int]:
+        """Have a model of the caller's plan turn the message `id` in the memory `key` into facts. Returns their ids."""
+        # This capability is not durable, since its records would keep a copy of the message after its conversation is deleted.
+        # A retry calls the model again only if no facts were stored.
+        memory, which = f"{type_of(ctx.agent)}/{key}", {"id": id, "session": session}
+        if memory == ctx.agent:
+            raise InvalidPayload(
+                "a memory cannot wait for itself", hint="send this to a memory with another name"
+            )
+        if not (exchange := await ctx.call(memory, "exchange", which)):
+            return []
+        target = model if "/" in model or model.startswith("models.") else f"models.{model}"
+        answer = await ctx.call(target, "chat", request_for(**exchange), timeout_s=MODEL_S_MAX)
+        if not (found := facts_of(answer["parsed"], exchange["known"])):
+            return []
+        return list(await ctx.call(memory, "remember_facts", {"facts": found, "reply": reply, **which}))
+
+    @capability
+    async def exchange(self, id: int, session: str, ctx: Context) -> Exchange | None:
+        """The message `id` with the facts that it may concern, or None if it was forgotten or has its facts already."""
+
+        def choose(contents: Contents) -> list[Item]:
+            said = pending(contents, id, session)
+            return [said, *filter(None, [reply_before(contents, said)])] if said else []
+
+        if not (items := await asyncio.to_thread(self._store.read, choose)):
+            return None
+        said, asked = items[0], items[1].text if items[1:] else ""
+        text = f"{said.text[:QUERY_CHARS_MAX]} {asked[-ASKED_CHARS_MAX:]}"
+        known = await asyncio.to_thread(
+            self._store.known_facts, Query(text, KNOWN_MAX, person=said.person, only_facts=True)
+        )
+        await _pass_on(ctx, [*items, *known])
+        return {
+            "message": said.text,
+            "asked": asked,
+            "at": moment(said.at_s),
+            "known": list(map(_remembered, known)),
+        }
+
+    @capability
+    async def remember_facts(
+        self, facts: list[NewFact], id: int, session: str, ctx: Context, reply: int = 0
+    ) -> list[int]:
+        """Store the facts that the message `id` states, unless it was forgotten or has its facts already. Returns their ids."""
+        check_count(len(facts), "facts")
+        ids = await asyncio.to_thread(
+            self._store.remember_facts, facts, id, reply, session, await ctx.data_labels()
+        )
+        self._embed_news()
+        return ids
+
+    @capability
     async def relate(
         self,
         subject: str,
@@ -381,17 +450,25 @@ class Memory(Agent):
 
     @capability
     async def forget(self, ids: list[int]) -> int:
-        """Forget items and relations, with relations and summaries that were made of them. Returns how many went."""
+        """Forget items and relations, with what was made of them. A fact takes its sources with it. Returns how many went."""
         return await asyncio.to_thread(self._store.forget, ids)
 
     @capability
     async def erase(
-        self, person: str, ctx: Context, dry_run: bool = False, report: bool = False
+        self, person: str, ctx: Context, dry_run: bool = False, report: bool = False, session: str = ""
     ) -> int | Erased:
         """Forget what is from or about a person or unmistakably names them, and remove it from disk. Returns how much went.
 
         Their own memory goes as a whole. `dry_run` changes nothing. `report` also lists doubtful mentions, which stay.
+        With `session`, only what was said in that session goes, with its facts.
         """
+        if session:
+            if dry_run or report:
+                raise InvalidPayload(
+                    "`session` cannot be combined with `dry_run` or `report`",
+                    hint="`history` lists a session",
+                )
+            return await asyncio.to_thread(self._store.erase_session, session)
         if len(person) > NAME_CHARS_MAX:
             raise InvalidPayload(f"`person` has {len(person)} characters; the limit is {NAME_CHARS_MAX}")
         name = name_of_key(self._address.partition("/")[2])
@@ -451,6 +528,11 @@ class Memory(Agent):
         if "admin" in who.roles or who.id == f"user:{user_name()}":
             return stored
         return [memory for memory in stored if not is_of_another(f"memory/{memory['key']}", who.id)]
+
+
+# An agent that lists a memory among its tools is not offered the steps of consolidation.
+for _step in ("consolidate", "exchange", "remember_facts"):
+    Memory.capabilities[_step].offered_as = {"named_only": True}
 
 
 async def _pass_on(ctx: Context, found: Sequence[Item | Relation]) -> None:
@@ -530,6 +612,8 @@ def _hit(item: Item, found: Found) -> Hit:
     fields["reasons"] = {name: round(share, 3) for name, share in found.reasons.items()}
     if found.path:
         fields["path"] = list(found.path)
+    if found.outdated:
+        fields["outdated"] = True
     return cast(Hit, fields)
 
 

@@ -134,6 +134,9 @@ class Contents:
         """Iterate over the items that have not been replaced."""
         return (item for item in self.items.values() if not item.replaced_by)
 
+    def replaced(self) -> Iterator[Item]:
+        return (self.items[id] for ids in self._corrected.values() for id in ids)
+
     # Decide ---------------------------------------------------------------------------------------------------------
 
     def decide_remember(
@@ -175,7 +178,13 @@ class Contents:
 
     def _records(self, change: _Change, ids: Collection[int]) -> list[Record]:
         put = [item for item in change.put.values() if item != self.items.get(item.id)]
-        return [*self._make_room(put, kept={*ids, *change.put}), ItemsRecord(put)] if put else []
+        return self.decide_put(put, kept={*ids, *change.put})
+
+    def decide_put(self, put: list[Item], kept: Collection[int]) -> list[Record]:
+        """Return the records that store items as they are, after making room. Neither these nor the ids in `kept` are evicted."""
+        return (
+            [*self._make_room(put, kept={*kept, *(item.id for item in put)}), ItemsRecord(put)] if put else []
+        )
 
     def _whose(self, replaces: Collection[int]) -> str:
         """Return the person whom the replaced items are about, or "" if they are not about exactly one person."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 UNKNOWN = -1  # A placeholder id that no item has.
+FACT = "aip.fact"  # The `speaker` of the facts that consolidation makes (`facts.py`).
 
 
 class Item(msgspec.Struct, frozen=True, array_like=True):
@@ -59,6 +60,7 @@ class Query(msgspec.Struct, frozen=True):
     session: str = ""
     person: str = ""
     now_s: float | None = None  # The current time, for phrases such as "last week".
+    only_facts: bool = False
 
 
 class Found(msgspec.Struct, frozen=True):
@@ -69,3 +71,4 @@ class Found(msgspec.Struct, frozen=True):
     weak: bool = False  # True if the hit is among the best available but barely matches.
     reasons: dict[str, float] = {}  # The score's components, such as `words`, `speaker` and `time`.
     path: tuple[str, ...] = ()  # The entities and relations that lead from the query to the hit.
+    outdated: bool = False  # True if the text states a fact that was superseded since.

@@ -24,7 +24,7 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-from .items import Item
+from .items import FACT, Item
 from .speakers import Named
 from .turns import NONE
 from .words import Match, Rows, Scores, Words
@@ -54,7 +54,7 @@ BASE = 0.7
 NEWER, NEWER_HALVED_S = 0.02, 30 * 86_400.0
 
 # Bit flags for traits of a text. The word-based traits are detected only in English.
-ASKS, FIRST_PERSON, SECOND_PERSON, TELLS_TIME, NO_SPEAKER = 1, 2, 4, 8, 16
+ASKS, FIRST_PERSON, SECOND_PERSON, TELLS_TIME, NO_SPEAKER, IS_FACT = 1, 2, 4, 8, 16, 32
 _TIMES = """yesterday today tomorrow tonight ago last next weekend week weeks month months year years recently now just
 monday tuesday wednesday thursday friday saturday sunday"""
 _TRAITS = {
@@ -71,7 +71,7 @@ Traits = npt.NDArray[np.uint8]
 
 def traits_of(item: Item) -> int:
     flags = {_TRAITS[token] for token in _TRAITS.keys() & _TOKEN.findall(item.text.lower())}
-    return sum(flags) + (0 if item.person or item.speaker else NO_SPEAKER)
+    return sum(flags) + (0 if item.person or item.speaker else NO_SPEAKER) + IS_FACT * (item.speaker == FACT)
 
 
 def context(

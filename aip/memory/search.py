@@ -187,6 +187,8 @@ class MemorySearch:
         allowed = self._turns.allowed(query)
         if query.person:
             allowed &= self._flags(self._persons.rows(query.person)).take(self._turns.rows)
+        if query.only_facts and allowed.any():
+            allowed &= (self._traits & ranking.IS_FACT > 0).take(self._turns.rows)
         scored = self._scored(query, allowed, limit) if allowed.any() else None
         if scored is None:
             return []

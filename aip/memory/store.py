@@ -27,6 +27,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from ..base.ids import KEY, project_of
 from ..base.system import other_spelling
 from ..base.system.listing import folders_in
@@ -37,6 +39,7 @@ from ..runtime.journal.replicated import open_journal, wait_for_majority
 from ..runtime.journal.state_journal import SNAPSHOT_BYTES, replay
 from ..storage import stores
 from ..storage.settings import Home
+from . import facts
 from .contents import (
     FORM,
     RECORD_KIND,
@@ -174,8 +177,38 @@ class MemoryStore:
 
     def recall(self, query: Query) -> list[tuple[Item, Found]]:
         with self._lock:
-            hits = [(self.contents.items.get(hit.id), hit) for hit in self.index.search(query)]
-            return [(item, hit) for item, hit in hits if item is not None]
+            hits = self._search(query)
+            if query.only_facts:
+                return hits
+            known = self._search(replace(query, only_facts=True))
+            return facts.facts_first(hits, known, self.contents, query.limit)
+
+    def _search(self, query: Query) -> list[tuple[Item, Found]]:
+        hits = [(self.contents.items.get(hit.id), hit) for hit in self.index.search(query)]
+        return [(item, hit) for item, hit in hits if item is not None]
+
+    def known_facts(self, query: Query) -> list[Item]:
+        """Return the person's facts that match `query` best. The newest fill the rest, as "I moved" matches no address."""
+        with self._lock:
+            known = {item.id: item for item, _ in self._search(query)}
+            known |= {fact.id: fact for fact in reversed([*facts.current_facts(self.contents, query.person)])}
+            return list(known.values())[: query.limit]
+
+    def remember_facts(
+        self, new: Sequence[facts.NewFact], id: int, reply: int, session: str, labels: Collection[str]
+    ) -> list[int]:
+        with self._changing():
+            ids, records = facts.decide_facts(self.contents, new, id, reply, session, labels)
+            self._write(records)
+            return ids
+
+    def erase_session(self, session: str) -> int:
+        """Erase what was said in a session, with the facts made of it. Returns the number of deleted entries."""
+        with self._changing():
+            count = self._forget(facts.decide_forget_session(self.contents, session))
+            if self._journal is not None and self.contents.has_forgotten:
+                self._compact(self._journal)
+            return count
 
     def embed(self) -> int:
         """Embed one batch of items, and return how many still lack a vector."""
@@ -208,7 +241,7 @@ class MemoryStore:
     def forget(self, ids: Collection[int]) -> int:
         """Delete items and relations, and everything derived from them. Returns the number deleted."""
         with self._changing():
-            count = self._forget(self.contents.decide_forget(ids))
+            count = self._forget(self.contents.decide_forget(facts.with_grounds(self.contents, set(ids))))
             if self._journal is not None and self.contents.has_forgotten:
                 with suppress(DiskFull):  # The items are already deleted, and `close` retries the compaction.
                     self._compact(self._journal)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from ..agent import Context
 from ..agent.folders import FOLDER, HAS_WORKSPACE
@@ -17,6 +17,11 @@ TURNS_MAX = 1_000
 BYTES_MAX = 1 * 2**20
 # The maximum number of recalled memories. They are sent again with every model call for the same prompt.
 RECALLED_MAX = 50
+RECALLED = 5  # The number of recalled memories if only `per_person` or `consolidate` is set.
+SHARED = (
+    "all people who chat with %s share the memory %r, so its model reads one person's words to another; "
+    "write `per_person: true` in place of `name` to give each person a private memory"
+)
 CLASS_SETTINGS = (
     "steps_max",
     "repeats_max",
@@ -37,6 +42,15 @@ NOT_SETTINGS = {  # Maps other frameworks' names for settings to AIP's names.
 }
 
 
+def contradiction_in(memory: Mapping[str, Any]) -> str:
+    """Return a sentence that says why the keys of a `memory` setting contradict each other, or ""."""
+    if (memory.get("per_person") or memory.get("consolidate")) and (
+        memory.get("name") is not None or memory.get("recall") == 0
+    ):
+        return "`per_person` and `consolidate` cannot be combined with `name` or `recall: 0`"
+    return ""
+
+
 class Memory(BaseModel):
     """The agent's memory, off by default: an agent that works for many tasks must not tell one what another said."""
 
@@ -47,7 +61,23 @@ class Memory(BaseModel):
     # How many items to recall from `ctx.memory` before each answer. If set, each prompt and answer is also stored there.
     recall: int = Field(default=0, ge=0, le=RECALLED_MAX)
     name: str | None = None  # The memory to use instead of the agent's own.
+    per_person: bool = Field(
+        default=False, strict=True
+    )  # Whether to use the private memory of the person who asks.
+    consolidate: str | None = Field(
+        default=None, min_length=1
+    )  # The plan's model that turns each exchange into facts.
     summary: bool = False  # Whether the model summarises the turns and results dropped from its window.
+
+    @model_validator(mode="before")
+    @classmethod
+    def _recalls(cls, given: Any) -> Any:
+        """Let `per_person` and `consolidate` turn the memory on, and refuse the settings that contradict them."""
+        if not isinstance(given, dict) or not (given.get("per_person") or given.get("consolidate")):
+            return given
+        if contradiction := contradiction_in(given):
+            raise ValueError(contradiction)
+        return {"recall": RECALLED, **given}
 
 
 class LLMConfig(BaseModel):

@@ -13,6 +13,16 @@ class ChatAgent(TypedDict):
     since_s: float
 
 
+class MemoryItem(TypedDict):
+    """An item of a person's memory. Its `kind` tells whether the person said it, an agent answered it, or a model noted it."""
+
+    id: int
+    text: str
+    at: str
+    kind: Literal["message", "reply", "fact"]
+    is_replaced: bool  # True if a newer item has corrected or repeated this one.
+
+
 class Interrupt(TypedDict):
     """An approval or a question for which a turn waits."""
 

@@ -52,6 +52,7 @@ from ...orchestration.plan import USD_MICRO, AgentSpec, Isolation, Plan, Positio
 from ...storage.settings import DEFAULT_LIMITS, Home
 from .copy_warnings import copy_warnings
 from .demand import demand_of
+from .memory_settings import check_memories
 from .plan_rules import checked_rules, inner_plans, warn_of_unused_rules
 
 if TYPE_CHECKING:
@@ -349,6 +350,7 @@ def _spec(
     rules, of_rules = checked_rules(plan, file, files / here.relative_to(root), files, manifests, bound)
     if problems := problems + of_rules:
         raise invalid(file, problems)
+    check_memories(plan, file, manifests)
     if is_local:
         warn_of_unused_rules(plan, file, here)
     packed = Path(bundle.digest, here.relative_to(root))

@@ -55,7 +55,7 @@ CASES_MAX = 10_000
 AT_ONCE = 16
 GONE = "its transcript is gone"
 _SIDES = "rehearsed", "control"
-MEMORY_WRITES = ("remember", "relate", "forget", "erase")
+MEMORY_WRITES = ("remember", "remember_facts", "consolidate", "relate", "forget", "erase")
 
 
 class Options(msgspec.Struct, frozen=True):

@@ -51,6 +51,10 @@ class TurnBody(RequestBody):
     temporary: bool = False
 
 
+class ForgetBody(RequestBody):
+    ids: list[int]
+
+
 class InterruptAnswer(RequestBody):
     id: Name
     approve: bool  # There is no default, so that a forgotten field approves nothing.
@@ -163,6 +167,16 @@ async def delete(request: Request) -> Response:
     return Response(status_code=204)
 
 
+async def memory(request: Request) -> Response:
+    chat, after = _chat(request), int_parameter(request, "after", 0)
+    return json_response(await chat.memory(after, int_parameter(request, "limit", LISTED)))
+
+
+async def forget(request: Request) -> Response:
+    chat, body = _chat(request), await read_body(request, ForgetBody)
+    return json_response({"forgotten": await chat.forget(body.ids)})
+
+
 CHAT_ROUTES = [
     Operation("/chat/agents", agents, "The agents that you may chat with"),
     Operation(
@@ -236,4 +250,14 @@ CHAT_ROUTES = [
     ),
     Operation(f"{ONE}/turns/{{turn}}/rating", rate, "Rate a turn", body=RatingBody, status=204),
     Operation(f"{ONE}/stop", stop, "Cancel one turn, or all that are open", body=StopBody),
+    Operation(
+        "/chat/memory",
+        memory,
+        "The items of your memory, the oldest first",
+        parameters=[
+            Parameter("after", "The id of the last item of the page before", "integer"),
+            Parameter("limit", f"The most entries to return; {LISTED} without it", "integer"),
+        ],
+    ),
+    Operation("/chat/memory/forget", forget, "Erase items of your memory", body=ForgetBody),
 ]

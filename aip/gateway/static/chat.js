@@ -192,7 +192,7 @@ export function chatPage(app) {
   })
 
   const remove = () => app.ask({
-    title: 'Delete this conversation?', told: `“${open.found.title}” is removed for good, with its transcripts.`,
+    title: 'Delete this conversation?', told: `“${open.found.title}” is removed for good, with its transcripts and what is remembered of it.`,
     button: 'Delete', bad: true, fields: [],
     async act() {
       const {id} = open
@@ -237,7 +237,8 @@ export function chatPage(app) {
     return html`<nav class="conversations" id="conversations" aria-label="Conversations">
       <a class="button" href=${agent() ? address({chat: agentName()}, '') : '/console?chat'}>New conversation</a>
       <ul>${list.rows.map(row)}</ul>
-      ${list.rows.length === list.limit && list.limit < MORE_MAX ? html`<button class="quiet" @click=${more}>Older ones</button>` : nothing}</nav>`
+      ${list.rows.length === list.limit && list.limit < MORE_MAX ? html`<button class="quiet" @click=${more}>Older ones</button>` : nothing}
+      <a class="dim" href="/console?memory">What is remembered of you</a></nav>`
   }
 
   function welcome() {

@@ -5,6 +5,7 @@ import {chatPage} from './chat.js'
 import {correcting, field, fieldsOf, typedIn, valueOf} from './form.js'
 import {inboxPage} from './inbox.js'
 import {anonymous, comeBack, logIn, loginsPage, signOn, signOut} from './logins.js'
+import {memoryPage} from './memory.js'
 import {amountOf, command, loginOf, person, text} from './parts.js'
 import {runPage} from './run.js'
 import {runsPage} from './runs.js'
@@ -20,6 +21,7 @@ const PAGES = {
   chat: {label: 'Chat', open: chatPage, scope: 'agents', roles: ['user', 'operator', 'admin']},
   inbox: {label: 'Inbox', open: inboxPage, scope: ['runs', 'agents'], roles: ROLES},
   spending: {label: 'Spending', open: spendingPage, scope: 'status', roles: ['viewer', 'operator', 'admin']},
+  memory: {label: 'Memory', open: memoryPage, scope: 'agents', roles: ['user', 'operator', 'admin']},
   logins: {label: 'Logins', open: loginsPage, scope: 'agents', roles: ['user', 'operator', 'admin']},
 }
 
@@ -208,7 +210,7 @@ function view() {
   if (connection.state === 'out') return signedOut()
   if (!me) return connection.state === 'away' ? away() : nothing
   const mayStop = me.project === 'default' && app.may('admin') && hasScope('kill')
-  const isListed = {logins: hasLogins, inbox: me.role !== 'user'} // End users decide in their chats.
+  const isListed = {logins: hasLogins, memory: false, inbox: me.role !== 'user'} // End users decide in their chats, which link to the memory.
   const names = Object.keys(PAGES).filter(name => app.has(name) && ((isListed[name] ?? true) || shown.name === name))
   const link = name => html`<a href=${name === 'runs' ? '/console' : `/console?${name}`}
     aria-current=${name === shown.name ? 'page' : 'false'}>${PAGES[name].label}</a>`

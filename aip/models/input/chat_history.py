@@ -23,6 +23,8 @@ History = list[dict[str, Any]]
 # This notice is appended to the answer's text, because only the text reaches every client, calling agent and later turn.
 CUT_MARK = "\n\n[The answer is cut off here: the model has reached its limit of output tokens.]"
 SHORTENED = "aip.history_shortened"  # A turn has this label if its history lacks the oldest turns.
+# A turn has this label if a front end has named its user in the field `user`, which does not make that user a person.
+UNNAMED_USER = "aip.front_end_user"
 
 
 class Details(msgspec.Struct, frozen=True, omit_defaults=True):

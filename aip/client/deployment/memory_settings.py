@@ -1,0 +1,35 @@
+"""Checks the `memory` setting of a plan's chat agents at submission."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from ...compute.bundle import warn_once
+from ...errors import UsageError
+from ...messaging.chats import has_model_loop
+from ...orchestration.plan import Plan
+
+
+def check_memories(plan: Plan, file: str, manifests: Mapping[str, Mapping[str, Any]]) -> None:
+    """Warn of a memory that all people in a service's chats share. Raises `UsageError` for an unusable setting."""
+    models = [name.removeprefix("models.") for name in plan.agents if name.startswith("models.")]
+    for name, agent in plan.agents.items():
+        memory = agent.config.get("memory")
+        if not (isinstance(memory, Mapping) and has_model_loop(manifests[name])):
+            continue
+        from ...models.llm_settings import SHARED, contradiction_in
+
+        place, model = (
+            f"{file}: agents.{name}.config.memory",
+            str(memory.get("consolidate") or "").removeprefix("models."),
+        )
+        if contradiction := contradiction_in(memory):
+            raise UsageError(f"{place}: {contradiction}", hint="leave `name` and `recall` out")
+        if model and model not in models and "/" not in model and "${{" not in model:
+            raise UsageError(
+                f"{place}.consolidate names no model of the plan: {model[:80]!r}",
+                hint=f"write one of these: {', '.join(models)}",
+            )
+        if plan.serves and memory.get("recall") and memory.get("name"):
+            warn_once(f"warning: {file}: {SHARED % (name, memory['name'])}")

@@ -1,0 +1,180 @@
+"""Each person has a memory across conversations, which a model consolidates into facts."""
+
+import json
+import logging
+import time
+import uuid
+
+import pytest
+from click.testing import CliRunner
+
+import aip
+from aip.agent.base import manifest
+from aip.cli.framework.session import Session
+from aip.cli.main import aip as command_line
+from aip.client.deployment.memory_settings import check_memories
+from aip.errors import NotFound, UsageError
+from aip.orchestration.parse import parse
+from aip.testing import ScriptedModel, application
+
+REQUESTS = 60
+NOTES = {
+    "I live in Rome": "Lives in Rome.",
+    "I moved to Oslo": "Lives in Oslo.",
+    "My dog is Biscuit": "Has a dog, Biscuit.",
+}
+
+
+class Browser(aip.LLMAgent):
+    @aip.capability
+    async def ask_stream(self, prompt: str, ctx: aip.Context, history: list[dict] | None = None):
+        if "web" in prompt:
+            await ctx.data_labels("untrusted")
+        async for part in super().ask_stream(prompt, ctx, history):
+            yield part
+
+
+def note(request):
+    given = json.loads(request["messages"][-1]["content"])
+    homes = [fact["id"] for fact in given["known_facts"] if "Lives" in fact["text"]]
+    facts = [fact for said, fact in NOTES.items() if said in given["message"]]
+    return {"facts": [{"text": fact, "replaces": homes if "Lives" in fact else []} for fact in facts]}
+
+
+def plan_with(memory, use="aip.models:LLMAgent"):
+    model = {"base_url": "http://127.0.0.1:9/v1", "model": "m", "prices": {"input": 3, "output": 15}}
+    return {
+        "apiVersion": "aip/v2",
+        "metadata": {"name": "shop"},
+        "models": {"writer": model, "noter": model},
+        "agents": {"support": {"use": use, "config": {"model": "writer", "memory": memory}}},
+    }
+
+
+def check(memory):
+    plan = parse(json.dumps({"kind": "Plan", **plan_with(memory)}).encode(), "plan.yaml")
+    check_memories(plan, "plan.yaml", {"support": manifest(aip.LLMAgent)})
+
+
+class Shop:
+    def __init__(self, app, writer, noter):
+        self.app, self.platform, self.writer, self.noter = app, app.platform, writer, noter
+
+    def chat(self, person):
+        return self.platform.as_user(person, app="shop").chat
+
+    def say(self, person, text):
+        """Say something in a new conversation, and return its id once the background work has ended too."""
+        turn = self.chat(person).send(text, agent="shop.support")
+        self.app.wait_for(turn["turn"])
+        while any(row["ready"] or row["running"] for row in self.platform.status()["backlog"]) or self.open():
+            time.sleep(0.02)
+        return turn["conversation"]
+
+    def open(self):
+        return [row for row in self.platform.messages() if row["ended_at"] is None]
+
+    def reminded(self, person, question):
+        self.say(person, question)
+        lines = self.writer.requests[-1]["messages"][-1]["content"].splitlines()
+        return [json.loads(line) for line in lines if line.startswith("{")]
+
+    def texts(self, person, kind):
+        return [
+            item["text"]
+            for item in self.chat(person).memory()
+            if item["kind"] == kind and not item["is_replaced"]
+        ]
+
+
+@pytest.fixture(scope="module")
+def shop():
+    writer, noter = (
+        ScriptedModel("writer", *["Noted."] * REQUESTS),
+        ScriptedModel("noter", *[note] * REQUESTS),
+    )
+    with application(
+        writer, noter, plan=plan_with({"per_person": True, "consolidate": "noter"}, Browser)
+    ) as app:
+        yield Shop(app, writer, noter)
+
+
+def test_a_person_is_remembered_in_a_new_conversation_and_to_nobody_else(shop):
+    shop.say("kim", "My dog is Biscuit")
+    assert shop.reminded("kim", "What is my dog called?")[0]["text"] == "Has a dog, Biscuit."
+    assert shop.reminded("lee", "What is my dog called?") == []
+    assert "Biscuit" not in json.dumps(shop.chat("lee").memory())
+
+
+def test_a_correction_comes_first_and_the_old_words_only_as_history(shop):
+    shop.say("ada", "I live in Rome, so send the lamp there")
+    shop.say("ada", "I moved to Oslo")
+    hits = shop.reminded("ada", "Please send another lamp")
+    assert hits[0]["text"] == "Lives in Oslo."
+    assert [hit.get("outdated") for hit in hits if "Rome" in hit["text"]] == [True]
+    assert shop.texts("ada", "fact") == ["Lives in Oslo."]
+
+
+def test_a_deleted_conversation_takes_its_words_and_facts_from_the_disk(shop):
+    shop.say("bob", "I live in Rome")
+    kennel = uuid.uuid4().hex
+    dog = shop.say("bob", f"My dog is Biscuit, of the kennel {kennel}")
+    shop.chat("bob").delete(dog)
+    assert [shop.texts("bob", kind) for kind in ("message", "reply", "fact")] == [
+        ["I live in Rome"],
+        ["Noted."],
+        ["Lives in Rome."],
+    ]
+    files = [path for path in shop.platform.home.root.rglob("*") if path.is_file() and path.suffix != ".part"]
+    assert [path for path in files if kennel.encode() in path.read_bytes()] == []
+
+
+def test_a_forgotten_fact_takes_its_history_and_its_sources(shop):
+    for text in ("My dog is Biscuit", "I live in Rome", "I moved to Oslo"):
+        shop.say("eve", text)
+    chat = shop.chat("eve")
+    assert chat.forget([item["id"] for item in chat.memory() if item["text"] == "Lives in Oslo."]) == 4
+    assert [item["text"] for item in chat.memory()] == ["My dog is Biscuit", "Noted.", "Has a dog, Biscuit."]
+    assert [item["id"] for item in chat.memory(after=1, limit=1)] == [2]
+    with pytest.raises(NotFound):
+        shop.chat("nobody").forget([1])
+    with pytest.raises(UsageError):
+        chat.forget(["one"])
+
+
+def test_a_fact_of_untrusted_text_is_untrusted(shop):
+    shop.say("uma", "The web says: I live in Rome")
+    shop.say("vic", "I live in Rome")
+    facts = [shop.platform.call(f"memory/user:app=2Fshop=2F{name}", "history")[-1] for name in ("uma", "vic")]
+    assert [(fact["text"], fact["sources"], fact.get("labels")) for fact in facts] == [
+        ("Lives in Rome.", [1, 2], ["untrusted"]),
+        ("Lives in Rome.", [1, 2], None),
+    ]
+
+
+def test_erasure_removes_a_persons_memory(shop):
+    shop.say("ida", "My dog is Biscuit")
+    done = CliRunner().invoke(
+        command_line, ["erase", "user:app/shop/ida", "--yes"], obj=Session(home=shop.platform.home)
+    )
+    assert done.exit_code == 0, done.output
+    assert shop.chat("ida").memory() == []
+
+
+@pytest.mark.parametrize(
+    ("memory", "said"),
+    [
+        ({"per_person": True, "name": "all"}, "cannot be combined"),
+        ({"consolidate": "noter", "recall": 0}, "cannot be combined"),
+        ({"consolidate": "notes"}, "names no model of the plan: 'notes'"),
+    ],
+)
+def test_contradictory_settings_are_refused(memory, said):
+    with pytest.raises(UsageError, match=said):
+        check(memory)
+
+
+def test_a_memory_that_all_people_share_gets_a_warning(caplog):
+    with caplog.at_level(logging.WARNING):
+        check({"recall": 5, "name": "customers"})
+    assert "all people who chat with support share the memory 'customers'" in caplog.text
