@@ -23,13 +23,13 @@ from ..errors import InvalidPayload
 from . import ranking
 from .dates import dates_in
 from .embedding import EmbeddingModel, Embeddings, StaticModel, question_vector
-from .items import Found, Item, Query, Relation
+from .items import FACT, Found, Item, Query, Relation
 from .ranking import REACH
 from .relations import Relations
 from .reranker import Reranker
 from .speakers import Named, Speakers, name_of
 from .synonyms import synonyms
-from .terms import is_foreign, is_matched_by_parts
+from .terms import is_foreign, is_matched_by_parts, terms
 from .turns import NONE, Flags, Turns
 from .vectors import Vectors
 from .words import Match, Postings, Rows, Scores, Words, grown
@@ -58,6 +58,11 @@ TIES_AMONG, TIE = (
 # Of two tied hits, the newer comes first. They do not count as tied if the reranker scores the older hit higher by this margin,
 # in log-odds.
 TIE_LOG_ODDS = 3.0
+# In a dialogue with an agent, a hit among the top REPEATS_AMONG is a near match if it has this fraction of the best hit's scores.
+REPEATS_AMONG, NEAR_MATCH = 40, 0.5
+# Two texts repeat each other if they share the fraction ALIKE of their terms. A hit that repeats REPEATS_MAX better ones keeps
+# the fraction REPEATED of its score.
+ALIKE, REPEATS_MAX, REPEATED = 0.6, 2, 0.4
 LOG_ODDS_MAX = 12.0  # A reranker's scores are clipped to plus or minus this value.
 CONTEXT_CHARS_MAX = 160  # The maximum length of the preceding question that the reranker sees with a hit.
 WHOLE = 3.0  # A hit's score is 1 - exp(-total / WHOLE), where total is the sum of its score components.
@@ -202,7 +207,37 @@ class MemorySearch:
             hits = self._ranked(scored)
         if self._lift_newer(scored, hits[:TIES_AMONG]):
             hits = self._ranked(scored)
+        if (self._traits[rows[hits[:REPEATS_AMONG]]] & ranking.IS_REPLY).any():
+            self._prefer_current(scored, hits[:REPEATS_AMONG])
+            hits = self._ranked(scored)
         return list(self._found(scored, hits[:limit]))
+
+    def _prefer_current(self, scored: Scored, hits: npt.NDArray[np.intp]) -> None:
+        """Rescore the hits of a dialogue with an agent, in which people repeat their requests and correct what they have said.
+
+        The newest near match comes first, and a text that several better hits repeat falls back.
+        """
+        items, shares = [self._item(row) for row in scored.around[REACH, hits]], scored.shares
+        texts = [(item.speaker, set(terms(item.text))) for item in items]
+        alike = np.array(
+            [[by == of and len(a & b) >= ALIKE * len(a | b) for of, b in texts] for by, a in texts]
+        )
+        totals, at_s = (
+            np.sum([share[hits] for share in shares.values()], 0),
+            self._turns.at_s[scored.turns[hits]],
+        )
+        own = shares["words"][hits] + shares["meaning"][hits]
+        # A routine request matches its like far better than the message that corrects it, so that message needs less.
+        least = NEAR_MATCH * (REPEATED if alike[0].sum() > REPEATS_MAX else 1)
+        is_near = (own >= least * own[0]) & (totals >= least * totals[0])
+        is_near &= [item.person == items[0].person and not item.speaker for item in items]
+        is_near &= ~alike[0] | (own >= (1 - 2 * TIE) * own[0])  # "Order A18" does not correct "order A17".
+        is_repeat = (np.tril(alike, -1).sum(1) >= REPEATS_MAX) & [item.speaker != FACT for item in items]
+        if is_near.any() and at_s[newest := np.argmax(np.where(is_near, at_s, -np.inf))] > at_s[0]:
+            shares["time"][hits[newest]] += totals[0] * (1 + TIE) - totals[newest]
+            is_repeat[newest] = False
+        for share in shares.values():
+            share[hits[is_repeat]] *= REPEATED
 
     def _lift_newer(self, scored: Scored, hits: npt.NDArray[np.intp]) -> bool:
         """Boost the newer of any two tied hits so that it comes first. Returns whether there were ties.

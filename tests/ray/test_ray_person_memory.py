@@ -75,7 +75,9 @@ def test_a_fact_is_noted_once_across_a_kill_and_only_its_person_has_it(form, tmp
     with ExitStack() as stack:
         model, plan = Model(stack), tmp_path / "plan.yaml"
         plan.write_text(PLAN.replace("URL", model.url))
-        home = Home(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="aip-test-"))))
+        # A client follows its database until the process ends, and notes in the folder that the server has stopped.
+        folder = tempfile.TemporaryDirectory(prefix="aip-test-", ignore_cleanup_errors=True)
+        home = Home(Path(stack.enter_context(folder)))
         stack.callback(launcher.stop, home, drain_s=None)
         host = stack.enter_context(hosting(form, home, plan)).start()
         owner = platform = stack.enter_context(aip.connect(home, lazy=True))
@@ -101,7 +103,9 @@ def test_a_fact_is_noted_once_across_a_kill_and_only_its_person_has_it(form, tmp
             platform = stack.enter_context(RemotePlatform(Place(url, key)))
             request = {"model": AGENT, "user": "kim", "messages": [{"role": "user", "content": "My dog?"}]}
             shared = {"authorization": f"Bearer {key_of_the_shop(home, '--role', 'user')}"}
-            refused = httpx2.post(f"{url}/v1/chat/completions", json=request, headers=shared, timeout=120)
+            refused = httpx2.post(
+                f"{url}/openai/v1/chat/completions", json=request, headers=shared, timeout=120
+            )
             assert refused.json()["error"]["code"] == "user.usage", refused.text
         kim, lee = (platform.as_user(name, app="shop", timeout_s=120) for name in ("kim", "lee"))
         assert [said(user, "What is my dog called?", agent=AGENT)["answer"] for user in (kim, lee)] == [

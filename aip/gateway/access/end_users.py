@@ -53,6 +53,8 @@ ALLOWED = (
     ("POST", "/v1/chat/conversations/{conversation}/turns/{turn}/rating"),
     ("POST", "/v1/chat/conversations/{conversation}/resume"),
     ("POST", "/v1/chat/conversations/{conversation}/stop"),
+    ("GET", "/v1/chat/memory"),
+    ("POST", "/v1/chat/memory/forget"),
     ("GET", "/openai/v1/models"),
     ("GET", "/openai/v1/models/{agent}"),
     ("POST", "/openai/v1/chat/completions"),

@@ -36,7 +36,7 @@ from aip.memory.search import CANDIDATES_MIN, MemorySearch
 from aip.memory.settings import NONE, STATIC
 from aip.memory.vectors import Vectors
 
-from . import importance, languages, memory_client, peers
+from . import corrections, importance, languages, memory_client, peers
 from .memory_questions import HELD_OUT, Questions, read_all
 from .row import Row, quantile, spread
 
@@ -67,6 +67,8 @@ def rows(questions: Path | None, *, large: bool, beside: bool) -> Iterator[Row]:
         how = f"pass --questions, or set {QUESTIONS}, to the folder data of github.com/danny911kr/REALTALK"
         yield Row(BENCH, "recall on real conversations: not run, no data", None, "", note=how)
     if questions is None:
+        yield from corrections.rows()
+        yield from corrections.rows(MINILM) if large else ()
         yield from languages.rows(large=large)
         yield from costs(beside)
 
