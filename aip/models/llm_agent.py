@@ -489,7 +489,7 @@ class LLMAgent(Agent):
             begun, messages = False, pictures.shown([*window.messages(), *more])
             arguments = {**request, **settings, "messages": messages, "limit": spent.left()}
             names = [tool["function"]["name"] for tool in request.get("tools", ())]
-            # Offer `READ` from the start, so that the list of tools stays the same.
+            # Offer `READ` from the start, so that the list of tools stays the same. The model's agent may hold it back.
             has_own = not all(map(is_reading_tool, request.get("tools", ())))
             if (
                 (has_own or (window.has_cuts and window.work()))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import AsyncGenerator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
@@ -18,10 +18,9 @@ from . import attachments, embeddings, structured_output
 from .call_settings import check_search_allowed
 from .chat import Answer, Request, ToolCall, ToolChoice, checked_request
 from .errors import Garbage, Unstructured
-from .input.window import without_idle_read
 from .meter import Usage
 from .routing.fallback import model_name
-from .tool_forms import without_idle_tools
+from .tool_forms import without_unusable_tools
 
 _WORDS = re.compile(r"\s*\S+\s*|\s+")
 
@@ -184,7 +183,7 @@ class _Scripted(Agent):
         check_search_allowed(self.config["web_search"] or request.web_search is None, model_name(ctx.agent))
 
         # Tests compare lists of tools, so a script is not shown those that only keep the list the same for a vendor.
-        needed = without_idle_tools(replace(request, tools=without_idle_read(request.tools, messages)))
+        needed = without_unusable_tools(request)
         if needed.tools != request.tools:
             request = needed
             given.update(tools=list(needed.tools) or None, tool_choice=needed.tool_choice)

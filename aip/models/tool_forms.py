@@ -14,6 +14,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from .chat import Request, as_mapping
+from .input.window import without_idle_read
+from .profiles.traits import traits_of
 from .tool_schemas import Schema, basic, described, portable, target_of
 
 if TYPE_CHECKING:
@@ -34,8 +36,17 @@ def with_plain_tools(request: Request, config: ModelConfig | None = None) -> Req
     """Return the request with its tools in the form that an endpoint gets first."""
     if not request.tools:
         return request
-    checks_names = config is not None and config.api == "messages"
-    return replace(request, tools=tuple(_plain_tool(tool, checks_names) for tool in request.tools))
+    api = config.api if config else "chat"
+    # A vendor may bind a model's reasoning to the list of tools. Other endpoints get only the tools that can be used now, since
+    # released programs have budgets and stand-in servers that count on that.
+    if api == "chat" and not (config and traits_of(config.model).thinks):
+        request = without_unusable_tools(request)
+    return replace(request, tools=tuple(_plain_tool(tool, api == "messages") for tool in request.tools))
+
+
+def without_unusable_tools(request: Request) -> Request:
+    """Return the request without the tools that only keep the list the same throughout a conversation."""
+    return without_idle_tools(replace(request, tools=without_idle_read(request.tools, request.messages)))
 
 
 def without_idle_tools(request: Request) -> Request:

@@ -30,7 +30,6 @@ def reply(request: Json) -> Json:
     prompt = re.sub(r"`[^`]*`", "", messages[asked]["content"])
     results = [message["content"] for message in messages[asked:] if message["role"] == "tool"]
     tools = {one["function"]["name"]: one["function"] for one in request.get("tools", [])}
-    tools.pop("read_more", None)  # AIP adds this tool, with which a model reads on in a long text.
     wanted = [tools[word] for word in dict.fromkeys(re.findall(r"\w+", prompt.lower())) if word in tools]
     if len(results) < len(wanted):
         tool = wanted[len(results)]

@@ -52,7 +52,7 @@ async def test_tools_are_other_agents_capabilities_called_through_the_guard(fram
             (key,) = await p.call("library/any", "keys_seen")
             assert p.spent["tool_calls"] == 1
     assert key, "a tool's effects need a key that a repeated attempt has too"
-    (offered, _, _) = server.requests[0]["tools"]
+    (offered, _) = server.requests[0]["tools"]
     assert offered["function"]["name"] == "book_find"
     assert offered["function"]["description"] == "Find a book by its title."
     assert offered["function"]["parameters"]["required"] == ["title"]
@@ -228,7 +228,6 @@ async def test_a_plan_may_say_which_model_and_which_tools(framework: Any) -> Non
         "book_burn",
         "book_wait",
         "keys_seen",
-        "read_more",
     }
 
 

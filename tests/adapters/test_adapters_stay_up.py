@@ -47,4 +47,4 @@ async def test_the_tools_of_a_server_that_is_down_come_back_with_it(framework: A
             for _ in range(2):
                 await p.call("reader/a", "ask", prompt="Hi")
     offered = [[tool["function"]["name"] for tool in request["tools"]] for request in server.requests]
-    assert offered == [["book_find", "read_more"], ["now", "book_find", "read_more"]]
+    assert offered == [["book_find"], ["now", "book_find"]]

@@ -54,9 +54,7 @@ def think(request):
     if last["role"] == "tool":
         return Say(last["content"])
     if tools := request.get("tools"):
-        return Say(
-            calls=tuple((tool["function"]["name"], {"prompt": "Sum?"}) for tool in tools[:-1])
-        )  # All but `read_more`.
+        return Say(calls=tuple((tool["function"]["name"], {"prompt": "Sum?"}) for tool in tools))
     return Stall("Once upon") if last["content"] == "Essay" else Say("It is 1", finish="length")
 
 

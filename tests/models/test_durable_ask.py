@@ -12,6 +12,7 @@ from scripted_server import Raw, Say, scripted
 import aip
 from aip.errors import ApprovalNeeded, InputNeeded, to_record
 from aip.models import Garbage, LLMAgent
+from aip.models.input.window import READ_TOOL
 from aip.runtime.guard.approval import APPROVED, Grant, denial, label
 from aip.runtime.transcripts.transcript import Transcript, decode_entry
 from aip.runtime.waits import approval_in
@@ -140,5 +141,5 @@ async def test_bytes_grow_with_the_length_of_a_loop_and_each_request_can_be_read
     transcript = Transcript(map(decode_entry, log.entries))
     requests = [transcript.request(step) for step in transcript.steps.values() if step.begun.kind == "model"]
     assert [(one["messages"], one["tools"]) for one in requests] == [
-        (one["messages"], one["tools"]) for one in server.requests
+        (one["messages"], [*one["tools"], READ_TOOL]) for one in server.requests
     ]

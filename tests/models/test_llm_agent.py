@@ -149,7 +149,7 @@ async def test_a_tool_of_another_agent_is_described_called_and_read() -> None:
             asked, keys = await p.call("library/any", "log")
     assert asked == ["Moby Dick"]
     assert keys[0], "a tool's effects need a key that a repeated attempt has too"
-    offered, _ = server.requests[0]["tools"]
+    (offered,) = server.requests[0]["tools"]
     assert offered["function"]["name"] == "book_find"
     assert offered["function"]["description"] == "Find a book by its title."
     assert offered["function"]["parameters"]["required"] == ["title"]
@@ -174,7 +174,6 @@ async def test_a_subclass_has_its_own_capabilities_as_tools() -> None:
         "average",
         "double",
         "first",
-        "read_more",
     }
 
 
@@ -223,10 +222,7 @@ async def test_with_tools_the_output_schema_is_requested_last_if_needed() -> Non
         ) as p:
             assert await p.call("thinker/a", "ask", prompt="x") == 1851
     assert ["response_format" in request for request in server.requests] == [False, False, True]
-    assert (server.requests[2]["tools"], server.requests[2]["tool_choice"]) == (
-        server.requests[0]["tools"],
-        "none",
-    )
+    assert "tools" not in server.requests[2]
 
 
 # What a model can do wrong --------------------------------------------------------------------------------------------

@@ -107,7 +107,7 @@ async def test_children_run_concurrently_as_separate_agents_and_then_stop() -> N
         assert {one: said["said"]["tokens"] for one, said in p.audit.of("note.team.spent")} == dict.fromkeys(
             children, 34
         )
-        tool, _ = p.requests[0]["tools"]
+        (tool,) = p.requests[0]["tools"]
         assert tool["function"]["description"] == "Delegate work to worker. Does the work."
         for cell in p.cells.values():
             cell.host.passivate_idle(time.time() + 2)
@@ -131,7 +131,7 @@ async def test_the_model_reads_that_it_has_too_many_children() -> None:
 
 
 @pytest.mark.parametrize(
-    "config", [{"team": {"worker": {"budget": {"tokens": 4_600}}}}, {"budget": {"tokens": 10_000}}]
+    "config", [{"team": {"worker": {"budget": {"tokens": 4_000}}}}, {"budget": {"tokens": 10_000}}]
 )
 async def test_child_that_exhausts_its_budget_share_fails_and_its_parent_continues(config: Any) -> None:
     meeting[:] = [asyncio.Barrier(1)]
@@ -144,7 +144,7 @@ async def test_child_that_exhausts_its_budget_share_fails_and_its_parent_continu
 
 async def test_a_team_never_spends_more_than_the_budget_of_its_ask() -> None:
     """W12."""
-    async with team(budget={"tokens": 7_600}, team={"worker": {"budget": {"tokens": 10**5}}}) as p:
+    async with team(budget={"tokens": 7_000}, team={"worker": {"budget": {"tokens": 10**5}}}) as p:
         with pytest.raises(PartSpent):
             await ask(p, "worker hello large")
         assert p.spent["tokens"] == 6_000

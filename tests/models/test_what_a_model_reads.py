@@ -101,14 +101,14 @@ async def test_a_cut_result_changes_no_tool_of_a_thinking_model():
     assert claude.refused == 0
 
 
-async def test_only_a_scripted_model_does_not_see_read_more_from_the_start():
+async def test_other_models_get_read_more_with_the_first_cut():
     with scripted(Say(calls=(("page", {"words": 9_000}),)), Say("Done.")) as server:
         async with platform(clerk(), model(server)) as p:
             await p.call("clerk/a", "ask", prompt="Read.")
     async with platform(clerk(), writer := ScriptedModel("writer", "Done.")) as p:
         await p.call("clerk/a", "ask", prompt="Read.")
     offered = ["read_more" in names(request) for request in (*server.requests, *writer.requests)]
-    assert offered == [True, True, False]
+    assert offered == [False, True, False]
 
 
 @pytest.mark.parametrize("files", [[], [aip.File("a.txt", "lamp " * 90_000)]], ids=["plain", "cut file"])
@@ -137,8 +137,9 @@ async def test_the_repair_of_typed_output_changes_no_tool(files):
 
 async def test_a_repair_drops_its_tools_if_the_endpoint_refuses_them_beside_a_schema():
     with scripted(Say("Two."), Status(400), Say('{"usd": 2}')) as server:
-        async with platform(clerk(output=BILL), model(server)) as p:
+        async with platform(clerk(output=BILL), model(server, model="gpt-5")) as p:
             assert await p.call("clerk/a", "ask", prompt="Bill.") == {"usd": 2}
+    assert server.requests[1]["tool_choice"] == "none"
     assert server.requests[-1].keys() & {"tools", "tool_choice", "response_format"} == {"response_format"}
 
 

@@ -214,11 +214,7 @@ async def test_a_cleared_conversation_is_empty_and_no_model_is_offered_to_clear_
             await p.call("reader/a", "ask", prompt="four")
             described = await p.call("reader/a", "aip.describe")
     assert [one["content"] for one in server.requests[-1]["messages"]] == ["You read.", "four"]
-    assert {tool["function"]["name"] for tool in server.requests[-1]["tools"]} == {
-        "page",
-        "confirm",
-        "read_more",
-    }
+    assert {tool["function"]["name"] for tool in server.requests[-1]["tools"]} == {"page", "confirm"}
     assert "clear_conversation" not in [name for _, name, _ in chosen(Reference("reader", ""), described)]
 
 

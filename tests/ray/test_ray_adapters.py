@@ -181,7 +181,7 @@ def test_model_misbehaviour_is_contained_and_reported_by_error_code(run):
         assert ended[f"loop_{name}"] == ("failed", "adapter.steps_exhausted")
         assert ended[f"busy_{name}"] == ("failed", "model.rate_limited")
     offered = {tool["function"]["name"] for body in server.requests for tool in body["tools"]}
-    assert offered == {"book_find", "read_more"}
+    assert offered == {"book_find"}
     assert "nobody was offered this" not in json.dumps(view)
     assert ended["obey_graph"][0] == ended["obey_pydantic"][0] == "succeeded"
     assert ended["obey_openai"] == ("failed", "adapter.misbehaved")

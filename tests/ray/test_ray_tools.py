@@ -227,7 +227,7 @@ def test_manipulated_model_can_call_only_its_agents_tools(platform, folder):
         outputs = "outputs: {answer: '${{ tasks.ask.output }}'}\n"
         view = last(platform.watch(platform.submit(planned(folder, tasks + outputs, more=more), {})))
     assert view["outputs"] == {"answer": "42"}, view
-    assert {tool["function"]["name"] for tool in server.requests[0]["tools"]} == {"mark", "add", "read_more"}
+    assert {tool["function"]["name"] for tool in server.requests[0]["tools"]} == {"mark", "add"}
     read = [message["content"] for message in server.requests[-1]["messages"] if message["role"] == "tool"]
     assert [words.partition(":")[0] for words in read[:3]] == ["refused", "refused", "error"]
     assert "42" in read[3]
