@@ -444,3 +444,19 @@ def test_a_person_talks_on_while_requests_wait(page: Any, running: Platform, tmp
             expect(page.locator(".prompt")).to_have_text(["Open?", "look never", "refund B", "refund A"])
         finally:
             running.cancel(run)
+
+
+def test_a_person_forgets_what_is_remembered(page: Any, link: str, lamps: str, running: Platform) -> None:
+    for person, text in (
+        ("user:mia", "My dog is <b>Biscuit</b>"),
+        ("user:mia", "I live in Oslo"),
+        ("user:tom", "Mine"),
+    ):
+        running.call(f"memory/{person}", "remember", {"text": text, "person": person})
+    hers = page_of(page, link, running.home, Role.USER, "user:mia", "chat")
+    hers.get_by_role("link", name="What is remembered of you").click()
+    expect(hers.locator("section p")).to_have_text(["I live in Oslo", "My dog is <b>Biscuit</b>"])
+    hers.get_by_role("button", name="Forget…").first.click()
+    hers.get_by_role("dialog").get_by_role("button", name="Forget").click()
+    expect(hers.locator("section p")).to_have_text(["My dog is <b>Biscuit</b>"])
+    hers.close()

@@ -33,6 +33,10 @@ PERSON = "user:kim"
 THINGS = ("lamp", "kettle", "blanket", "desk chair", "mirror")
 FIRST_S, DAY_S = 1.7e9, 86_400.0
 RECALLED = 5
+ALL, SAMPLE = (
+    slice(None),
+    slice(10, 30),
+)  # A real model gets the sample, since it takes seconds for each message.
 
 Ask = Callable[[dict[str, Any]], Any]
 
@@ -55,15 +59,18 @@ def rows(embedding: str = STATIC) -> Iterator[Row]:
     yield from measured(embedding, "without a model", None)
     yield from measured(embedding, "consolidated by the labels", by_labels)
     if url := os.environ.get(MODEL):
-        yield from measured(embedding, "consolidated by a model", lambda request: _asked(url, request))
+        yield from measured(
+            embedding, "consolidated by a model", lambda request: _asked(url, request), SAMPLE
+        )
 
 
-def measured(embedding: str, how: str, ask: Ask | None) -> Iterator[Row]:
+def measured(embedding: str, how: str, ask: Ask | None, part: slice = ALL) -> Iterator[Row]:
     """Correct the held-out cases alone. The others then show what a preference for newer texts costs."""
-    others, held_out = cases()[::2], cases()[1::2]
+    chosen = cases()[part]
+    others, held_out = chosen[::2], chosen[1::2]
     with (
         tempfile.TemporaryDirectory() as folder,
-        closing(filled(Path(folder) / "kim", embedding, held_out, ask)) as store,
+        closing(filled(Path(folder) / "kim", embedding, chosen, ask)) as store,
     ):
         for what, asked in (
             ("corrected", [(case.question, case.new) for case in held_out]),
@@ -80,8 +87,8 @@ def measured(embedding: str, how: str, ask: Ask | None) -> Iterator[Row]:
                 )
 
 
-def filled(folder: Path, embedding: str, corrected: Sequence[Case], ask: Ask | None) -> MemoryStore:
-    model, chosen = load(embedding), cases()
+def filled(folder: Path, embedding: str, chosen: Sequence[Case], ask: Ask | None) -> MemoryStore:
+    model, corrected = load(embedding), chosen[1::2]
     store = MemoryStore(folder, lambda: MemorySearch(model))
     requests = [case.request.format(thing) for thing in THINGS for case in chosen if case.request]
     for day, text in enumerate(
