@@ -366,3 +366,12 @@ def test_any_document_is_read_or_refused(fields):
             reader = AnswerReader(api, is_stream=data != body)
             assert reader.feed(data) + reader.rest == data
             reader.usage(is_whole=True)
+
+
+async def test_the_first_answer_of_ollama_brings_a_warning_of_its_cuts(caplog):
+    choice = {"index": 0, "message": {"role": "assistant", "content": "Hi"}, "finish_reason": "stop"}
+    answer = Reply({"system_fingerprint": "fp_ollama", "choices": [choice], "usage": USAGE})
+    async with proxied(answer, answer) as proxy:
+        for _ in range(2):
+            await proxy.post(messages=HELLO)
+    assert caplog.text.count("Ollama cuts a prompt that exceeds the window of m") == 1

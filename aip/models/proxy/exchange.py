@@ -21,10 +21,11 @@ id. It tries lower and lower output limits until the reservation fits the budget
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Protocol
 
 import aiohttp
@@ -37,12 +38,15 @@ from ..chat import Answer, as_mapping
 from ..config import ModelConfig
 from ..dialect import CODECS
 from ..errors import QUOTE_CHARS_MAX, CutOff, Garbage, ModelFailed, Rejected, Unpriced
+from ..local_window import OLLAMA_FINGERPRINT
 from ..meter import Bound, Usage, most_usd_micro
 from ..profiles.names import ANSWER_TOKENS
 from ..profiles.traits import traits_of
 from ..route import is_unsent
 from .request import Json, PromptBound, ProxyRequest
 from .upstream import KEY_CHARS_MIN, Upstream
+
+WARNED_MAX = 64  # The number of models for which a warning is remembered, and so not repeated.
 
 
 class Budget(Protocol):
@@ -211,12 +215,23 @@ class ProxyExchange:
             return used if failure.cost_unknown else Usage()
         if reader.answer is not None:  # The client has the answer as it came. The transcript shows the fault.
             self.failure = ending_error(reader.answer)
+            if reader.answer.fingerprint == OLLAMA_FINGERPRINT:
+                _warn_of_cuts(self._config.model)
         for id in reader.ids:
             is_item = id.startswith((b"rs_", b"msg_", b"fc_"))
             self._upstream.remember(
                 self._budget.account, id.decode(), used.output_tokens if is_item else used.tokens
             )
         return used
+
+
+@lru_cache(WARNED_MAX)
+def _warn_of_cuts(model: str) -> None:
+    logging.getLogger("aip.guard").warning(
+        "Ollama cuts a prompt that exceeds the window of %s without saying so, and the guard passes requests on as they are; "
+        "check the window with `ollama ps`, and raise OLLAMA_CONTEXT_LENGTH",
+        model,
+    )
 
 
 def _amounts(usage: Usage) -> dict[str, int]:
