@@ -13,7 +13,15 @@ documents. A passage's score is the sum of these components:
     reranker    the score from a cross-encoder model, if one is configured
 
 The first three components select the candidates. The others need a passage's text, and are computed only for those candidates.
-The weights were chosen with the development split of TAT-QA (`scripts/src/bench_rows/knowledge.py`).
+
+Documents are ranked before passages. A question may name a document by its identifiers (`identifiers.py`), and each score is
+multiplied by the fit of its document to those. So the year chooses among equal passages, but does not lift an unrelated one.
+A year, a version or another numbered identifier always counts. A word counts as far as it is concentrated in the documents that
+it identifies: "Amazon" is, and "shares" is not, though both stand on a cover. All passages of a document inherit its
+identifiers, so the rest of the question chooses among them, and the cover does not win by repeating the name.
+
+The weights were chosen with the development splits of TAT-QA and ObliQA, and with half of the questions about similar documents
+(`scripts/src/bench_rows/knowledge.py`).
 """
 
 from __future__ import annotations
@@ -23,6 +31,7 @@ import os
 import re
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
+from functools import cache
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
@@ -33,6 +42,7 @@ import numpy.typing as npt
 
 from ..documents.passages import Passage
 from .embedding import EmbeddingModel, Embeddings, StaticModel, question_vector
+from .identifiers import identifiers_of, is_numbered, mentions
 from .indexed_file import COUNT_MAX, PLACE, STEPS, IndexedFile, Postings, hashes_of, quantized, searched_text
 from .ranking import MEANING_STATIC, MEANING_TRANSFORMER
 from .reranker import Reranker
@@ -45,6 +55,15 @@ from .words import LENGTH_SATURATION, LENGTH_WEIGHT, Scores
 PAGE, SYNONYMS, PHRASES, LABEL, LINE = 0.2, 0.3, 1.2, 1.5, 0.3
 VECTORS_STATIC, VECTORS_TRANSFORMER = 0.5, 1.5
 CANDIDATES = 50
+# Each identifier in the question adds one of these to the logarithm of the fit of the documents that have it.
+NAME, NUMBER = 1.2, 0.7
+FIT_MIN = 0.01  # Passages of the documents that fit worst keep their order.
+# A word names documents if at least this much of it is concentrated in them. A question without a numbered identifier is less
+# likely to name a document, so its words need more.
+CONCENTRATION_MIN, CONCENTRATION_ALONE_MIN = 0.5, 0.9
+NAME_POSTINGS_MAX = 50_000  # A word in more passages names no document, and its postings are slow to read.
+# All passages inherit this part of an identifier's weight. The rest is for those that contain the identifier.
+INHERITED = 0.7
 # The maximum number of postings read per query. The least informative terms are skipped.
 POSTINGS_MAX = 1_000_000
 # A search skips a query term that occurs in too many passages. The limit is POSTINGS_A_SHARE times the term's fraction of the
@@ -65,6 +84,7 @@ Rows = npt.NDArray[np.intp]
 
 _LINE = re.compile(r"\n|(?<=[.;!?]) |[。；]")
 _END_OF_CELL, _END_OF_LINE = "0cell0", "0line0"  # These markers are words, so a text is tokenized only once.
+_IDENTIFIER = "@"  # This prefix keeps identifiers apart from the terms of passages.
 
 
 class Shard:
@@ -105,6 +125,12 @@ class Shard:
             every = np.arange(start, start + len(file), dtype=np.uint32)
             rows += [np.frombuffer(postings.rows, "<u4") + np.uint32(start), np.tile(every, len(title))]
             counts += [np.frombuffer(postings.counts, np.uint8), np.ones(len(rows[-1]), np.uint8)]
+            # An identifier has one posting, at the file's first row, with its weight as the count.
+            weights = identifiers_of(name, file) if len(file) else {}
+            hashes.append(hashes_of(_IDENTIFIER + identifier for identifier in weights))
+            terms.append(np.arange(offset, offset := offset + len(weights)))
+            rows.append(np.full(len(weights), start, np.uint32))
+            counts.append((np.fromiter(weights.values(), float) * COUNT_MAX).astype(np.uint8))
         self.hashes, merged = np.unique(np.concatenate(hashes), return_inverse=True)
         # Packing term, row and count into one integer sorts several times as fast as three columns.
         packed = (merged[np.concatenate(terms)] * len(self) + np.concatenate(rows)) << 8 | np.concatenate(
@@ -156,7 +182,9 @@ class PassageSearch:
         self._starts = [0, *accumulate(map(len, files))]
         places = np.frombuffer(b"".join(file.places for file in files), PLACE)
         first_parts = np.cumsum([0, *(len(file.parts) for file in files)])[:-1]
-        self._parts = first_parts.repeat(np.diff(self._starts)) + places["part"]
+        self._sizes = np.diff(self._starts)
+        self._parts = first_parts.repeat(self._sizes) + places["part"]
+        self._file_of = np.arange(len(files), dtype=np.int32).repeat(self._sizes)
         self._damping = _damping(places["terms"])
         self._part_damping = _damping(np.bincount(self._parts, places["terms"]))
 
@@ -171,20 +199,32 @@ class PassageSearch:
         """Return the best passages, best first. `file` restricts the search to one of `files`."""
         if not len(self):
             return []
-        words, page, similar, information = self._by_words(question)
+        fits, inherited = self._by_identifiers(question)
+        words, page, similar, information = self._by_words(question, inherited)
+        fit = fits.repeat(self._sizes)
         at = self._names.index(file) if file else 0
         among = slice(self._starts[at], self._starts[at + 1] if file else len(self))
         scores = words + PAGE * page + SYNONYMS * similar
-        likeness, trust = self._by_meaning(question, _best(scores, among, COMPARED))
+        likeness, trust = self._by_meaning(question, _best(scores * fit, among, COMPARED))
         is_static = isinstance(self._model, StaticModel)
         scores += (VECTORS_STATIC if is_static else VECTORS_TRANSFORMER) * likeness
-        rows = _best(scores, among, max(CANDIDATES, limit))
+        rows = _best(scores * fit, among, max(CANDIDATES, limit))
         hits = {int(row): self.passage(int(row)) for row in rows if scores[row] > 0}
-        wording = _Wording(question, information)
-        totals = {row: float(scores[row]) + wording.score(searched_text(hit)) for row, hit in hits.items()}
+
+        @cache
+        def wording(at: int) -> _Wording:
+            own = {term: information.get(term, 0) * (1 - part[at]) for term, part in inherited.items()}
+            return _Wording(question, information | own)
+
+        totals = {
+            row: float(scores[row] + wording(self._file_of[row]).score(searched_text(hit)))
+            for row, hit in hits.items()
+        }
 
         def ranked() -> list[int]:
-            return sorted(hits, key=lambda row: (-round(totals[row], 5), hits[row].file, row))
+            return sorted(
+                hits, key=lambda row: (-round(totals[row] * float(fit[row]), 5), hits[row].file, row)
+            )
 
         if self._reranker is not None and (best := ranked()[:RERANKED]):
             odds = self._reranker(question, [searched_text(hits[row]) for row in best])
@@ -199,7 +239,44 @@ class PassageSearch:
 
         return [msgspec.structs.replace(hits[row], weak=is_weak(row)) for row in ranked()[:limit]]
 
-    def _by_words(self, question: str) -> tuple[Scores, Scores, Scores, dict[str, float]]:
+    def _by_identifiers(self, question: str) -> tuple[Scores, dict[str, Scores]]:
+        """Return each file's fit to the identifiers in the question, which is 1 for the best files.
+
+        Also return, for each query term that identifies files, the part of it that each file's passages inherit.
+        """
+        named = list(mentions(question, is_question=True))
+        lookup = self._look_up([prefix + word for word, _, _ in named for prefix in ("", _IDENTIFIER)])
+        known = dict.fromkeys(word for word, _, _ in named if lookup.counts[_IDENTIFIER + word])
+        least = CONCENTRATION_MIN if any(map(is_numbered, known)) else CONCENTRATION_ALONE_MIN
+        scores, inherited = np.zeros(len(self.files), np.float32), dict[str, Scores]()
+        for identifier in known:
+            rows, counts = self._postings(lookup, [_IDENTIFIER + identifier])
+            weights = np.zeros(len(self.files), np.float32)
+            weights[self._file_of[rows]] = counts / COUNT_MAX
+            if is_numbered(identifier):
+                scores += NUMBER * weights
+            elif (concentration := self._concentration(lookup, identifier, weights > 0)) >= least:
+                scores += NAME * concentration * weights
+            else:
+                continue
+            spelled = " ".join(question[start:end] for word, start, end in named if word == identifier)
+            for term in keywords(spelled, question):
+                inherited[term] = np.maximum(
+                    inherited.get(term, 0), INHERITED * (weights > 0), dtype=np.float32
+                )
+        return np.maximum(np.exp(scores - scores.max()), FIT_MIN), inherited
+
+    def _concentration(self, lookup: _TermRanges, term: str, files: npt.NDArray[np.bool_]) -> float:
+        """Return 1 if only the passages of `files` contain the term, and 0 if they do so no more often than the others."""
+        chance = float(self._sizes[files].sum() / len(self))
+        if chance == 1 or not 0 < lookup.counts[term] <= NAME_POSTINGS_MAX:
+            return 0.0
+        within = float(files.take(self._file_of.take(self._postings(lookup, [term])[0])).mean())
+        return (within - chance) / (1 - chance)
+
+    def _by_words(
+        self, question: str, inherited: Mapping[str, Scores]
+    ) -> tuple[Scores, Scores, Scores, dict[str, float]]:
         """Score each passage by its words, its page and its synonyms.
 
         Also return each query term's share of the total IDF weight.
@@ -225,10 +302,15 @@ class PassageSearch:
             if 0 < lookup.counts.get(term, 0) <= min(room, max(POSTINGS_MIN, share * POSTINGS_A_SHARE)):
                 having[term], counts = rows, _ = self._postings(lookup, [term])
                 room -= len(rows)
-                np.add.at(words, rows, share * _saturated(counts, self._damping.take(rows)))
+                own = np.full(len(rows), share, np.float32)
+                if term in inherited:
+                    own *= 1 - inherited[term].take(self._file_of.take(rows))
+                np.add.at(words, rows, own * _saturated(counts, self._damping.take(rows)))
                 firsts = np.flatnonzero(np.diff(parts := self._parts.take(rows), prepend=-1))
                 parts, counts = parts.take(firsts), np.add.reduceat(counts, firsts)
-                np.add.at(pages, parts, share * _saturated(counts, self._part_damping.take(parts)))
+                np.add.at(pages, parts, own.take(firsts) * _saturated(counts, self._part_damping.take(parts)))
+        for term, part in inherited.items():
+            words += (information.get(term, 0) * part).repeat(self._sizes)
         for term, others in alike.items():
             if rare := [word for word in others if word != term and 0 < lookup.counts[word] <= POSTINGS_MIN]:
                 best = np.zeros(len(self), np.float32)

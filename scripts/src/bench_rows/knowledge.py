@@ -5,6 +5,8 @@ The data is not part of AIP. Its form tells which set it is:
     SQuAD, XQuAD   An article is a file, and each paragraph a section. A right hit is of that paragraph, and has the answer.
     TAT-QA         A table with its paragraphs is a file. A right hit is of that file; a stricter count also wants the evidence.
     ObliQA         A rule book is a file without headings. A right hit has the middle of a rule that the question is about.
+
+A folder that has `manuals` or `sec-10-q` holds similar documents (`similar_documents.py`).
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from functools import cache, partial
+from itertools import product
 from multiprocessing import get_context
 from pathlib import Path
 from pydoc_data.topics import topics
@@ -33,6 +36,7 @@ from aip.memory.folder_index import FolderIndex
 from aip.memory.items import Item
 from aip.storage.settings import Home
 
+from . import similar_documents
 from .memory import _ask_words, bare_words
 from .row import Row
 
@@ -40,11 +44,16 @@ T = TypeVar("T")
 BENCH = "knowledge"
 FILES, PAGES_EACH, PAGE_WORDS = 500, 20, 450
 LARGE_FILES, SEARCHES = 5_000, 200
-HITS = 5
+HITS, FILE_GOAL = 5, 0.9
 MARK_CHARS = 70  # Less than the overlap of passages.
 
 
 def rows(questions: Path | None, is_large: bool = False) -> Iterator[Row]:
+    if questions is not None and (folders := list(similar_documents.folders(questions))):
+        with tempfile.TemporaryDirectory() as texts:
+            for similar in folders:
+                yield from among_similar(similar, Path(texts))
+        return
     if questions is not None:
         for file in sorted(questions.glob("*.json")) if questions.is_dir() else [questions]:
             yield from recall(file)
@@ -226,12 +235,7 @@ def recall(file: Path) -> Iterator[Row]:
         for name, text in files.items():
             Path(scratch, name).write_text(text, encoding="utf-8")
         index = _indexed(Path(scratch))
-    every = index.passages
-    words = bare_words([Item(id, f"{one.file} {one.text}", 0.0) for id, one in enumerate(every)])
-    searches = (
-        cache(lambda question: index.search(question, HITS)),
-        cache(lambda question: [every[id] for id, _ in _ask_words(words, question, HITS)]),
-    )
+    searches = _searches(index)
     for how, asked in counts.items():
         ours, bm25 = (
             sum(
@@ -243,3 +247,31 @@ def recall(file: Path) -> Iterator[Row]:
         )
         name = f"recall@{HITS} on {file.stem}{how}, {len(asked):,} questions"
         yield Row(BENCH, name, ours, "", "BM25", bm25, goal=bm25, more_is_better=True)
+
+
+def among_similar(folder: similar_documents.Folder, texts: Path) -> Iterator[Row]:
+    with tempfile.TemporaryDirectory() as scratch:
+        for name, data in folder.files.items():
+            Path(scratch, name).write_bytes(data)
+        searches = _searches(_indexed(Path(scratch), texts))
+    for kind, asked in folder.questions.items():
+        for what, hits in product(("file", "passage"), (1, HITS)):
+            is_marked = what == "passage"
+            if asked[0].mark if is_marked else kind != "unnamed":
+                ours, bm25 = (
+                    sum(one.is_answered(search(one.text)[:hits], is_marked) for one in asked) / len(asked)
+                    for search in searches
+                )
+                name = f"{what}@{hits} in {folder.title}, {len(asked)} {kind} questions"
+                goal = max(bm25, FILE_GOAL if (what, hits) == ("file", HITS) else 0)
+                yield Row(BENCH, name, ours, "", "BM25", bm25, goal=goal, more_is_better=True)
+
+
+def _searches(index: FolderIndex) -> tuple[Callable[[str], list[Passage]], ...]:
+    """Return AIP's search, and BM25 over the same passages with the names of their files."""
+    every = index.passages
+    words = bare_words([Item(id, f"{one.file} {one.text}", 0.0) for id, one in enumerate(every)])
+    return (
+        cache(lambda question: index.search(question, HITS)),
+        cache(lambda question: [every[id] for id, _ in _ask_words(words, question, HITS)]),
+    )

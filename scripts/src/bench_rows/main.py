@@ -424,7 +424,7 @@ def _number(value: float | None) -> str:
     "--questions",
     type=click.Path(exists=True, path_type=Path),
     help="For memory: measure only recall, on a file or folder of REALTALK, FriendsQA or MuSiQue. "
-    "For knowledge: of SQuAD, XQuAD, TAT-QA or ObliQA.",
+    "For knowledge: of SQuAD, XQuAD, TAT-QA or ObliQA, or a folder of similar documents.",
 )
 @click.option(
     "--turns",
