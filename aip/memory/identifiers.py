@@ -104,4 +104,4 @@ def _spelled(token: regex.Match[str]) -> str:
         return f"q{_QUARTERS.index(token['quarter'].lower()) + 1}"
     if token["year"]:
         return f"20{token['year']}"[-4:]
-    return token["version"] or token[0]
+    return str(token["version"] or token[0])

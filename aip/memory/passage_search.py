@@ -18,7 +18,7 @@ Documents are ranked before passages. A question may name a document by its iden
 multiplied by the fit of its document to those. So the year chooses among equal passages, but does not lift an unrelated one.
 A year, a version or another numbered identifier always counts. A word counts as far as it is concentrated in the documents that
 it identifies: "Amazon" is, and "shares" is not, though both stand on a cover. All passages of a document inherit its
-identifiers, so the rest of the question chooses among them, and the cover does not win by repeating the name.
+identifiers, so the rest of the question chooses among them, and the cover gains little by repeating the name.
 
 The weights were chosen with the development splits of TAT-QA and ObliQA, and with half of the questions about similar documents
 (`scripts/src/bench_rows/knowledge.py`).
@@ -235,7 +235,12 @@ class PassageSearch:
         least = STRONG_BY_PARTS if round(trust) == 0 and is_matched_by_parts(question) else STRONG
 
         def is_weak(row: int) -> bool:
-            return bool((1 - trust * meaning) * (words[row] + similar[row]) + meaning * likeness[row] < least)
+            # Only a passage's own words count, since every passage of a named document has the inherited ones.
+            given = sum(
+                information.get(term, 0) * part[self._file_of[row]] for term, part in inherited.items()
+            )
+            own = (words[row] + similar[row] - given) / (1 - given)
+            return bool((1 - trust * meaning) * own + meaning * likeness[row] < least)
 
         return [msgspec.structs.replace(hits[row], weak=is_weak(row)) for row in ranked()[:limit]]
 

@@ -76,7 +76,7 @@ def folders(root: Path, is_tuning: bool = False) -> Iterator[Folder]:
         ]
         for is_scan, names in enumerate(([source.name for source in sources], scans)):
             files = dict(zip(names, sources, strict=True))
-            named = []
+            named: list[Question] = []
             for family, text, mark in topics:
                 for name, source in files.items():
                     if source.family == family:
