@@ -53,6 +53,7 @@ from .requests import WAIT_S
 from .store import MessageStore
 
 CAPABILITY = "ask_stream"
+AFTER = "after:"  # A reader names the next turn, which need not exist yet, by this prefix and the id of the one before.
 
 
 class BrokerChat:
@@ -268,6 +269,14 @@ class BrokerChat:
         loop, cursor = asyncio.get_running_loop(), Cursor.parse(after)
         project, chat = self._find(who, conversation)
         until = loop.time() + project.turns.wait_s(WAIT_S)
+        if turn.startswith(AFTER):
+            earlier = turn.removeprefix(AFTER)
+            while (last := _turn_of(chat, earlier)) is chat.turns[-1]:
+                if loop.time() >= until:
+                    return {"events": [], "told": told, "passage": None}
+                await project.turns.change(chat, until)
+                project, chat = self._find(who, conversation)
+            turn = chat.turns[chat.turns.index(last) + 1].id
         project.turns.attend(_turn_of(chat, turn).id)
         while True:
             if project.turns.passage(turn) and _turn_of(chat, turn).state not in OPEN:
@@ -582,7 +591,7 @@ def _give_way(project: ProjectMessages, chat: Chat, *, is_front_end: bool, is_na
     for turn in earlier:
         is_left = turn.id in project.turns.left
         if turn.id in on_branch:
-            if is_front_end and (is_left or not turn.has_waited):
+            if is_front_end and not turn.opened_by and (is_left or not turn.has_waited):
                 project.turns.stop(turn.id)
         elif is_left or is_named or turn.has_waited or not is_front_end:
             project.turns.stop(turn.id)

@@ -190,7 +190,13 @@ class FailedWork:
             written = messages.chats.send(
                 chat,
                 again.recipient,
-                Turn(again.id, turn.prompt, again.accepted_at, allows_background=turn.allows_background),
+                Turn(
+                    again.id,
+                    turn.prompt,
+                    again.accepted_at,
+                    allows_background=turn.allows_background,
+                    opened_by=turn.opened_by,
+                ),
             )
         now = again.accepted_at
         since = now if again.cancels else None

@@ -27,6 +27,7 @@ from aip.base.ids import (
     new_id,
     project_account,
     type_of,
+    unversioned,
     well_known,
 )
 from aip.errors import AIPError, ApprovalNeeded, NotFound, PlatformUnavailable, from_record, to_record
@@ -42,6 +43,7 @@ from aip.runtime.guard.approval import Grant, Grants
 from aip.runtime.guard.checks import Guard
 from aip.runtime.guard.credential import CredentialInvalid, end_after
 from aip.runtime.guard.sessions import PLAN_SETTING
+from aip.runtime.new_message import OPENING
 
 from ..base.process import Process
 from ..clients.registry import RegistryClient
@@ -235,6 +237,10 @@ class BrokerGuard:
                     causes=new.causes[:CAUSES_MAX],
                     given_key=new.given_key if kind else "",
                 )
+                if new.chat:
+                    message = msgspec.structs.replace(
+                        message, chat=new.chat, opens_turn=self._opens_turn(message, new.chat)
+                    )
                 if not cancels:
                     try:  # noqa: SIM105 - `suppress` costs a microsecond for each message
                         self._check(message, judged, credential, now)
@@ -244,6 +250,14 @@ class BrokerGuard:
             except Exception as error:  # noqa: BLE001 - any error fails only this message
                 checked.append(_typed(error))
         return checked
+
+    def _opens_turn(self, message: Message, chat: str) -> bool:
+        """Return whether a message brings a prompt, and nothing else, to the agent of the conversation whose work sends it."""
+        if message.capability not in OPENING or not described_type(message.recipient):
+            return False
+        arguments, agent = codec.decode(message.payload), self.placement.addresses.public(message.recipient)
+        is_prompt = list(arguments) == ["prompt"] and isinstance(arguments["prompt"], str)
+        return is_prompt and unversioned(agent) == chat.partition(" ")[2]
 
     def renewed(self, message: Message, approved: Sequence[Grant] = ()) -> str:
         """Check the message again and return a renewed credential for its next attempt. Raise the guard's refusal, if any."""

@@ -107,6 +107,7 @@ MERGED: Mapping[Request[..., Any], Merge] = {
     B.erase_ended: _sum,
     B.messages_naming: _joined,
     B.conversations_naming: _joined,
+    B.chat_spoken: _joined,
     B.chat_people: lambda parts, _: sorted(chain(*parts)),
     B.in_use: lambda parts, _: {name: set().union(*(part[name] for part in parts)) for name in parts[0]},
     B.open_messages: lambda parts, _: set().union(*parts),

@@ -7,7 +7,8 @@ To deliver a message, the broker runs the guard again. Its client cell then call
 whom the message was sent. The outcome is journaled.
 
 `store.py` accepts messages, and this module delivers them. `guard.py` has the checks, `requests.py` the requests of people and
-protocols, `approvals.py` decisions, `failed_work.py` retries, and `chat.py` conversations.
+protocols, `approvals.py` decisions, `failed_work.py` retries, `chat.py` conversations, and
+`opened_turns.py` the turns that agents open.
 
 Each project has its own journal in `state/broker`, so that no project can fill another project's journal, and disk usage is
 attributed to the right project. The process starts at its first use. Its client cell, which keeps the platform running,
@@ -24,7 +25,7 @@ from typing import Any
 
 import msgspec
 
-from aip.base.ids import TOPIC, plain_type, type_of
+from aip.base.ids import TOPIC, plain_type, type_of, unversioned
 from aip.errors import (
     AIPError,
     ApprovalNeeded,
@@ -53,9 +54,10 @@ from aip.runtime.guard.restore_record import Action, last_restore
 from aip.runtime.guard.sessions import PLAN_SETTING
 from aip.runtime.hosting.drain import Step, Work
 from aip.runtime.journal.disk_space import with_room
-from aip.runtime.new_message import GIVEN_KEY
+from aip.runtime.new_message import CHAT, GIVEN_KEY
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.service_limits import NOT_STARTED, REPORT_START, STARTED
+from aip.runtime.terms import V2
 from aip.runtime.transcripts.lifetime import FIRST_DUE, ServiceEnded
 from aip.runtime.waits import CANCEL
 from aip.storage.settings import Home
@@ -79,6 +81,7 @@ from .file_requests import FileRequests
 from .guard import ATTEMPT_S, LOOK_EVERY_S
 from .history import BrokerHistory
 from .kept_effects import EFFECTS, KeptEffects
+from .opened_turns import OpenedTurns
 from .outside_events import OutsideEvents
 from .partitions import Partitions
 from .project import ProjectMessages, has_ended
@@ -115,6 +118,7 @@ class Broker(Process):
         self._failed_work, self._backlog = FailedWork(self, store), BrokerBacklog(self, store)
         requests = BrokerRequests(self, store)
         self._events = OutsideEvents(self, store, requests.hand_out)
+        self._opened_turns = OpenedTurns(self, store)
         parts = requests, self._events, BrokerChat(self, store, approvals), BrokerExpiry(store)
         self.methods |= handlers_of(
             store,
@@ -129,6 +133,7 @@ class Broker(Process):
             BrokerTriggers(store, self._failed_work),
             EndedServices(store, self.site.home),
             RestoredMessages(self, store),
+            self._opened_turns,
             *parts,
         )
         self.methods |= {name: partial(self._for_person, self.methods[name]) for name in OF_PEOPLE}
@@ -271,6 +276,8 @@ class Broker(Process):
             # Connect the client cell. It tells the guard where agents run, and keeps the platform running.
             async with self.store.joined():
                 return await self._pass_on(message)
+        if message.opens_turn:
+            return await self._opened_turns.attempt(message)
         async with self._places.acquire(message.recipient), self.store.joined() as cell:
             await cell.gate.until_open()  # Wait first, because a refusal would count as a failed attempt.
             approved = self.store.approved(message)
@@ -281,7 +288,11 @@ class Broker(Process):
                 raise
             if message.run:
                 await asyncio.to_thread(check_payer, self.site.home, message)
-            labels = [("message", message.work_of), ("sender", message.sender)]
+            project, payload = self.store.project(message.tenant), message.payload
+            is_turn, chat = message.id in project.messages.chats, message.chat
+            # Rules trust a value that the person has typed, which the prompt of an opened turn is not.
+            opener = project.messages.chats.turn(message.id)[1].opened_by if is_turn else ""
+            labels = [("message", message.work_of), ("sender", opener or message.sender)]
             labels += causes_label((message.id, *message.causes) if message.cancels else message.causes)
             if person := person_of(credential):
                 labels.append(("person", person))
@@ -292,23 +303,23 @@ class Broker(Process):
             if message.untrusted:
                 labels.append((PLAN_SETTING, message.untrusted))
             labels += self.store.guard.rules_labels(message)
-            project, payload = self.store.project(message.tenant), message.payload
             progress = project.messages.get(message.id)[1]
             labels[:0] = probe_labels(progress, self.clock())
             if answers or progress.failures or progress.stalls or progress.since is not None:
                 labels.append((FIRST_DUE, repr(message.first_due_at)))
             if message.cancels:
                 labels.append((CANCEL, "1"))
-            is_turn = message.id in project.messages.chats
             if is_turn and any(turn.pauses for turn in project.messages.chats.turn(message.id)[0].turns):
                 await project.journal.durable()  # The chat history depends on the order of turns; persist it.
             if is_turn or (message.cancels and message.cancels.is_turn):
                 await self.store.types.read([message.recipient])
-                payload = project.turns.arguments(
-                    message, self.store.types.manifest(type_of(message.recipient))
-                )
+                manifest = self.store.types.manifest(type_of(message.recipient))
+                payload = project.turns.arguments(message, manifest)
+                if manifest.get("api_version") == V2:
+                    chat = f"{message.conversation} {unversioned(message.recipient)}"
                 labels += [(RECEIPTS, "call"), *history_refs.labels(payload)]
                 labels += project.turns.labels(message.id) if is_turn else []
+            labels += [(CHAT, chat)] if chat else []
             if ticket := project.admission.awaiting_start(message.id):
                 labels.append(REPORT_START)
                 if ticket.limits_starts:
@@ -399,6 +410,7 @@ class Broker(Process):
                 session=message.session,
                 untrusted=message.untrusted,
                 causes=message.as_cause,
+                chat=message.chat,
             )
             copies += self.store.guard.checked([copy])
         answer, left = list[dict[str, str]](), None

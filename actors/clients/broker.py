@@ -69,6 +69,16 @@ class Naming(NamedTuple):
     is_open: bool
 
 
+class Spoken(NamedTuple):
+    """An answered turn that an agent has opened. `sender` is the conversation's person, and `agent` an address."""
+
+    project: str
+    sender: str
+    agent: str
+    conversation: str
+    turn: str
+
+
 class ChatCaller(NamedTuple):
     """The person whose conversations a request is about, with their project and the role of their access key."""
 
@@ -566,6 +576,10 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def chat_stop(self, who: ChatCaller, conversation: str, turn: str) -> ConversationRow: ...
+
+    @idempotent
+    async def chat_spoken(self, since_s: float) -> list[Spoken]:
+        """Return the turns that agents have opened and answered since this time, for a day at most."""
 
     @idempotent
     async def chat_people(self, tenant: str, before_s: float) -> list[str]:

@@ -2,9 +2,20 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
+from aip.errors import ErrorRecord
 from aip.runtime.partitions import BROKER
 
 from ..ipc.request import Client, idempotent
+
+
+class TurnProgress(NamedTuple):
+    """How far an opened turn is. `state` is `working` while it runs or is about to, and `scheduled` during any wait."""
+
+    state: str
+    answer: bytes = b""
+    error: ErrorRecord | None = None
 
 
 class PartitionClient(Client):
@@ -23,6 +34,13 @@ class PartitionClient(Client):
     @idempotent
     async def wake_for_events(self, tenant: str, counts: dict[str, int]) -> list[str]:
         """Wake up to the given number of messages waiting on each event queue. Return the queues that had waiting messages."""
+
+    @idempotent
+    async def open_turn(self, sender: str, sent: bytes, is_first: bool) -> TurnProgress:
+        """Open the turn of the encoded message `sent` if it has none, and wait for at most `WAIT_S` while that turn runs.
+
+        Only the first request of an attempt replaces a turn that has failed.
+        """
 
     # Requests from the other partitions to the first partition
 

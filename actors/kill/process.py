@@ -210,7 +210,7 @@ class KillSwitch(Process):
             self._keep((_HEARD, msgspec.msgpack.encode(change)))
 
         work, announcer = (
-            WaitingWork(self),
+            WaitingWork(self, any("chat" in receiver.events for receiver in chosen.receivers.values())),
             Announcer(self._progress.heard, keep, f"urn:aip:fence:{self._identity}"),
         )
         delivery = self._delivery_of(announcer.outbox, announcer.settle)

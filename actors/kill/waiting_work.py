@@ -11,6 +11,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any
 
+from aip.base.ids import name_of_key, plain_type
 from aip.governance.notify.waiting import Waiting
 from aip.governance.projects import DEFAULT
 from aip.runtime.failure_selection import Selection
@@ -34,7 +35,8 @@ NOBODY = Reader("aip", may_decide=False)
 
 
 class WaitingWork:
-    def __init__(self, process: Process) -> None:
+    def __init__(self, process: Process, reads_chats: bool = False) -> None:
+        self._reads_chats, self._spoken_since_s = reads_chats, 0.0
         self._peers, self._home = process.peers, process.site.home
         self._runs = OpenRuns(process)
         self._broker = BrokerClient(self._peers, timeout_s=ASK_S)
@@ -52,8 +54,8 @@ class WaitingWork:
         notification.
         """
         if time.monotonic() >= self._whole_at:
-            self._held, self._after = [], ""
-        is_whole, self._held = not self._after, list(filter(is_due, self._held))
+            self._held, self._after, self._spoken_since_s = [], "", 0.0
+        is_whole, self._held = not (self._after or self._spoken_since_s), list(filter(is_due, self._held))
         waits, problem = list[Waiting](), ""
         # The effects in doubt are read first, since the notification of an approval mentions them.
         for source in (self._doubts, self._of_runs, self._of_messages, self._rollbacks):
@@ -92,6 +94,14 @@ class WaitingWork:
             self._after = waiting.cursor(page["rows"][-1]) if page["rows"] else self._after
             if not page["next"]:
                 break
+        if self._reads_chats:
+            asked_at_s = time.time()
+            for project, sender, agent, conversation, turn in await self._broker.chat_spoken(
+                self._spoken_since_s
+            ):
+                to = {"person": name_of_key(sender.partition("/")[2]), "conversation": conversation}
+                self._held.append(Waiting("chat", turn, project, plain_type(agent), to))
+            self._spoken_since_s = asked_at_s
         for held in self._held:
             yield held
         for failure in await self._broker.failures(Selection()):

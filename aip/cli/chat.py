@@ -167,6 +167,8 @@ class Talk:
         self._followed: list[str] = []
         self._open: list[Json] = []  # The turns that were still unfinished when this command started.
         self._is_conversing = False
+        self._may_speak = False  # A turn has started work that may open a later turn.
+        self._recalled: set[str] = set()  # The turns that the conversation had when this command started.
         self._background: dict[str, Json] = {}  # The last event of each turn that waits for another approver.
         self.attached: list[str] = []  # Links to the files attached to the next message.
 
@@ -196,6 +198,8 @@ class Talk:
                 hint=f"leave out the agent: aip chat --conversation {conversation}",
             )
         self._agent, self._conversation = history["agent"], conversation
+        self._recalled = {turn["turn"] for turn in history["turns"]}
+        self._may_speak = any("started_work" in turn for turn in history["turns"])
         if recalls and self._is_attended:
             for turn in [t for t in by_answer(history) if t["state"] in ENDED][-RECALLED:]:
                 show_turn(self._session, turn)
@@ -222,7 +226,7 @@ class Talk:
                     show_prompt(self._session, self._open[0])
                     self._follow(self._open.pop(0)["turn"])
                 elif (
-                    line := _typed(self._has_news if self._background else None)
+                    line := _typed(self._has_news if self._background or self._may_speak else None)
                 ) is None or line.strip() in LEAVING:
                     return
                 elif line.startswith("/file "):
@@ -239,19 +243,23 @@ class Talk:
                 report_error(self._session, error)
 
     def _has_news(self) -> bool:
-        """Return whether a background turn has progressed, and if so queue that turn to be followed next."""
+        """Return whether a background turn has progressed or the agent has opened one, and queue such a turn to be followed."""
         try:
             turns = self._api.conversation(self._conversation, last=READ_MAX)["turns"]
         except AIPError as error:
             if error.retryable:  # The platform is restarting, so the next poll tries again.
                 return False
             self._background.clear()
+            self._may_speak = False
             raise
         self._open += [
             turn
             for turn in turns
-            if turn["turn"] in self._background
-            and turn["interrupts"] != self._background[turn["turn"]]["interrupts"]
+            if (
+                turn["turn"] in self._background
+                and turn["interrupts"] != self._background[turn["turn"]]["interrupts"]
+            )
+            or (turn.get("unprompted") and turn["turn"] not in {*self._recalled, *self._followed})
         ]
         return bool(self._open)
 
@@ -325,6 +333,7 @@ class Talk:
                     write_json(self._session, {"conversation": self._conversation, "turn": turn, **event})
                 elif not self._session.machine:
                     view.show(event)
+                self._may_speak |= "started_work" in event
                 is_news = event["type"] == "interrupt" and any(
                     item["id"] not in told for item in event["interrupts"]
                 )

@@ -100,7 +100,10 @@ def by_answer(conversation: Json) -> list[Json]:
 def show_prompt(session: Session, turn: Json) -> None:
     from rich.text import Text
 
-    session.out.print(Text(f"you> {text.piece(turn['prompt'])}", "bold"))
+    if turn.get("unprompted"):
+        session.say(Text("  the agent writes by itself:", "dim"))
+    else:
+        session.out.print(Text(f"you> {text.piece(turn['prompt'])}", "bold"))
 
 
 def show_turn(session: Session, turn: Json) -> None:

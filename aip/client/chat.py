@@ -70,6 +70,7 @@ class ChatAPI(Protocol):
         """Yield the events of a turn (docs/guides/chat.md). The last event is `end`; pass it to `error_of` to detect a failure.
 
         Args:
+            turn: The turn's id. `after:ID` stands for the turn that follows the turn ID, and waits until there is one.
             after: The `cursor` of the last event that was read, to reconnect.
             wait: Keep reading while the turn sleeps or waits for a person.
         """

@@ -11,6 +11,8 @@ or old turns. OpenAI's API has no conversation id, so for its clients the histor
 
 A client may also supply turns that the agent never ran, such as an example exchange. If the match ends in such a turn, the
 conversation is not continued.
+
+A client need not know of the turns that the agent has opened. Its history may lack them, or have their text in the answer before.
 """
 
 from __future__ import annotations
@@ -66,17 +68,24 @@ def place_in(chat: Chat, given: Sequence[Exchange]) -> Place:
     # Maps a stored turn's index to the partial matches that end at that turn. Each match is a pair: the number of exchanges
     # matched in `given`, and the number of stored turns that they span.
     reached: dict[int, list[tuple[int, int]]] = {}
-    best = 0, -1, 0
+    best, waited = (0, -1, 0), set[int]()
+    interrupted = {place - turn.back for place, turn in enumerate(chat.turns) if turn.opened_by}
     for place, turn in enumerate(chat.turns):
         before, prompt, here = place - turn.back, squeezed(turn.prompt), []
+        if turn.has_waited or (turn.opened_by and before in waited):
+            waited.add(place)
+        if turn.opened_by:
+            reached[place] = [(count, length + 1) for count, length in reached.get(before, ())]
+            best = max([best, *((count, place, length) for count, length in reached[place])])
+            continue
         # Compare only the prompt if the client may have altered the answer. When a turn waits, as for an approval, clients add
         # a notice to its answer. They may also put the outcome of that wait before the next turn's answer.
-        is_noted = turn.state != DONE or turn.has_waited or (before >= 0 and chat.turns[before].has_waited)
+        is_noted = turn.state != DONE or turn.has_waited or before in waited
         for count, length in (*reached.get(before, ())[:SEARCHED_TURNS], (0, 0)):
             if (
                 count < len(shown)
                 and shown[count][0] == prompt
-                and (is_noted or _begins(turn, shown[count][1]))
+                and (is_noted or _begins(turn, shown[count][1], place in interrupted))
             ):
                 here.append((count + 1, length + 1))
                 best = max(best, (count + 1, place, length + 1))
@@ -88,8 +97,9 @@ def place_in(chat: Chat, given: Sequence[Exchange]) -> Place:
     return Place(chat, after, count, length if any(chat.turns[at].state == DONE for at in hidden) else 0)
 
 
-def _begins(turn: Turn, shown: str) -> bool:
-    return squeezed(text_of(turn.output.events)).startswith(shown) or squeezed(turn.said) == shown
+def _begins(turn: Turn, shown: str, may_go_on: bool) -> bool:
+    text, said = squeezed(text_of(turn.output.events)), squeezed(turn.said)
+    return text.startswith(shown) or said == shown or (may_go_on and shown.startswith((text or said, said)))
 
 
 def find(

@@ -99,6 +99,7 @@ class Turn(msgspec.Struct, array_like=True):
     is_in_background: bool = False
     pauses: tuple[Pause, ...] = ()
     moved_to: Position | None = None
+    opened_by: str = ""  # The address of the agent that wrote the prompt; "" if the person did.
 
     @property
     def said(self) -> str:

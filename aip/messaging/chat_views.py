@@ -14,6 +14,7 @@ from ..models.input.model_tools import cut
 from ..results.chat import ChatMessage, ConversationRow, Interrupt, TurnEvent, TurnOutcome, TurnView
 from ..results.messages import WaitingMessage
 from ..runtime import codec
+from ..runtime.new_message import IN_BACKGROUND
 from .chat_branches import may_have_acted
 from .chat_log import CANCELLED, DONE, OPEN, Chat, Output, Turn, call_of, size_of
 from .chat_order import position_of
@@ -56,9 +57,13 @@ def outcome(turn: Turn, output: Output, interrupts: list[Interrupt]) -> TurnOutc
         "state": turn.state,
         "answer": answer if turn.state == DONE else None,
         "usage": _usage(output.usage),
-        "error": error(_final_error(turn)),
+        "error": error(final_error(turn)),
         "interrupts": interrupts,
     }
+    if turn.opened_by:
+        view["unprompted"] = True
+    if any(name.endswith(IN_BACKGROUND) for name in turn.effects.values()):
+        view["started_work"] = True
     if output.left_out:
         view["left_out"] = list(output.left_out)
     if turn.state == CANCELLED and turn.effects:
@@ -70,7 +75,7 @@ def outcome(turn: Turn, output: Output, interrupts: list[Interrupt]) -> TurnOutc
     return view
 
 
-def _final_error(turn: Turn) -> ErrorRecord | None:
+def final_error(turn: Turn) -> ErrorRecord | None:
     """Return the error that ended a turn. It is not retryable if the turn may have acted, since a new turn would act again."""
     if (record := turn.error) is None or not may_have_acted(turn):
         return record
@@ -114,9 +119,11 @@ def messages(chat: Chat, views: Mapping[int, TurnView]) -> list[ChatMessage]:
     """Return the prompts and answers of the turns in `views`, in chronological order."""
     by_position: dict[tuple[int, int], ChatMessage] = {}
     for place, view in views.items():
-        by_position[place, -1] = prompt = ChatMessage(
+        prompt = ChatMessage(
             role="user", text=view["prompt"], turn=view["turn"], state=view["state"], interrupts=[], notice=""
         )
+        if "unprompted" not in view:
+            by_position[place, -1] = prompt
         by_position[position_of(chat.turns[place], place)] = {
             **prompt,
             "role": "assistant",
@@ -133,7 +140,7 @@ def whole(chat: Chat, turn: Turn, output: Output, interrupts: list[Interrupt]) -
     return {
         "conversation": chat.id,
         **outcome(turn, output, interrupts),
-        "prompt": turn.prompt,
+        "prompt": "" if turn.opened_by else turn.prompt,
         "at_s": turn.at,
         "text": text_of(output.events),
         "events": events,

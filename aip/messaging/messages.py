@@ -89,12 +89,12 @@ from .states import (
 from .topics import Subscription, Topics
 from .webhooks import Webhooks
 
-# The journal format, now at version 12. The versions added: (2) webhooks, subscriptions and conversations; (3) approvals and
+# The journal format, now at version 13. The versions added: (2) webhooks, subscriptions and conversations; (3) approvals and
 # timers; (4) chats; (5) several waits per message; (6) paged conversations with branches; (7) clean-up messages; (8) outside
 # events, the effects of turns, and decided requests; (9) returning a claimed event to its queue, and chat turns that overtake
 # waiting turns; (10) holding and releasing messages restored from a backup; (11) the idempotency keys that senders have chosen;
-# (12) the times at which limited messages have started.
-FORM = Form((Lift(),) * 11)
+# (12) the times at which limited messages have started; (13) turns that an agent opens.
+FORM = Form((Lift(),) * 12)
 
 _MESSAGE, _PROGRESS, _FORGOTTEN, _SAID, _CLEAN_UP, _RELEASED = 1, 2, 3, 4, 5, 6
 
@@ -151,6 +151,8 @@ class Messages:
         # The message sizes of finished chat turns, by id.
         self._answered: OrderedDict[str, int] = OrderedDict()
         self._answered_bytes = 0
+        # The answered turns that agents have opened, in the order of ending. They stay for the notifications about them.
+        self.spoken: dict[str, None] = {}
         # The ids of the external events that a wait has claimed, by queue and wait id.
         self.claims: dict[tuple[str, str], str] = {}
         self.taken: dict[str, None] = {}  # Messages that are leased to queue consumers.
@@ -812,7 +814,9 @@ class Messages:
             self._place_ended(message, progress)
         if progress.lease and progress.state is State.DONE and message.recipient.startswith(EVENTS):
             self.claims[message.recipient, progress.lease] = id
-        if progress.state is State.DONE and id in self.chats:
+        if progress.state is State.DONE and message.chat and id in self.chats:
+            self.spoken[id] = None
+        elif progress.state is State.DONE and id in self.chats:
             self._answered[id] = size_of(message, progress)
             self._answered_bytes += self._answered[id]
 
@@ -877,6 +881,7 @@ class Messages:
             del self._by_key[event]
             self.events.add(event, id, progress.at + KEPT_S)
         self._answered_bytes -= self._answered.pop(id, 0)
+        self.spoken.pop(id, None)
         if progress.lease:
             self.claims.pop((message.recipient, progress.lease), None)
         self.chats.forget(id)

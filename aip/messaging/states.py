@@ -139,6 +139,8 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     # How long the message was held, from a backup to its release. This time does not count towards its time limits.
     held_s: float = 0.0
     given_key: str = ""  # The idempotency key that the sender has chosen, which calls may have too.
+    chat: str = ""  # The conversation whose work has sent this message (`new_message.CHAT`).
+    opens_turn: bool = False  # The message is delivered as a turn of that conversation.
 
     @property
     def event_key(self) -> str:

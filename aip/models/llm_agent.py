@@ -80,6 +80,7 @@ from .errors import PromptTooLong, Unstructured
 from .errors import StepsExhausted as StepsExhausted
 from .input.chat_history import (
     CUT_MARK,
+    NOT_OF_USER,
     SHORTENED,
     Details,
     Exchange,
@@ -608,7 +609,8 @@ class LLMAgent(Agent):
 
         if self.config.memory.turns_max and not self._is_child:  # A child agent answers only one prompt.
             await (ctx.step("conversation", add_turn) if turn_of(ctx).is_durable else add_turn())
-        await keep(self.config.memory, turn.prompt, turn.answer, ctx)
+        said = "" if turn.prompt.endswith(NOT_OF_USER) else turn.prompt
+        await keep(self.config.memory, said, turn.answer, ctx)
 
     # Acting ---------------------------------------------------------------------------------------------------------
 

@@ -54,6 +54,8 @@ class TurnOutcome(TypedDict):
     overtaken: NotRequired[bool]  # True if another turn continued while this turn awaited approval.
     # A sentence that explains to the person why an earlier turn is delaying this turn, or that a stopped turn may have acted.
     notice: NotRequired[str]
+    started_work: NotRequired[bool]  # True if the turn has sent a message or set a timer, for example.
+    unprompted: NotRequired[bool]  # True if the agent has opened this turn, whose `prompt` is then empty.
 
 
 class TurnEvent(TypedDict, total=False):
@@ -79,6 +81,8 @@ class TurnEvent(TypedDict, total=False):
     left_out: list[str]
     in_background: bool
     overtaken: bool
+    started_work: bool
+    unprompted: bool
     notice: str
     repeated: list[str]  # The tools with side effects that were called again when the answer was regenerated.
 

@@ -13,6 +13,11 @@ OUTSIDE_CALL = "a call to the outside"
 IN_BACKGROUND = " in the background"  # Marks a background job's name among the effects of a chat turn.
 # The label that carries the idempotency key which a message's sender has chosen (`turns/effect_keys.py`).
 GIVEN_KEY = "aip:key"
+# The label of all work that a chat turn starts, however late: the conversation's id, a space, and its agent's address without a
+# version. Only an agent under `aip/v2` has it (`actors/broker/opened_turns.py`).
+CHAT = "aip.chat"
+# A message to these capabilities of a conversation's agent opens a turn.
+OPENING = ("ask", "ask_stream")
 # The beginning of the keys that a client makes up, only so that it can repeat its request.
 MADE_UP = "aip.request."
 
@@ -72,6 +77,7 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
     # The ids of the messages and runs that led to this message (`envelope.work_ids`).
     causes: tuple[str, ...] = ()
     given_key: str = ""  # The idempotency key as its sender has chosen it, if the sender has.
+    chat: str = ""  # The label `CHAT` of the sending work.
 
 
 def given_key(key: str) -> str:

@@ -116,7 +116,7 @@ export function turnView(app, turn, {resume, withdraw, rate, shown, toggle}) {
   const error = turn.state !== 'cancelled' && !isOpen(turn) && turn.error
   const status = turn.retry ? `Trying again: ${turn.retry.message}` : turn.state === 'held' && !turn.interrupts.length ? IN_DOUBT : turn.notice ?? TOLD[turn.state]
   const isShown = shown?.turn === turn.turn
-  return html`<li class="turn"><h2 class="sr">You</h2>${prompt(withoutFiles(turn.prompt))}${files(app, turn.prompt, {kind: 'own'})}
+  return html`<li class="turn">${turn.unprompted ? html`<p class="dim">The agent writes by itself</p>` : html`<h2 class="sr">You</h2>`}${prompt(withoutFiles(turn.prompt))}${files(app, turn.prompt, {kind: 'own'})}
     <h2 class="sr">The agent</h2>
     ${partsOf(turn).map((part, at) => (part.type === 'text' ? answer(turn, at, part.text) : tool(part, turn)))}
     ${files(app, linking(turn), {above: turn.prompt})}

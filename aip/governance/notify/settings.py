@@ -118,11 +118,22 @@ class Receiver(Section):
     slack: Slack | None = None
     smtp: Smtp | None = None
     events: list[
-        Literal["kill", "approval", "question", "login", "doubt", "budget", "failed", "stalled", "rollback"]
+        Literal[
+            "kill",
+            "approval",
+            "question",
+            "login",
+            "doubt",
+            "budget",
+            "failed",
+            "stalled",
+            "rollback",
+            "chat",
+        ]
     ] = Field(
         default=["kill"],
         min_length=1,
-        description="Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback.",
+        description="Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback, chat.",
     )
     project: Annotated[str, Field(description="The project whose work it hears of.")] = "default"
     arguments: Annotated[bool, Field(description="Whether it gets unlabelled arguments.")] = True

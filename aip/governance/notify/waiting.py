@@ -38,6 +38,7 @@ TITLES = {
     "failed": "Messages failed",
     "stalled": "Messages stalled",
     "rollback": "Update rolled back",
+    "chat": "New message in a conversation",
 }
 
 # A journal record: (receiver, keys of waiting items, True to mark them as notified or False to forget them).
@@ -189,7 +190,11 @@ class Announcer:
         else:
             kind, id, title = first.kind, first.key, f"{TITLES[first.kind]}: {first.about[:200]}"
             data = {"id": first.id, **{name: value for name, value in first.facts.items() if value}}
-            query["approval"] = first.id
+            query |= (
+                {"chat": first.about, "conversation": data["conversation"]}
+                if kind == "chat"
+                else {"approval": first.id}
+            )
             if receiver.arguments and first.arguments is not None:
                 text = json.dumps(first.arguments, ensure_ascii=False)
                 data["arguments"] = (

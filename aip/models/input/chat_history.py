@@ -22,6 +22,10 @@ History = list[dict[str, Any]]
 
 # This notice is appended to the answer's text, because only the text reaches every client, calling agent and later turn.
 CUT_MARK = "\n\n[The answer is cut off here: the model has reached its limit of output tokens.]"
+# This notice ends the prompt of a turn that an agent has opened.
+NOT_OF_USER = (
+    "\n\n[This comes from a timer or background work. The user has not seen it, and gets only your answer.]"
+)
 SHORTENED = "aip.history_shortened"  # A turn has this label if its history lacks the oldest turns.
 # A turn has this label if a front end has named its user in the field `user`, which does not make that user a person.
 UNNAMED_USER = "aip.front_end_user"

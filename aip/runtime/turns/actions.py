@@ -44,7 +44,7 @@ from ..envelope import WAITED_S_MAX, Envelope, Kind, ProgressUpdate, redirected,
 from ..guard import question
 from ..guard.credential import MAY, condition, end_after
 from ..guard.sessions import plan_setting
-from ..new_message import NewMessage, Timer
+from ..new_message import CHAT, OPENING, NewMessage, Timer
 from ..outages import note_callee
 from ..ports import Act
 from ..state.version_routing import MOVES_MAX
@@ -65,6 +65,7 @@ OWN_CALL_S_MAX = 3_600.0  # The timeout of an agent's call to itself, in a turn 
 URI_CHARS_MAX = 2_000  # Browsers reject longer URIs.
 # The maximum number of sub-budgets that `ctx.split` creates in one turn. More suggests a loop that should reuse one.
 PARTS_MAX = 256
+UNSEEN = "the person will not see the answer to this message to `%s`: only under aip/v2 does it appear in their chat"
 
 
 class _Done:
@@ -286,7 +287,15 @@ class Actions:
             untrusted=plan_setting(cause),
             causes=work_ids(cause.labels, turn.run),
             given_key=sendable(given_key),
+            chat=turn.labels.get(CHAT, ""),
         )
+        if (
+            target == turn.agent
+            and capability in OPENING
+            and "conversation" in turn.labels
+            and not turn.is_explicit
+        ):
+            Context(turn).log.warning(UNSEEN, capability)
         if not (new.timer and new.timer.cancels):
             await turn.stand_for_twin(target)  # A durable message does not inherit this turn's labels.
             await services.note_started(cause, new.capability or "an agent")

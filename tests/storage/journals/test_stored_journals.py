@@ -336,6 +336,10 @@ def test_stored_message_journal_is_read(folder: Path) -> None:
         assert [states.pop(id) for id in ("m-6", "m-7", "m-8")] == ["held", "accepted", "scheduled"]
         assert [grant.by for grant in held.get("m-7")[1].approved] == ["user:ada", "role:editor"]
         assert held.next_due() == (87_422.0, "m-8")
+    if states.pop("m-14", None):
+        assert held.get("m-14")[0].opens_turn
+        assert (states.pop("m-15"), list(held.spoken)) == ("done", ["m-15"])
+        assert held.chats.turn("m-15")[1].opened_by == "clerk@000000000000/ada"
     if states.pop("m-11", None):
         assert held.claims == {("queue/aip.event.paid", "w1"): "m-11"}
         assert held.chats.get("client/eve", "c-1").turns[1].effects == {"e-1": "refund"}

@@ -398,6 +398,14 @@ def letters(journal: Journal) -> None:
         keep(*held.accept(Message(id, "client/bob", to, "read", b"\x80", 900.0, causes=("m-1",))))
     keep(*restored.hold(held, Restore(950.0, 960.0, 960.0), 1_030.0))
     keep(restored.release(held, "m-13", 1_031.0))
+    of_chat = f"c-1 {to}"
+    keep(*held.accept(Message("m-14", to, to, "ask", b"\x80", 1_032.0, chat=of_chat, opens_turn=True)))
+    keep(*held.accept(Message("m-15", "client/eve", to, "ask_stream", b"\x80", 1_033.0, chat=of_chat)))
+    keep(
+        *held.chats.send(held.chats.get("client/eve", "c-1"), to, Turn("m-15", "Tea", 1_033.0, opened_by=to))
+    )
+    keep(held.begin("m-15", 1_034.0))
+    keep(held.done("m-15", b"", 1_035.0))
 
 
 def strangers(journal: Journal) -> None:

@@ -1,0 +1,167 @@
+"""Q26: a timer or later work opens a turn in the conversation that asked for it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+import aip
+from aip.errors import AIPError, NotFound
+from aip.models.input.chat_history import NOT_OF_USER
+from aip.testing import ScriptedModel, application, tool_call
+
+Json = dict[str, Any]
+
+
+class Helper(aip.LLMAgent):
+    model = "writer"
+
+    @aip.capability
+    async def remind(self, text: str, after: str, ctx: aip.Context) -> str:
+        return await ctx.send(ctx.agent, text, "ask", after=after)
+
+    @aip.capability
+    async def research(self, topic: str, ctx: aip.Context) -> str:
+        await ctx.send(ctx.agent, {}, "tidy")
+        return await ctx.send("scholar/one", topic)
+
+    @aip.capability
+    async def tidy(self) -> None: ...
+
+    @aip.capability(effect=True, approval=aip.Approval("role:operator"))
+    async def pay(self) -> str:
+        return "paid"
+
+
+class Scholar(aip.Agent):
+    @aip.capability(durable=True)
+    async def study(self, topic: str, ctx: aip.Context) -> None:
+        await ctx.sleep("1h")
+        await ctx.send(ctx.labels["sender"], f"All about {topic}", "ask")
+
+
+class Spent(AIPError):
+    code = "model.quota"
+
+
+@contextmanager
+def helping(*script: Any, version: str = "aip/v2") -> Iterator[tuple[Any, Any, ScriptedModel]]:
+    model = ScriptedModel("writer", *script)
+    plan = {
+        "apiVersion": version,
+        "metadata": {"name": "home"},
+        "models": {"writer": {"base_url": "http://127.0.0.1:1/v1", "model": "none"}},
+        "agents": {"helper": Helper, "scholar": Scholar},
+    }
+    with application(model, plan=plan) as app:
+        yield app, app.platform.as_user("ada", app="home").chat, model
+
+
+def reminder(text: str = "Tea") -> list[Any]:
+    return [tool_call("remind", text=text, after="1h"), "I will."]
+
+
+def say(chat: Any, text: str, **where: Any) -> tuple[str, str, str]:
+    """Return the conversation, the turn, and the result of its last tool call."""
+    turn = chat.send(text, **(where or {"agent": "home.helper"}))
+    results = [event.get("result") for event in chat.events(turn["conversation"], turn["turn"])]
+    return turn["conversation"], turn["turn"], "".join(filter(None, results))
+
+
+def following(chat: Any, conversation: str, turn: str) -> Json:
+    return list(chat.events(conversation, f"after:{turn}"))[-1]
+
+
+def texts(chat: Any, conversation: str) -> list[str]:
+    return [f"{one['role'][0]}: {one['text']}" for one in chat.conversation(conversation)["messages"]]
+
+
+def until(is_so: Callable[[], Any]) -> None:
+    end_s = time.monotonic() + 60
+    while not is_so():
+        assert time.monotonic() < end_s
+        time.sleep(0.05)
+
+
+def test_a_reminder_appears_once_for_its_person_and_for_later_turns() -> None:
+    with helping(*reminder(), "Hi.", "Time for tea.", "Gladly.", "Bye.") as (app, chat, model):
+        conversation, turn, timer = say(chat, "Remind me")
+        say(chat, "Another conversation")
+        app.skip("1h")
+        end = following(chat, conversation, turn)
+        assert (end["answer"], end["unprompted"]) == ("Time for tea.", True)
+        assert app.wait_for(timer)["answer"] == "Time for tea."
+        assert texts(chat, conversation) == ["u: Remind me", "a: I will.", "a: Time for tea."]
+        assert chat.conversation(conversation)["turns"][-1]["prompt"] == ""
+        assert chat.conversations()[0]["conversation"] == conversation
+        with pytest.raises(NotFound):
+            following(app.platform.as_user("bob", app="home").chat, conversation, turn)
+
+        history = [{"role": "user", "content": "Remind me"}, {"role": "assistant", "content": "I will."}]
+        assert say(chat, "Thanks", agent="home.helper", history=history)[0] == conversation
+        read = [message["content"] for message in model.requests[-1]["messages"]]
+        assert read[-4:] == ["I will.", f"Tea{NOT_OF_USER}", "Time for tea.", "Thanks"]
+        whole = [
+            {"role": one["role"], "content": one["text"]}
+            for one in chat.conversation(conversation)["messages"]
+        ]
+        assert say(chat, "Bye", agent="home.helper", history=whole)[0] == conversation
+
+
+def test_later_work_reports_to_its_conversation_unless_that_is_deleted() -> None:
+    script = [tool_call("research", topic="bees"), "Begun."]
+    with helping(*script, *script, "Bees dance.") as (app, chat, model):
+        (kept, turn, first), (deleted, _, second) = say(chat, "Study"), say(chat, "Study")
+        for work in first, second:
+            app.wait_for(work, "scheduled")
+        chat.delete(deleted)
+        app.skip("1h")
+        assert following(chat, kept, turn)["answer"] == "Bees dance."
+        until(app.platform.failed_messages)
+        assert [row["cause"] for row in app.platform.failed_messages()] == [NotFound.code]
+        assert (texts(chat, kept)[2:], len(chat.conversations()), len(model.requests)) == (
+            ["a: Bees dance."],
+            1,
+            5,
+        )
+
+
+def test_an_opened_turn_waits_for_an_approval_while_the_person_talks() -> None:
+    with helping(*reminder("Pay"), tool_call("pay"), "Hi.", "It is paid.") as (app, chat, _):
+        conversation, turn, timer = say(chat, "Pay later")
+        app.skip("1h")
+        end = following(chat, conversation, turn)
+        say(chat, "Hello", conversation=conversation)
+        app.platform.decide_approval(end["interrupts"][0]["id"], True)
+        app.wait_for(end["turn"])
+        app.skip("15m")
+        assert app.wait_for(timer)["answer"] == "It is paid."
+        assert texts(chat, conversation)[2:] == ["u: Hello", "a: Hi.", "a: It is paid."]
+
+
+def test_a_reminder_waits_out_an_outage_and_replaces_its_failed_turn() -> None:
+    with helping(*reminder(), Spent("no credit"), "Time for tea.") as (app, chat, _):
+        conversation, _, timer = say(chat, "Remind me")
+        app.skip("1h")
+        app.wait_for(timer)
+        assert texts(chat, conversation)[2:] == ["a: Time for tea."]
+
+
+def test_cancelling_the_message_stops_its_turn() -> None:
+    with helping(*reminder("Pay"), tool_call("pay")) as (app, chat, _):
+        conversation, turn, timer = say(chat, "Pay later")
+        app.skip("1h")
+        opened = following(chat, conversation, turn)["turn"]
+        app.platform.cancel_message(timer)
+        app.wait_for(opened, "cancelled")
+
+
+def test_under_v1_a_message_to_ask_stays_outside_the_conversation() -> None:
+    with helping(*reminder(), "Unseen.", version="aip/v1") as (app, chat, _):
+        conversation, _, timer = say(chat, "Remind me")
+        app.skip("1h")
+        assert (app.wait_for(timer)["answer"], len(texts(chat, conversation))) == ("Unseen.", 2)
