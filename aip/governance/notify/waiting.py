@@ -191,7 +191,7 @@ class Announcer:
             kind, id, title = first.kind, first.key, f"{TITLES[first.kind]}: {first.about[:200]}"
             data = {"id": first.id, **{name: value for name, value in first.facts.items() if value}}
             query |= (
-                {"chat": first.about, "conversation": data["conversation"]}
+                {"chat": first.about, "conversation": first.facts["conversation"]}
                 if kind == "chat"
                 else {"approval": first.id}
             )

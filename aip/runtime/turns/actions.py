@@ -295,7 +295,7 @@ class Actions:
             and "conversation" in turn.labels
             and not turn.is_explicit
         ):
-            Context(turn).log.warning(UNSEEN, capability)
+            Context(cast(Any, turn)).log.warning(UNSEEN, capability)
         if not (new.timer and new.timer.cancels):
             await turn.stand_for_twin(target)  # A durable message does not inherit this turn's labels.
             await services.note_started(cause, new.capability or "an agent")
