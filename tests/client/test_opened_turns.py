@@ -32,6 +32,13 @@ class Helper(aip.LLMAgent):
     @aip.capability
     async def tidy(self) -> None: ...
 
+    @aip.capability(cost={"tokens": 8})
+    async def spend(self) -> None: ...
+
+    @aip.capability
+    async def write(self, to: str, ctx: aip.Context) -> str:
+        return await ctx.send(to, "Psst", "ask")
+
     @aip.capability(effect=True, approval=aip.Approval("role:operator"))
     async def pay(self) -> str:
         return "paid"
@@ -55,6 +62,7 @@ def helping(*script: Any, version: str = "aip/v2") -> Iterator[tuple[Any, Any, S
         "apiVersion": version,
         "metadata": {"name": "home"},
         "models": {"writer": {"base_url": "http://127.0.0.1:1/v1", "model": "none"}},
+        "limits": {"budget": {"per_person": {"per_day": {"tokens": 10}}}},
         "agents": {"helper": Helper, "scholar": Scholar},
     }
     with application(model, plan=plan) as app:
@@ -149,6 +157,21 @@ def test_a_reminder_waits_out_an_outage_and_replaces_its_failed_turn() -> None:
         app.skip("1h")
         app.wait_for(timer)
         assert texts(chat, conversation)[2:] == ["a: Time for tea."]
+
+
+def test_an_opened_turn_spends_the_budget_of_its_person_and_reaches_no_other() -> None:
+    def to_ada(request: Json) -> Any:
+        return tool_call("write", to=chat.conversation(conversation)["address"])
+
+    spend = tool_call("spend")
+    with helping(*reminder(), spend, "Spent.", spend, to_ada, "Refused.") as (app, chat, _):
+        conversation, turn, _ = say(chat, "Remind me")
+        app.skip("1h")
+        assert following(chat, conversation, turn)["answer"] == "Spent."
+        again = chat.send("Spend", conversation=conversation)
+        assert list(chat.events(conversation, again["turn"]))[-1]["error"]["code"] == "refused.budget"
+        assert "belongs to another person" in say(app.platform.chat, "Write")[2]
+        assert chat.conversation(conversation)["turn_count"] == 3
 
 
 def test_cancelling_the_message_stops_its_turn() -> None:

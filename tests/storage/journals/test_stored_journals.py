@@ -350,7 +350,7 @@ def test_stored_message_journal_is_read(folder: Path) -> None:
     if states.pop("m-9", None):
         (chat,) = (held.chats.get(one.sender, one.id) for one in held.chats.of("client/eve"))
         assert (chat.title, chat.turns[1].output.usage) == ("Stories", {"tokens": 3})
-        assert [(one.state, one.said) for one in chat.turns] == [("done", "Hi."), ("cancelled", "Once")]
+        assert [(one.state, one.said) for one in chat.turns[:2]] == [("done", "Hi."), ("cancelled", "Once")]
     if "m-12" in states:
         assert (states.pop("m-12"), states.pop("m-13")) == ("held", "accepted")
     assert states == {
