@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container
 from dataclasses import replace
 
-from .chat import Answer, Request
+from .chat import Answer, Request, ToolCall
 from .endings import BROKEN, MALFORMED, NO_REASON, WORDS, broken_off, word_of
 from .errors import Declined, EmptyAnswer, Filtered, Garbage, ModelFailed, OutputLimitReached
 
@@ -38,11 +38,12 @@ def ending_warning(answer: Answer, request: Request) -> str:
 
 
 def cut_at(answer: Answer, limit: int) -> Answer:
-    """Return `answer`, as cut if its text stops at exactly `limit` tokens (BerriAI/litellm#10768; Ollama's Responses API)."""
+    """Return `answer`, as cut if it breaks off at exactly `limit` tokens (BerriAI/litellm#10768; Ollama's Responses API)."""
     is_full = (answer.usage or {}).get("completion_tokens") == limit
+    is_open = not answer.tool_calls[-1].is_whole if answer.tool_calls else answer.finish == "stop"
     return (
         replace(answer, finish="length")
-        if is_full and answer.finish == "stop" and not answer.tool_calls
+        if is_full and is_open and answer.finish in ("stop", "tool_calls")
         else answer
     )
 
@@ -73,6 +74,14 @@ def ending_error(answer: Answer) -> ModelFailed | None:
     return Garbage(f"{fault} (finish_reason {finish})", hint=hint, cost_unknown=False)
 
 
+def _lacks_arguments(call: ToolCall, request: Request) -> bool:
+    """Return whether a call has not even `{}` for a tool with parameters. Such a call would run with all their defaults."""
+    tools = (tool.get("function", {}) for tool in request.tools)
+    return not call.arguments and any(
+        tool.get("name") == call.name and (tool.get("parameters") or {}).get("properties") for tool in tools
+    )
+
+
 def answer_error(answer: Answer, request: Request, limit: int) -> ModelFailed | None:
     """Return the error for an unusable answer, or None if it is usable. `limit` is the request's output token limit."""
     if answer.finish == "content_filter":
@@ -85,6 +94,8 @@ def answer_error(answer: Answer, request: Request, limit: int) -> ModelFailed | 
     if answer.finish == "length" and answer.tool_calls and not answer.tool_calls[-1].is_whole:
         name = answer.tool_calls[-1].name or "a tool"
         return OutputLimitReached(f"the call of {name} was cut off at the limit of {limit} output tokens")
+    if answer.tool_calls and not answer.has_reason and _lacks_arguments(answer.tool_calls[-1], request):
+        return broken_off(NO_REASON)
     if answer.text or answer.tool_calls:
         return None
     if answer.finish == "length":

@@ -389,6 +389,7 @@ class _PartialCall:
         return object_in("".join(self.arguments)) is not None
 
 
+UNFINISHED = ("length", "content_filter")
 _DATA = (b"data:", b"\xef\xbb\xbfdata:")  # A stream may begin with a byte order mark.
 # A relay that counts in UTF-16 may end one event with the first half of a surrogate pair, and begin the next with the second.
 _FIRST_HALF = re.compile(rb'(?<!\\)(?:\\\\)*(\\u[dD][89abAB][0-9a-fA-F]{2})"')
@@ -526,7 +527,11 @@ class StreamedAnswer(EventStream):
         choice = _first_choice(document)
         if choice.get("error"):
             raise self._broken(choice["error"])
-        self._finish = str(choice.get("finish_reason") or self._finish)[:FINISH_CHARS_MAX]
+        # A relay may end each stream with a `stop` of its own, which must not hide the model's reason.
+        if (finish := choice.get("finish_reason")) and not (
+            finish == "stop" and finish_of(self._finish) in UNFINISHED
+        ):
+            self._finish = str(finish)[:FINISH_CHARS_MAX]
         delta = as_mapping(choice.get("delta")) or {}
         self._extra.add(extra_fields(delta))
         self._cited += pages_in(delta.get("annotations"))

@@ -12,6 +12,7 @@ from vendors import events
 from aip import models
 from aip.client.deployment.model_settings import with_prices
 from aip.models import answer_checks, endings, responses
+from aip.models.chat import Request
 from aip.models.proxy.exchange import AnswerReader
 from aip.orchestration.parse import parse
 from aip.testing import platform
@@ -192,3 +193,40 @@ async def test_only_gemini_sees_another_name_for_a_tool_that_begins_with_a_digit
     named = body["tools"][0], body["tool_choice"], body["messages"][1]["tool_calls"][0]
     assert {entry["function"]["name"] for entry in named} == {sent}
     assert [call["function"]["name"] for call in answer["message"]["tool_calls"]] == ["3d", "_3d"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "finish", "tokens", "code"),
+    [
+        ("", "tool_calls", 50, "model.output_limit"),
+        ("", "", 7, "model.cut_off"),
+        ("{}", "", 50, None),
+        ("", "tool_calls", 7, None),
+    ],
+)
+def test_a_call_that_may_be_cut_does_not_run_with_its_defaults(arguments, finish, tokens, code):
+    tool = {"type": "function", "function": {"name": "refund", "parameters": {"properties": {"order": {}}}}}
+    request = Request(messages=({"role": "user", "content": "Go."},), tools=(tool,))
+    message = {
+        "tool_calls": [
+            {"id": "1", "type": "function", "function": {"name": "refund", "arguments": arguments}}
+        ]
+    }
+    usage = {"prompt_tokens": 1, "completion_tokens": tokens}
+    reader = AnswerReader("chat", is_stream=True, hides_usage=False)
+    chunk = {"choices": [{"index": 0, "delta": message, "finish_reason": finish or None}], "usage": usage}
+    reader.feed(f"data: {json.dumps(chunk)}\n\ndata: [DONE]\n\n".encode())
+    reader.usage(is_whole=True)
+    error = answer_checks.answer_error(answer_checks.cut_at(reader.answer, 50), request, 50)
+    assert (error and error.code) == code
+
+
+def test_a_relays_own_stop_hides_no_cut():
+    reader = AnswerReader("chat", is_stream=True, hides_usage=False)
+    for delta, finish in (({"content": "half"}, "length"), ({}, "stop")):
+        reader.feed(
+            f"data: {json.dumps({'choices': [{'index': 0, 'delta': delta, 'finish_reason': finish}]})}\n\n".encode()
+        )
+    reader.feed(b"data: [DONE]\n\n")
+    reader.usage(is_whole=True)
+    assert reader.answer.finish == "length"
