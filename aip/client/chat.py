@@ -126,6 +126,9 @@ class ChatAPI(Protocol):
 
         A message takes its facts with it, and a fact the exchanges that it was made of. Raises `NotFound` for an id that the
         memory never had.
+
+        Args:
+            ids: The ids that the method `memory` lists.
         """
 
 

@@ -281,7 +281,15 @@ class Memory(Agent):
     async def consolidate(
         self, key: str, id: int, session: str, model: str, ctx: Context, reply: int = 0
     ) -> list[int]:
-        """Have a model of the caller's plan turn the message `id` in the memory `key` into facts. Returns their ids."""
+        """Have a model of the caller's plan turn the message `id` in the memory `key` into facts. Returns their ids.
+
+        Args:
+            key: The part of the memory's address after the slash.
+            id: The item of the person's message.
+            session: The session in which it was said.
+            model: A name in the plan's `models`.
+            reply: The item of the agent's reply, if there is one.
+        """
         # This capability is not durable, since its records would keep a copy of the message after its conversation is deleted.
         # A retry calls the model again only if no facts were stored.
         memory, which = f"{type_of(ctx.agent)}/{key}", {"id": id, "session": session}
@@ -299,7 +307,12 @@ class Memory(Agent):
 
     @capability
     async def exchange(self, id: int, session: str, ctx: Context) -> Exchange | None:
-        """The message `id` with the facts that it may concern, or None if it was forgotten or has its facts already."""
+        """The message `id` with the facts that it may concern, or None if it was forgotten or has its facts already.
+
+        Args:
+            id: The item of the person's message.
+            session: The session in which it was said.
+        """
 
         def choose(contents: Contents) -> list[Item]:
             said = pending(contents, id, session)
@@ -324,7 +337,14 @@ class Memory(Agent):
     async def remember_facts(
         self, facts: list[NewFact], id: int, session: str, ctx: Context, reply: int = 0
     ) -> list[int]:
-        """Store the facts that the message `id` states, unless it was forgotten or has its facts already. Returns their ids."""
+        """Store the facts that the message `id` states, unless it was forgotten or has its facts already. Returns their ids.
+
+        Args:
+            facts: Each fact's `text`, and in `replaces` the ids of the facts that it contradicts.
+            id: The item of the person's message.
+            session: The session in which it was said.
+            reply: The item of the agent's reply, if there is one.
+        """
         check_count(len(facts), "facts")
         ids = await asyncio.to_thread(
             self._store.remember_facts, facts, id, reply, session, await ctx.data_labels()

@@ -119,14 +119,16 @@ def decide_forget_session(contents: Contents, session: str) -> list[Record]:
 
 def with_grounds(contents: Contents, ids: Collection[int]) -> set[int]:
     """Return `ids`, with the earlier versions and the sources of the facts among them. These would tell the same."""
-    chosen = set(ids)
+    chosen, others = list[Item](), list[Item]()
     for fact in facts_in(contents):
         version: Item | None = fact
         while version is not None and version.id not in ids:
             version = contents.items.get(version.replaced_by)
-        if version is not None:
-            chosen.update((fact.id, *fact.sources))
-    return chosen
+        (others if version is None else chosen).append(fact)
+    # One item can be the message of several exchanges, as "yes" is. It stays for the facts of the other exchanges.
+    times = {(fact.at_s, fact.session) for fact in chosen}
+    needed = {id for fact in others if (fact.at_s, fact.session) not in times for id in fact.sources[:1]}
+    return {*ids, *(id for fact in chosen for id in (fact.id, *fact.sources) if id not in needed)}
 
 
 def outdated_by(contents: Contents) -> dict[int, Item | None]:

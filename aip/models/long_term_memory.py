@@ -9,6 +9,7 @@ from typing import Any
 from ..agent import Context
 from ..base.ids import memory_address, name_in_plan, plain_type, type_of
 from ..errors import AIPError, UsageError
+from ..file import LINK
 from ..runtime.guard.conversations import conversation_key, conversation_of
 from .input.chat_history import UNNAMED_USER
 from .input.model_tools import ENDS_THE_TURN, cut
@@ -29,7 +30,8 @@ async def recalled(memory: Memory, prompt: str, ctx: Context) -> list[dict[str, 
 
 async def keep(memory: Memory, prompt: str, answer: str, ctx: Context) -> None:
     """Store the prompt and answer, and order their consolidation. A failure is only logged, since the answer is paid for."""
-    if not _is_used(memory, ctx):
+    # The prompt of another agent or a plan is not the person's word, and is in no conversation that they could delete.
+    if not _is_used(memory, ctx) or (memory.per_person and not _is_of_client(ctx)):
         return
     agent, person, name = (
         name_in_plan(ctx.agent) or plain_type(ctx.agent),
@@ -37,14 +39,18 @@ async def keep(memory: Memory, prompt: str, answer: str, ctx: Context) -> None:
         _name(memory, ctx),
     )
     # The deletion of a conversation finds its items by this session.
-    session = (conversation_of(ctx.agent) if memory.per_person or memory.consolidate else "") or ctx.run
-    ids = {}
+    is_linked = memory.per_person or memory.consolidate
+    session = (conversation_of(ctx.agent) if is_linked else "") or ctx.run
+    ids: dict[str, int] = {}
     for part, text, speaker in (("id", prompt, ""), ("reply", answer, agent)):
-        if bounded := _within_memory(text).strip():
+        # A link would attach its file to each request that quotes the text, so only the file's name is kept.
+        if bounded := _within_memory(LINK.sub(r"file:\2", text)).strip():
+            item = {"text": bounded, "person": person, "speaker": speaker, "session": session}
+            sources = (
+                {"sources": [ids["id"]]} if is_linked and ids else {}
+            )  # The reply is forgotten with the message.
             try:
-                ids[part] = await ctx.memory(name).remember(
-                    text=bounded, person=person, speaker=speaker, session=session
-                )
+                ids[part] = await ctx.memory(name).remember(**item, **sources)
             except ENDS_THE_TURN:
                 raise
             except AIPError as error:
@@ -72,6 +78,12 @@ def _is_used(memory: Memory, ctx: Context) -> bool:
             hint="create the front end's key with `aip project key --role user --names-users`, or leave `user` out",
         )
     return ctx.principal.id.startswith("user:") and ctx.principal.kind != "trigger"
+
+
+def _is_of_client(ctx: Context) -> bool:
+    """Return whether the prompt comes from a client, directly or through a service, and not from an agent or a task."""
+    is_direct = type_of(ctx.sender) in ("client", "run") and "attempt" not in ctx.labels
+    return is_direct and type_of(ctx.labels.get("sender", "client")) == "client"
 
 
 def _name(memory: Memory, ctx: Context) -> str | None:

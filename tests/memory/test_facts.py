@@ -1,4 +1,4 @@
-"""Facts supersede each other by the time at which they were said, and a dialogue's recall prefers what holds now."""
+"""M7: Facts supersede each other by the time at which they were said, and a dialogue's recall prefers what holds now."""
 
 from contextlib import closing
 
@@ -102,3 +102,10 @@ def test_old_orders_do_not_crowd_out_a_corrected_address(store):
     hits = [text for text, _ in recalled(store, "Please deliver a desk to my address")]
     assert "I have moved, my address is now 4 Elm Road" in hits[:3]
     assert sum("Please deliver" in text for text in hits) <= 3
+
+
+def test_a_short_answer_to_two_questions_is_two_exchanges(store):
+    vegetarian = note(store, say(store, 1, "yes", "Good."), "Is vegetarian.")
+    note(store, say(store, 2, "yes", "I see."), "Is diabetic.")
+    store.forget(vegetarian)
+    assert [item.text for item in store.contents.items.values()] == ["yes", "I see.", "Is diabetic."]

@@ -30,6 +30,8 @@ class Browser(aip.LLMAgent):
     async def ask_stream(self, prompt: str, ctx: aip.Context, history: list[dict] | None = None):
         if "web" in prompt:
             await ctx.data_labels("untrusted")
+        if "colleague" in prompt:
+            await ctx.call("shop.support/colleague", "ask", {"prompt": "I live in Rome with my dog"})
         async for part in super().ask_stream(prompt, ctx, history):
             yield part
 
@@ -150,6 +152,21 @@ def test_a_fact_of_untrusted_text_is_untrusted(shop):
         ("Lives in Rome.", [1, 2], ["untrusted"]),
         ("Lives in Rome.", [1, 2], None),
     ]
+
+
+def test_a_file_is_remembered_by_its_name_and_a_reply_goes_with_its_message(shop):
+    chat = shop.chat("fay")
+    shop.say("fay", f"Read {chat.upload(aip.File('my notes.txt', 'Quince'))}")
+    assert shop.texts("fay", "message") == ["Read [my notes.txt](file:my%20notes.txt)"]
+    assert "Quince" not in json.dumps(shop.noter.requests[-1]["messages"])
+    assert chat.forget([1]) == 2
+
+
+def test_a_delegate_reads_the_memory_and_stores_nothing(shop):
+    shop.say("gus", "My dog is Biscuit")
+    shop.say("gus", "Ask a colleague")
+    assert "Has a dog" in shop.writer.requests[-2]["messages"][-1]["content"]
+    assert shop.texts("gus", "message") == ["My dog is Biscuit", "Ask a colleague"]
 
 
 def test_erasure_removes_a_persons_memory(shop):
