@@ -61,7 +61,7 @@ from ..agent import Agent, Context, add_functions, capability, turn_of
 from ..agent.files import attached, report_left_out
 from ..base.ids import WORKSPACE, levels_below
 from ..errors import AIPError, NotFound, UsageError
-from ..file import File
+from ..file import LEFT_OUT, File
 from ..runtime.durable.recorder import WAITS
 from ..runtime.durable.turn_keys import Scope
 from ..runtime.guard.conversations import conversation_owner
@@ -216,7 +216,11 @@ class LLMAgent(Agent):
         async with aclosing(self._ask(prompt, ctx, streamed=False)) as parts:
             async for part in parts:
                 if "answer" in part:
-                    report_left_out(ctx, part.get("left_out", ()))
+                    report_left_out(ctx, gaps := part.get("left_out", ()))
+                    if (
+                        self._is_child and self._schema is None
+                    ):  # The lead's model reads nothing but the answer.
+                        return part["answer"] + "".join(f"\n\n[{LEFT_OUT}{gap}]" for gap in gaps)
                     return part["answer"]
         raise AssertionError("`_ask` ended with neither an answer nor an error")
 

@@ -233,6 +233,15 @@ async def test_an_attachment_that_is_not_handed_on_is_marked(setting, tool):
     assert last["left_out"] == ["a.csv: It was not handed on to member."]
 
 
+async def test_a_lead_reads_what_its_member_did_not_get():
+    long = aip.File("a.txt", "lamp " * 90_000)
+    writer = ScriptedModel("writer", tool_call("member", prompt=long.link), "42", "Done.")
+    member = configured(aip.LLMAgent, "member", {"model": "writer"})
+    async with platform(clerk(team=["member"]), member, writer) as p:
+        await p.call("clerk/a", "ask", prompt="Sum.", files=[long])
+    assert writer.requests[2]["messages"][-1]["content"].startswith("42\n\n[Left out: a.txt")
+
+
 @pytest.mark.parametrize("is_older", [False, True])
 async def test_a_delegate_that_waits_goes_on_with_the_prompt_that_it_began_with(
     is_older, monkeypatch, tmp_path
