@@ -7,10 +7,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ..agent import Context
-from ..base.ids import memory_address, name_in_plan, plain_type, type_of
+from ..base.ids import CALLER, memory_address, name_in_plan, plain_type, type_of
 from ..errors import AIPError, UsageError
 from ..file import LINK
 from ..runtime.guard.conversations import conversation_key, conversation_of
+from ..runtime.guard.sessions import RELAYED
 from .input.chat_history import UNNAMED_USER
 from .input.model_tools import ENDS_THE_TURN, cut
 from .input.window import MARK_CHARS
@@ -33,11 +34,8 @@ async def keep(memory: Memory, prompt: str, answer: str, ctx: Context) -> None:
     # The prompt of another agent or a plan is not the person's word, and is in no conversation that they could delete.
     if not _is_used(memory, ctx) or (memory.per_person and not _is_of_client(ctx)):
         return
-    agent, person, name = (
-        name_in_plan(ctx.agent) or plain_type(ctx.agent),
-        ctx.principal.id,
-        _name(memory, ctx),
-    )
+    agent = name_in_plan(ctx.agent) or plain_type(ctx.agent)
+    person, name = ctx.principal.id, _name(memory, ctx)
     # The deletion of a conversation finds its items by this session.
     is_linked = memory.per_person or memory.consolidate
     session = (conversation_of(ctx.agent) if is_linked else "") or ctx.run
@@ -46,9 +44,8 @@ async def keep(memory: Memory, prompt: str, answer: str, ctx: Context) -> None:
         # A link would attach its file to each request that quotes the text, so only the file's name is kept.
         if bounded := _within_memory(LINK.sub(r"file:\2", text)).strip():
             item = {"text": bounded, "person": person, "speaker": speaker, "session": session}
-            sources = (
-                {"sources": [ids["id"]]} if is_linked and ids else {}
-            )  # The reply is forgotten with the message.
+            # With the message as its source, the reply is forgotten when the message is.
+            sources = {"sources": [ids["id"]]} if is_linked and ids else {}
             try:
                 ids[part] = await ctx.memory(name).remember(**item, **sources)
             except ENDS_THE_TURN:
@@ -82,7 +79,9 @@ def _is_used(memory: Memory, ctx: Context) -> bool:
 
 def _is_of_client(ctx: Context) -> bool:
     """Return whether the prompt comes from a client, directly or through a service, and not from an agent or a task."""
-    is_direct = type_of(ctx.sender) in ("client", "run") and "attempt" not in ctx.labels
+    is_direct = type_of(ctx.sender) in ("client", "run") and {"attempt", RELAYED, CALLER}.isdisjoint(
+        ctx.labels
+    )
     return is_direct and type_of(ctx.labels.get("sender", "client")) == "client"
 
 

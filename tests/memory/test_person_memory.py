@@ -104,6 +104,8 @@ def shop():
 def test_a_person_is_remembered_in_a_new_conversation_and_to_nobody_else(shop):
     shop.say("kim", "My dog is Biscuit")
     assert shop.reminded("kim", "What is my dog called?")[0]["text"] == "Has a dog, Biscuit."
+    (conversation, *_) = shop.chat("kim").conversations()
+    assert "started_work" not in shop.chat("kim").conversation(conversation["conversation"])["turns"][0]
     assert shop.reminded("lee", "What is my dog called?") == []
     assert "Biscuit" not in json.dumps(shop.chat("lee").memory())
 

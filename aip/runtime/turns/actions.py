@@ -21,6 +21,7 @@ from ...base.ids import (
     check_address,
     is_channel,
     is_standing,
+    is_well_known,
     plain_type,
     type_name,
     type_of,
@@ -298,7 +299,9 @@ class Actions:
             Context(cast(Any, turn)).log.warning(UNSEEN, capability)
         if not (new.timer and new.timer.cancels):
             await turn.stand_for_twin(target)  # A durable message does not inherit this turn's labels.
-            await services.note_started(cause, new.capability or "an agent")
+            # A memory's consolidation is no act of the turn: it is safe to repeat, and never reports back.
+            if not (new.capability == "consolidate" and is_well_known(new.recipient)):
+                await services.note_started(cause, new.capability or "an agent")
         return await services.send(new)
 
     async def stream(
