@@ -7,7 +7,6 @@ from typing import Any
 
 from ...compute.bundle import warn_once
 from ...errors import UsageError
-from ...messaging.chats import has_model_loop
 from ...orchestration.plan import Plan
 
 
@@ -16,10 +15,14 @@ def check_memories(plan: Plan, file: str, manifests: Mapping[str, Mapping[str, A
     models = [name.removeprefix("models.") for name in plan.agents if name.startswith("models.")]
     for name, agent in plan.agents.items():
         memory = agent.config.get("memory")
-        if not (isinstance(memory, Mapping) and has_model_loop(manifests[name])):
+        if not isinstance(memory, Mapping):
             continue
+        # These are imported late, since `aip submit` needs them for no other plan.
+        from ...messaging.chats import has_model_loop
         from ...models.llm_settings import SHARED, contradiction_in
 
+        if not has_model_loop(manifests[name]):
+            continue
         place, model = (
             f"{file}: agents.{name}.config.memory",
             str(memory.get("consolidate") or "").removeprefix("models."),
