@@ -1,5 +1,5 @@
 # Sourced by .ci/run and .ci/nightly: chooses the interpreter from which a new environment is made, unless AIP_PYTHON names one.
-# A Python that was compiled without optimisations, as pyenv's is by default, takes up to 50 % longer for the tests.
+# A Python that was compiled without optimisations, as pyenv's is by default, takes about 50 % longer to import AIP.
 # Where micromamba is installed, conda-forge's build of the same Python version takes its place.
 
 if [ -z "${AIP_PYTHON:-}" ] && command -v micromamba >/dev/null && version=$(python3 -c '
