@@ -25,12 +25,36 @@ def pages() -> Any:
 
 
 @pytest.mark.parametrize(
-    "name", ["api.md", "commands.md", "errors.md", "metrics.md", "plan-keys.md", "settings.md", "stores.md"]
+    "name", ["api", "commands", "errors", "limits", "metrics", "plan-keys", "settings", "stores"]
 )
 def test_a_generated_page_is_current(pages: Any, name: str) -> None:
-    assert pages.page(name) == (REFERENCE / name).read_text(encoding="utf-8"), (
+    assert pages.page(f"{name}.md") == (REFERENCE / f"{name}.md").read_text(encoding="utf-8"), (
         "run scripts/generate/reference"
     )
+
+
+@pytest.mark.parametrize(
+    ("value", "kind", "text"),
+    [
+        (10_000, None, "10,000"),
+        (0.25, None, "0.25"),
+        (4 << 20, "bytes", "4 MiB"),
+        (20_000_000, "bytes", "20 MB"),
+        (1_500, "bytes", "1,500 bytes"),
+        (3600.0, "seconds", "1 hour"),
+        (90, "seconds", "90 seconds"),
+        (0.5, "seconds", "0.5 seconds"),
+        (0, "seconds", "0 seconds"),
+    ],
+)
+def test_a_limit_is_shown_exactly(pages: Any, value: float, kind: str | None, text: str) -> None:
+    assert pages.limits_page.amount(value, kind) == text
+
+
+def test_each_placeholder_of_a_limit_is_filled_or_fails(pages: Any) -> None:
+    assert "{{aip" not in (REFERENCE / "limits.md").read_text(encoding="utf-8")
+    with pytest.raises(AttributeError, match="GONE_MAX"):
+        pages.limits_page.filled("{{aip.messaging.chats.GONE_MAX}}")
 
 
 def test_every_error_code_is_on_the_page_of_errors() -> None:

@@ -1,7 +1,7 @@
-"""The section "A first example" of each guide, as a reader follows it: its files are written and its commands typed, in order.
+"""The sections "A first example" and "Example: …" of the guides, as a reader follows them: files are written and commands typed.
 
-A file is a code block after its name and a colon. A later block of the same name replaces it. The guides in `WHOLE` are
-also followed to their end, at night; there a block without a name is only an excerpt. A guide's `/tmp` is a folder of the test.
+A file is a code block after its name and a colon. A later block of the same name replaces it. A guide's `/tmp` is a folder of
+the test.
 """
 
 from __future__ import annotations
@@ -25,63 +25,23 @@ from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 
-EXAMPLE = re.compile(r"^## A first example\n(.*?)(?=^## |\Z)", re.MULTILINE | re.DOTALL)
+EXAMPLE = re.compile(r"^## (A first example|Example: [^\n]+)\n(.*?)(?=^## |\Z)", re.MULTILINE | re.DOTALL)
 BLOCK = re.compile(r"(?:`([\w/-]+\.\w+)`:\n\n)?^(```(\w+)\n(.*?)^```)", re.MULTILINE | re.DOTALL)
-GUIDES = {
-    page.stem: page.read_text(encoding="utf-8") for page in sorted((ROOT / "docs" / "guides").glob("*.md"))
+EXAMPLES = {
+    re.sub(r"\W+", "-", f"{page.stem} {heading.removeprefix('Example: ')}").lower(): text
+    for page in sorted((ROOT / "docs" / "guides").glob("*.md"))
+    for heading, text in EXAMPLE.findall(page.read_text(encoding="utf-8"))
 }
-EXAMPLES = {name: found[1] for name, text in GUIDES.items() if (found := EXAMPLE.search(text))}
 GATEWAY_PORT = "8700"
-# These take about ten seconds each, or more. The others must fit into a minute of CI together.
-NIGHTLY = {
-    "adapters",
-    "approvals",
-    "budgets",
-    "chat",
-    "console",
-    "debugging",
-    "effects",
-    "front-ends",
-    "guard",
-    "knowledge",
-    "mcp",
-    "messages",
-    "models",
-    "rehearsals",
-    "rules",
-    "testing",
-    "tools",
-    "transcripts",
-    "triggers",
-    "workspace",
-}
-WHOLE = {
-    "adapters",
-    "approvals",
-    "budgets",
-    "changing-code",
-    "durable",
-    "effects",
-    "guard",
-    "planning",
-    "policies",
-    "rehearsals",
-    "testing",
-    "tools",
-    "transcripts",
-    "typed-output",
-    "workspace",
-}
-SANDBOXED = {"rehearsals", "sandbox", "workspace"}
+# Each example takes about ten seconds, so CI follows these, and the night all.
+IN_CI = {f"{page}-a-first-example" for page in ("durable", "memory", "project", "sandbox", "teams")}
 
 
 def cases() -> Iterator[object]:
-    for name, first in EXAMPLES.items():
-        marks = [contained] * (name in SANDBOXED)
-        if name in WHOLE:
-            yield pytest.param(GUIDES[name], id=f"{name}-whole", marks=[*marks, pytest.mark.nightly])
-        if name not in WHOLE & NIGHTLY:
-            yield pytest.param(first, id=name, marks=marks + [pytest.mark.nightly] * (name in NIGHTLY))
+    for name, text in EXAMPLES.items():
+        is_sandboxed = any(word in text for word in ("sandbox", "workspace", "rehears"))
+        marks = [contained] * is_sandboxed + [pytest.mark.nightly] * (name not in IN_CI)
+        yield pytest.param(text, id=name, marks=marks)
 
 
 @pytest.fixture(scope="module")
@@ -91,10 +51,8 @@ def model_url() -> Iterator[str]:
 
 
 @pytest.fixture(params=cases())
-def example(request: pytest.FixtureRequest, platform: Platform, thorough: bool) -> Iterator[str]:
+def example(request: pytest.FixtureRequest, platform: Platform) -> Iterator[str]:
     """The text of an example. Its runs end with the test, since other tests share the platform."""
-    if thorough and request.param in [EXAMPLES[name] for name in WHOLE]:
-        pytest.skip("the whole guide is followed")
     with socket.create_server(("127.0.0.1", 0)) as free:
         text = request.param.replace(GATEWAY_PORT, str(free.getsockname()[1]))
     plans = re.findall(r"metadata: {name: ([\w-]+)}", text)
@@ -132,7 +90,7 @@ def scratch() -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_a_first_example_has_only_files_and_commands(name: str) -> None:
+def test_an_example_has_only_files_and_commands(name: str) -> None:
     blocks = BLOCK.findall(EXAMPLES[name])
     assert "console" in {language for _, _, language, _ in blocks}
     assert [block for file, block, language, _ in blocks if not file and language != "console"] == []
