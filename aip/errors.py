@@ -6,7 +6,7 @@ same details: no program has to parse their texts.
 
     AIPError
     ├─ UserError            the caller's input is wrong; the same input fails again
-    │  ├─ UsageError · PlanInvalid · NotFound · InvalidPayload · UnknownCapability · Unavailable
+    │  ├─ UsageError · PlanInvalid · NotFound · InvalidPayload · UnknownCapability · Unavailable (or: ExtraMissing)
     ├─ Refused              the guard refused; nothing was dispatched
     │  ├─ Killed · Denied · ApprovalNeeded · CircuitOpen · BulkheadFull · BudgetExceeded · BudgetNotDrawn
     ├─ Undelivered          the platform could not finish the exchange
@@ -147,6 +147,12 @@ class Unavailable(UserError):
     """This installation or version of AIP lacks the requested feature."""
 
     code = "user.unavailable"
+
+
+class ExtraMissing(Unavailable):
+    """The feature needs an extra of AIP that is not installed. `details["extra"]` names it."""
+
+    code = "user.unavailable.extra"
 
 
 class Refused(AIPError):

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from .agent import AgentCard
 from .base.ids import base_type
+from .base.system.extras import require
 from .client import Place, connect
 from .errors import NotFound, PlatformUnavailable, UsageError
 from .orchestrator import located
@@ -164,6 +165,7 @@ async def _read(url: str, most: int) -> bytes:
 
 def _open_gateway(home: Home, host: str, port: int, public: str = "") -> str:
     """Add this endpoint, and optionally a public agent type, to the gateway's deployment. Return the gateway's URL."""
+    require("ray", "the gateway")
     from aip.actors.serving import deployment as serving
 
     from .gateway.settings import APP, load

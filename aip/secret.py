@@ -18,9 +18,11 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
-from .base.system import KEYRING_SERVICE, from_keyring
+from .base.system import KEYRING_SERVICE, from_keyring, keyring_note
+from .base.system.extras import lacks, require
 from .base.system.private_file import remove_path, write_private
 from .errors import Denied, NotFound, UsageError
 from .storage import stores
@@ -61,7 +63,8 @@ def resolve(reference: str, home: Home | None = None) -> str:
     raise NotFound(
         f"no secret {name}: not the environment variable {name} of this process (a platform keeps the environment that it"
         f" was started in), not the file {path}, not in the keyring, not in the .env of a running `aip dev`",
-        hint=f"store it with `aip secret set {name}`, which takes effect at once; or export {name} and restart the platform",
+        hint=f"store it with `aip secret set {name}`, which takes effect at once; or export {name} and restart the platform"
+        + keyring_note(),
         secret=name,
     )
 
@@ -129,6 +132,7 @@ def keep_in_file(name: str, value: str, home: Home | None = None) -> Path:
 
 def keep_in_keyring(name: str, value: str, home: Home | None = None) -> None:
     """Store a secret in the keyring. Raises `Denied` if that would change the data directory's encryption key."""
+    require("keys", "the keyring")
     import keyring
     import keyring.errors
 
@@ -165,9 +169,6 @@ def names(home: Home | None = None) -> list[str]:
 
 def forget(name: str, home: Home | None = None) -> list[str]:
     """Remove a secret from its file and from the keyring, and return where it was. Raises `NotFound` if it was in neither."""
-    import keyring
-    import keyring.errors
-
     check_successor(home or Home.find(), name, None)
     sources = []
     path = file_of(name, home)
@@ -175,11 +176,12 @@ def forget(name: str, home: Home | None = None) -> list[str]:
         with held(path.parent):
             remove_path(path)
         sources.append(str(path))
-    try:
-        keyring.delete_password(KEYRING_SERVICE, name)
-        sources.append("keyring")
-    except keyring.errors.KeyringError:
-        pass  # The keyring lacks the secret, or there is no keyring.
+    if not lacks("keys"):
+        import keyring.errors
+
+        with suppress(keyring.errors.KeyringError):  # The keyring lacks the secret, or there is no keyring.
+            keyring.delete_password(KEYRING_SERVICE, name)
+            sources.append("keyring")
     if not sources:
-        raise NotFound(f"no secret {name} is stored here", hint="see `aip secret list`")
+        raise NotFound(f"no secret {name} is stored here", hint=f"see `aip secret list`{keyring_note()}")
     return sources

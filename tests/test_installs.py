@@ -15,11 +15,12 @@ from pathlib import Path
 import httpx2
 import pytest
 from uv import find_uv_bin
-from wheel_kit import ROOT, clone, limit_files, run_assistant
+from wheel_kit import PIP, ROOT, clone, limit_files, run_assistant, run_desk
 
 from aip.actors.launch import launcher
 from aip.actors.launch.ray_head import free_port
 from aip.actors.records.platform import read_record
+from aip.base.system.extras import SLIM, SLIM_MODULES
 from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.index, pytest.mark.timeout(1_800)]
@@ -55,6 +56,27 @@ ADAPTER_TESTS = tuple(
         "ungoverned",
     )
 )
+
+SLIM_PACKAGES_MAX, SLIM_BYTES_MAX = (
+    47,
+    130 * 10**6,
+)  # Raise these only on purpose. Python's bytecode does not count.
+ON_AN_EMBEDDED_PLATFORM = {
+    "web": """
+import aip
+from starlette.testclient import TestClient
+
+with aip.embed({"metadata": {"name": "desk"}, "agents": {"records": "aip.records:Records"}}):
+    assert TestClient(aip.routes()).get("/v1/approvals").status_code == 401
+""",
+    "memory": """
+import aip
+
+with aip.embed({"metadata": {"name": "desk"}, "agents": {"records": "aip.records:Records"}}) as platform:
+    platform.call("memory/notes", "remember", {"text": "Ada lives in Bern."})
+    assert "Bern" in platform.call("memory/notes", "recall", {"query": "Where is Ada's home?"})[0]["text"]
+""",
+}
 
 
 class Project:
@@ -120,6 +142,21 @@ class Project:
         port = free_port()
         self.run(aip, "up", "--gateway", f"127.0.0.1:{port}")
         assert httpx2.get(f"http://127.0.0.1:{port}/openapi.json", trust_env=False).json()["paths"]
+
+    def check_desk(self, python: Path) -> None:
+        """Run the slim distribution's main job."""
+        run_desk(partial(self.run, python.with_name("aip")), python, self.folder, self.environment)
+
+    def add(self, tool: str, *requirements: str | Path) -> Path:
+        """Install with pip or uv into the project's environment, which the first call makes, and return its interpreter."""
+        python = self.place / "venv" / "bin" / "python"
+        if not python.exists():
+            self.run(UV, "venv", self.place / "venv")
+        if tool == "uv":
+            self.run(UV, "pip", "install", "--python", python, *requirements)
+        else:
+            self.run(*PIP, "--python", python, "install", "--no-compile", *requirements)
+        return python
 
     def check_refund(self, *python: str | Path) -> None:
         """Run the README's first job, from a copy of its files."""
@@ -230,3 +267,67 @@ def test_python_m_aip_starts_it_for_a_user_who_is_not_root(project: Project, whe
         for folder in (project.place, project.folder):
             os.chown(folder, user.pw_uid, user.pw_gid)
     project.check_assistant(python, "-m", "aip")
+
+
+@pytest.mark.parametrize("form", ["wheel", "git"])
+def test_pip_starts_it(project: Project, source: Path, wheel: Path, form: str) -> None:
+    python = project.add("pip", wheel if form == "wheel" else f"git+{source.as_uri()}")
+    project.check_assistant(python.with_name("aip"))
+
+
+# The slim distribution -----------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def slim_wheel(source: Path) -> Path:
+    """The wheel that was built from the slim distribution's sdist."""
+    subprocess.run([UV, "build", "--quiet", "--python", PYTHON, source / "configs" / "slim"], check=True)
+    return next(source.glob("configs/slim/dist/*.whl"))
+
+
+@pytest.mark.parametrize("tool", ["pip", "uv"])
+@pytest.mark.parametrize("form", ["wheel", "git"])
+def test_slim_is_small_and_runs_its_main_job(
+    project: Project, source: Path, slim_wheel: Path, form: str, tool: str
+) -> None:
+    url = f"git+{source.as_uri()}#subdirectory=configs/slim"
+    python = project.add(tool, slim_wheel if form == "wheel" else url)
+    (site,) = python.parents[1].glob("lib/python*/site-packages")
+    size_bytes = sum(
+        path.stat().st_size for path in site.rglob("*") if path.is_file() and path.suffix != ".pyc"
+    )
+    packages = len(list(site.glob("*.dist-info")))
+    print(f"{packages} packages, {size_bytes / 10**6:.1f} MB")
+    assert packages <= SLIM_PACKAGES_MAX
+    assert size_bytes <= SLIM_BYTES_MAX
+    project.check_desk(python)
+
+
+def test_uv_run_starts_slim_in_a_project(project: Project, source: Path) -> None:
+    project.run(UV, "init", "--bare")
+    project.run(UV, "add", f"git+{source.as_uri()}#subdirectory=configs/slim")
+    project.run(UV, "add", f"{SLIM}[opa]")
+    project.run(UV, "run", "python", "-c", "import opa_client")
+    project.check_desk(project.folder / ".venv" / "bin" / "python")
+
+
+@pytest.mark.parametrize("extra", SLIM_MODULES)
+def test_the_command_in_an_error_completes_slim(project: Project, slim_wheel: Path, extra: str) -> None:
+    project.add("uv", slim_wheel)
+    python = project.add("pip", f"{SLIM}[{extra}]")
+    modules = ", ".join(SLIM_MODULES[extra])
+    project.run(
+        python, "-c", f"import {modules}; from aip.base.system import extras; extras.require({extra!r}, '')"
+    )
+    if extra == "ray":
+        project.check_gateway(python.with_name("aip"))
+        project.check_assistant(python.with_name("aip"))
+    elif extra in ON_AN_EMBEDDED_PLATFORM:
+        project.run(python, "-c", ON_AN_EMBEDDED_PLATFORM[extra])
+
+
+def test_the_doctor_warns_of_slim_beside_the_whole(project: Project, wheel: Path, slim_wheel: Path) -> None:
+    project.add("uv", slim_wheel)
+    python = project.add("uv", wheel)
+    assert "are both installed" in project.run(python.with_name("aip"), "doctor")
+    project.check_desk(python)

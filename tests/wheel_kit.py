@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import resource
+import signal
 import subprocess
 import sys
 import venv
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from importlib import metadata
 from pathlib import Path
 
@@ -81,6 +84,89 @@ def run_assistant(aip: Callable[..., str], project: Path) -> None:
         aip("approve", waiting["id"])
         aip("chat", "--continue")  # Follows the turn, unless it has ended already.
     assert "refunded a lamp" in model.requests[1]["messages"][-1]["content"]
+
+
+DESK = """
+import os
+from pathlib import Path
+
+import aip
+
+
+class Support(aip.LLMAgent):
+    model = "writer"
+
+    @aip.capability(effect=True)
+    def refund(self, order_id: str, usd: int) -> str:
+        with Path(os.environ["PAYMENTS"]).open("a") as payments:
+            print(order_id, usd, file=payments)
+        return f"refunded {usd} USD"
+"""
+DESK_PLAN = """
+apiVersion: aip/v2
+kind: Plan
+metadata: {name: desk}
+limits: {budget: {usd: 5}}
+rules:
+  - {name: large, capability: refund, when: args.usd > 50, then: approval}
+  - {name: huge, capability: refund, when: args.usd > 1000, then: deny}
+models:
+  writer: {base_url: "URL", model: small, prices: {input: 1, output: 1}}
+agents:
+  support: {use: "desk:Support"}
+"""
+APPLICATION = """
+import sys
+
+import aip
+
+with aip.embed("plan.yaml"):
+    print("open", flush=True)
+    sys.stdin.read()
+"""
+
+
+@contextmanager
+def application(python: Path, folder: Path, environment: Mapping[str, str]) -> Iterator[None]:
+    """Run an application that embeds the folder's plan, and end it with `kill -9`."""
+    with subprocess.Popen(
+        [python, "-c", APPLICATION],
+        cwd=folder,
+        env=environment,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    ) as process:
+        try:
+            assert process.stdout.readline() == "open\n"
+            yield
+        finally:
+            os.killpg(process.pid, signal.SIGKILL)
+
+
+def run_desk(aip: Callable[..., str], python: Path, folder: Path, environment: Mapping[str, str]) -> None:
+    """Run the slim distribution's main job: an embedded chat agent, whose refund waits for an approval through `kill -9`."""
+    payments = folder.parent / "payments.txt"
+    environment = {**environment, "PAYMENTS": str(payments)}
+    refunds = [
+        ("refund", {"order_id": name, "usd": usd}) for name, usd in [("A", 9), ("B", 5_000), ("C", 80)]
+    ]
+    with scripted(*(Say(calls=(call,)) for call in refunds), Say("Your money is on its way.")) as model:
+        (folder / "desk.py").write_text(DESK)
+        (folder / "plan.yaml").write_text(DESK_PLAN.replace("URL", model.url))
+        assert "no problem found" in aip("plan", "check", "plan.yaml")
+        with application(python, folder, environment):
+            aip("chat", "desk.support", "Refund my three orders", code=WAITS_FOR_A_PERSON)
+        assert payments.read_text() == "A 9\n"
+        with application(python, folder, environment):
+            (waiting,) = until(lambda: json.loads(aip("approve", "-o", "json")))
+            aip("approve", waiting["id"])
+            until(lambda: len(model.requests) == len(refunds) + 1)
+            aip("kill", "platform", "--reason", "a test")
+    assert payments.read_text() == "A 9\nC 80\n"
+    assert "huge" in model.requests[2]["messages"][-1]["content"]
+    aip("audit", "verify")
 
 
 def required_by(first: metadata.Distribution) -> set[str]:

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from aip.base.ids import ANY, type_of
+from aip.base.system.extras import require
 from aip.errors import AIPError, NotFound, from_record, to_record
 from aip.identity.reputation import Beta
 from aip.runtime import codec
@@ -158,6 +159,7 @@ class RegistryResolver:
         return await self._broker.view_file(work, link, page)
 
     async def read_files(self, work: Envelope, call: bytes) -> Any:
+        require("memory", "a model's search in an attached file")
         # Imported late: this module's libraries are needed only when a model reads more of a file.
         from aip.memory.linked_files import answer
 

@@ -102,6 +102,7 @@ def start(
     Raises `PlatformUnavailable`, or `FromLater` if a newer AIP version wrote the data directory.
     """
     # Imported late: every command imports this module.
+    from aip.base.system.extras import require
     from aip.runtime.journal.later_versions import refuse_later_home
 
     from . import keys, replicas
@@ -117,6 +118,7 @@ def start(
                     hint="stop the platform first: `aip down` ends it",
                 )
             return running
+        require("ray", "a platform of its own", "start the application that calls `aip.embed`")
         refuse_without_database()
         refuse_cache(home, is_attached=is_attached)
         limits = clear_for_start(home, on_progress)
@@ -196,6 +198,7 @@ def clear_for_start(home: Home, on_progress: Progress) -> dict[str, float]:
     """Check a data directory before a start, and clean up after its previous platform. Return the `limits` of aip.yaml."""
     _refuse_held(home)
     refuse_half_restored(home)
+    _require_extras(home)
     _make_room(home)
     _refuse_shared_nodes(home)
     stale = read_record(home)
@@ -234,6 +237,24 @@ def _refuse_held(home: Home) -> None:
     if is_held(home):
         refuse_embedded(record := read_record(home))
         raise out_of_reach(home, record)
+
+
+def _require_extras(home: Home) -> None:
+    """Raise `ExtraMissing` if the data directory has data or settings that a slim installation would have to ignore."""
+    # Imported late: every command imports this module.
+    from aip.base.system.extras import lacks, require
+    from aip.governance.policy.opa_client import load_settings
+    from aip.storage.settings import RECOVERY_RECORD
+
+    for extra, path in (
+        ("memory", stores.MEMORY.at(home)),
+        ("memory", stores.OUTSIDE.at(home)),
+        ("keys", home.root / RECOVERY_RECORD),
+    ):
+        if path.exists():
+            require(extra, f"the data in {path}")
+    if lacks("opa") and load_settings(home).url:
+        require("opa", "`opa` in aip.yaml")
 
 
 def _make_room(home: Home) -> None:

@@ -303,9 +303,10 @@ VERSIONS_TIMEOUT_S = 30.0
 
 def versions_here() -> dict[str, str]:
     # Imported late: every command imports this module, and few compare versions.
-    from importlib.metadata import version
+    from aip.base.system.extras import version_of
 
-    return {"AIP": VERSION, "Ray": version("ray"), "Python": platform.python_version()}
+    versions = {"AIP": VERSION, "Ray": version_of("ray"), "Python": platform.python_version()}
+    return {name: number for name, number in versions.items() if number}
 
 
 def versions_of_ray(python: str) -> dict[str, str]:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Container, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from aip.base.ids import ANY, project_of
+from aip.base.system.extras import require
 from aip.identity import outside_agents
 from aip.identity.outside_agents import FORM, HEARTBEAT_S, OutsideAgent, OutsideAgents
 from aip.results.registry import Announced, FoundAgent
@@ -71,6 +72,7 @@ class AgentDirectory:
 
     def _search(self, project: str) -> AgentSearch:
         if project not in self._projects:
+            require("memory", "the search for agents")
             from aip.identity.agent_search import AgentSearch  # Imported late, because it needs numpy.
 
             search = self._projects[project] = AgentSearch()
@@ -90,7 +92,7 @@ class AgentDirectory:
     # Outside agents
 
     def announce(self, project: str, card: bytes, by: str, proven: str = "") -> Announced:
-        journal, search = self._open(), self._search(project)
+        search, journal = self._search(project), self._open()  # A refused search must leave no journal.
         is_full = len(self._outside.of(project)) >= outside_agents.AGENTS_MAX
         lost = search.lost_longest(self._monotonic()) if is_full else ""
         agent, written = self._outside.announce(project, card, by, self._clock(), proven, lost)

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from ..base.system.extras import install_command
 from ..errors import AgentFailed, AIPError, Refused, Unavailable, UsageError
 from ..runtime.agent_error import agent_error
 from ..runtime.turns.turn import CURRENT
@@ -117,9 +118,7 @@ def _is_of(error: BaseException, packages: tuple[str, ...]) -> bool:
 
 def missing(extra: str) -> Unavailable:
     """Return the error for a framework that is not installed."""
-    return Unavailable(
-        f"{extra} is not installed", hint=f"pip install 'agent-infrastructure-platform[{extra}]'"
-    )
+    return Unavailable(f"{extra} is not installed", hint=install_command(extra))
 
 
 def cannot_wait(tool: str) -> UsageError:

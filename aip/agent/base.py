@@ -19,7 +19,7 @@ from ..runtime.codec import validated
 from ..runtime.terms import API_VERSIONS, PLAIN, STATED_VERSION, Terms
 from .context import Context
 from .contract import Capability, Mark
-from .folders import folders_of, workspace_of
+from .folders import folders_of, recalls, workspace_of
 from .method_calls import guarded
 
 _INTERPRETER = os.urandom(8).hex()  # This tells apart processes that have had the same id.
@@ -157,6 +157,7 @@ def manifest(kind: type[Agent]) -> dict[str, Any]:
         **({"keeps_conversation": True} if kind.keeps_conversation else {}),
         **({"folders": folders} if (folders := folders_of(kind, {})) else {}),
         **({} if (workspace := workspace_of(kind, {})) is None else {"workspace": workspace}),
+        **({"recalls": True} if recalls(getattr(kind, "memory", None)) else {}),
         "config": None if kind.Config is None else _adapter(kind).json_schema(),
         "capabilities": {
             spec.name: {

@@ -55,3 +55,9 @@ def workspace_of(kind: type, config: Mapping[str, Any]) -> bool | None:
     if field.json_schema_extra == HAS_WORKSPACE if field else by_class:
         return config.get("workspace", by_class) is True
     return None
+
+
+def recalls(memory: object) -> bool:
+    """Return whether the setting `memory` of an `LLMAgent`, as a mapping or an object, turns its long-term memory on."""
+    given = memory if isinstance(memory, Mapping) else getattr(memory, "__dict__", {})
+    return any(map(given.get, ("recall", "per_person", "consolidate")))

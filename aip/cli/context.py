@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import platform as machine
 import sys
-from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import click
 
+from ..base.system.extras import version_of
 from ..errors import Unavailable, UsageError
 from ..storage.settings import VERSION
 from .framework import text
@@ -104,7 +104,7 @@ def login(
 
 def compare_versions(remote: Json) -> list[str]:
     """Describe each version difference between the remote platform and this machine, with its consequence."""
-    local = {"aip": VERSION, "python": machine.python_version(), "ray": version("ray")}
+    local = {"aip": VERSION, "python": machine.python_version(), "ray": version_of("ray")}
     consequences = {
         "aip": "one of them may not know all keys of a plan",
         "python": "your agents run with the platform's version",
@@ -113,7 +113,8 @@ def compare_versions(remote: Json) -> list[str]:
     return [
         f"{name} is {remote[name]} on the platform and {number} here: {consequences[name]}"
         for name, number in local.items()
-        if remote[name].split(".")[:2] != number.split(".")[:2]  # Compare only the major and minor version.
+        # Compare only the major and minor version. A slim installation may have no Ray.
+        if number and remote[name] and remote[name].split(".")[:2] != number.split(".")[:2]
     ]
 
 

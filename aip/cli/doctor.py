@@ -7,7 +7,6 @@ facts. A check's status is `ok`, `warn` (a platform can run, with some drawback)
 from __future__ import annotations
 
 import asyncio
-import importlib.metadata
 import importlib.util
 import json
 import os
@@ -42,6 +41,7 @@ from aip.actors.retention import growth
 from aip.base.system import (
     SHARED_MEMORY,
     all_processes,
+    extras,
     is_linux,
     lasting_disk,
     open_files_max,
@@ -59,9 +59,7 @@ from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.site import headquarters_status
 from aip.governance.policy import opa_client
 from aip.governance.projects import names
-from aip.memory import reranker
 from aip.memory import settings as memory_settings
-from aip.memory.embedding import load
 from aip.results.approvals import BudgetStatus
 from aip.runtime.guard.waiting import budget_warning
 from aip.runtime.journal.disk import open_journals
@@ -179,6 +177,8 @@ class Facts:
     loss_warning: str = ""  # Why the data directory's disk will not last, if that is known.
     out_of_reach: OutOfReach | None = None  # Why the running platform cannot be used from here.
     is_embedded: bool = False  # Whether an application, and not Ray, runs the platform or ran it last.
+    lacking_extras: tuple[str, ...] = ()  # The extras that a slim installation does not have.
+    has_both_distributions: bool = False
 
 
 def doctor(home: Home) -> list[Finding]:
@@ -246,8 +246,8 @@ def examine(facts: Facts) -> list[Finding]:
     """Run all checks, in the order in which their problems should be fixed."""
     return [
         _python(facts),
-        _ray(facts),
-        _ray_import(facts),
+        *_installation(facts),
+        *(() if "ray" in facts.lacking_extras else (_ray(facts), _ray_import(facts))),
         _home(facts),
         _sockets(facts),
         _permissions(facts),
@@ -269,7 +269,7 @@ def examine(facts: Facts) -> list[Finding]:
         _images(facts),
         _opa(facts),
         _headquarters(facts),
-        _embedding(facts),
+        *(() if "memory" in facts.lacking_extras else (_embedding(facts),)),
         _other_rays(facts),
         *_names(facts),
     ]
@@ -285,6 +285,14 @@ def _python(facts: Facts) -> Finding:
     text = f"Python {facts.python[0]}.{facts.python[1]}"
     hint = f"use Python {first[0]}.{first[1]} to {last[0]}.{last[1]}"
     return _finding("python", text, first <= facts.python <= last, hint, Status.FAIL)
+
+
+def _installation(facts: Facts) -> list[Finding]:
+    if facts.has_both_distributions:
+        text = f"{extras.WHOLE} and {extras.SLIM} are both installed, and overwrite each other's files"
+        return [Finding("installation", Status.WARN, text, "uninstall both, then install one")]
+    text = f"slim, without the extras {', '.join(facts.lacking_extras)}"
+    return [Finding("installation", Status.OK, text)] if facts.lacking_extras else []
 
 
 def _ray(facts: Facts) -> Finding:
@@ -630,7 +638,7 @@ def gather(home: Home) -> Facts:
     sealed_under, at_rest_problem = _sealing(home)
     return Facts(
         python=sys.version_info[:2],
-        ray_version=_version("ray"),
+        ray_version=extras.version_of("ray"),
         ray_import_s=import_s,
         ray_import_error=import_error,
         slow_imports=tuple(name for name in SLOW_IMPORTS if importlib.util.find_spec(name) is not None),
@@ -670,6 +678,8 @@ def gather(home: Home) -> Facts:
         is_embedded=holder_lock_path(home).exists(),
         parts=growth.measure(home, time.time()),
         is_linux=is_linux(),
+        lacking_extras=tuple(filter(extras.lacks, extras.SLIM_MODULES)),
+        has_both_distributions=all(map(extras.version_of, (extras.WHOLE, extras.SLIM))),
         has_unreplicated_data=home.is_replicated and any(stores.DATA.at(home).glob("*/*/*")),
         silent=tuple(frozen.silent_processes(home.platform / "health").items())
         if record and not is_copy
@@ -768,13 +778,6 @@ def _time_ray_import() -> tuple[float | None, str]:
     return time.monotonic() - began_s, ""
 
 
-def _version(distribution: str) -> str | None:
-    try:
-        return importlib.metadata.version(distribution)
-    except importlib.metadata.PackageNotFoundError:
-        return None
-
-
 def _temp_root() -> tuple[str | None, str]:
     try:
         return ray_head.temp_root(), ""
@@ -835,8 +838,11 @@ def _opa_server(home: Home) -> tuple[str, str]:
 
 def _embedding_of(home: Home) -> tuple[str, str]:
     try:
+        extras.require("memory", "an embedding model")
+        from aip.memory import embedding, reranker
+
         settings = section(home, memory_settings.NAME, memory_settings.MemorySettings)
-        load(name := settings.embedding)
+        embedding.load(name := settings.embedding)
         reranker.load(settings.reranker)
         return name, "" if name != memory_settings.NONE else "no embedding model is set"
     except SettingsInvalid:

@@ -76,6 +76,9 @@ def up(
     The platform must be running, and stays up as long as the gateway is open. The gateway reopens whenever the platform starts,
     until you run `aip gateway down`.
     """
+    from ..base.system.extras import require
+
+    require("ray", "`aip gateway up`", "mount `aip.routes()` in your application")
     from ..gateway.lifecycle import Opening, open_gateway
     from ..gateway.transport.listen import Endpoint
     from ..governance.projects.names import CURE, names_file

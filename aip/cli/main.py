@@ -35,12 +35,12 @@ COMPONENTS = ("ray", "pydantic", "msgspec", "click", "rich", "common-expression-
 )
 def version(session: Session) -> None:
     """Print the versions of AIP and its main components."""
-    from importlib import metadata
-
     from .. import __version__
+    from ..base.system.extras import version_of
 
     python = ".".join(map(str, sys.version_info[:3]))
-    versions = {"aip": __version__, "python": python, **{part: metadata.version(part) for part in COMPONENTS}}
+    installed = {part: number for part in COMPONENTS if (number := version_of(part))}
+    versions = {"aip": __version__, "python": python, **installed}
 
     def render() -> None:
         session.write(f"aip {versions['aip']}")
@@ -258,8 +258,11 @@ class Aip(Root):
         except AIPError as error:
             sys.exit(report_error(session, error))
         except Exception as error:  # noqa: BLE001  # A defect must never look like a failed run.
+            from ..base.system.extras import extra_for, missing
             from ..runtime.journal.disk_space import typed
 
+            if extra := extra_for(error):
+                sys.exit(report_error(session, missing(extra, "this command")))
             if isinstance(full := typed(error), AIPError):
                 sys.exit(report_error(session, full))
             session.err.file.write(traceback.format_exc())

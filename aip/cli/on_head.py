@@ -25,6 +25,7 @@ from aip.actors.launch.external_ray import AUTO
 from aip.actors.launch.ray_head import LaunchOptions
 from aip.actors.records.platform import versions_here
 
+from ..base.system.extras import installed_name
 from ..client.view_patches import ViewPatches
 from ..errors import AIPError, PlatformUnavailable
 from .framework.exit_code import ExitCode, of_error
@@ -104,7 +105,7 @@ def compare_versions(theirs: dict[str, str], ours: dict[str, str]) -> list[str]:
     if theirs["AIP"] != ours["AIP"]:
         raise OtherVersion(
             f"the cluster has AIP {ours['AIP']} and you have {theirs['AIP']}",
-            hint=f"install the cluster's version: pip install agent-infrastructure-platform=={ours['AIP']}",
+            hint=f"install the cluster's version: pip install {installed_name()}=={ours['AIP']}",
         )
     return [
         f"the cluster has {name} {ours[name]} and you have {theirs[name]}: the plan runs with the cluster's"

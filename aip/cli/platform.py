@@ -127,6 +127,9 @@ def up(
     from aip.actors.launch.ray_head import LaunchOptions
     from aip.actors.records.running import find
 
+    from ..base.system.extras import require
+
+    require("ray", "`aip up`")
     if address and (dashboard or any(nodes)):
         raise click.UsageError("--address joins an existing Ray, so --nodes and --dashboard have no effect")
     if not nodes[1] and (node_idle is not None or upscaling_speed is not None):

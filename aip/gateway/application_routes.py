@@ -12,6 +12,7 @@ from aip.actors.base.host import EMBEDDED
 from aip.actors.records.platform import PlatformRecord
 from aip.actors.records.running import find
 
+from ..base.system.extras import require
 from ..base.system.forwarding import catch_up, is_mirror
 from ..client.local import connect
 from ..errors import AIPError, NotFound
@@ -34,6 +35,7 @@ def routes(home: Home | Path | str | None = None) -> ASGIApp:
     Args:
         home: The data directory; by default the one that this process embeds, or else `AIP_HOME`.
     """
+    require("web", "`aip.routes`")
     return _Routes(home)
 
 

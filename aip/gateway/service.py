@@ -20,7 +20,6 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, M
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, contextmanager, suppress
 from functools import partial
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any, TypeVar, TypeVarTuple
 
@@ -41,6 +40,7 @@ from aip.actors.serving.issuer import Issuer
 
 from ..base.ids import ANY, check_address, project_of, type_of
 from ..base.system import forwarding
+from ..base.system.extras import version_of
 from ..client import Platform, approvals, connect
 from ..client.chat_client import ChatClient
 from ..client.conversations import erase_conversations
@@ -645,7 +645,7 @@ class Service:
             "api": "v1",
             "aip": VERSION,
             "python": machine.python_version(),
-            "ray": version("ray"),
+            "ray": version_of("ray") or "",
             "platform_id": self.platform.record.platform_id,
             "project": caller.project.name,
             "role": str(caller.role),

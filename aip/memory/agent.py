@@ -23,6 +23,7 @@ from typing_extensions import TypedDict
 from ..agent import Agent, Context, capability
 from ..base.ids import name_of_key, owner_of_memory, person_name, project_of, type_of
 from ..base.system import release_free_memory, user_name
+from ..base.system.extras import require
 from ..errors import InvalidPayload, NotFound
 from ..runtime.guard.conversations import conversation_owner, is_of_another, owner_name
 from ..runtime.journal.log import JournalFailed
@@ -143,6 +144,7 @@ class Memory(Agent):
     _home_of_test: ClassVar[Home | None] = None  # Set in a subclass by `aip.testing`.
 
     async def on_start(self, ctx: Context) -> None:
+        require("memory", "a memory")  # The store would create its folder before it imports the index.
         self._home, self._address = Home.find(self._home_of_test), ctx.agent
         self._store = await asyncio.to_thread(MemoryStore, folder_of(self._home, ctx.agent), new_index)
         self._has_news = True

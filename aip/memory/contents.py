@@ -35,7 +35,6 @@ from msgspec.structs import replace
 from ..errors import AIPError, Corrupt, InvalidPayload, NotFound
 from ..runtime.journal.records import FIRST
 from ..runtime.journal.records import Record as JournalRecord
-from .importance import estimate
 from .items import UNKNOWN, Item, Relation
 from .persons import KIND, Match, Person
 
@@ -410,6 +409,10 @@ class _Change:
         item = said.item
         if known is None:
             self._last_id += 1
+            from .importance import (
+                estimate,  # Imported late: erasure and backups load this module without `regex`.
+            )
+
             importance = item.importance if said.has_importance else estimate(item.text)
             item = replace(item, id=self._last_id, importance=importance)
             if item.earlier:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
+from ..base.system.extras import install_command
 from ..errors import Unavailable
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ POOLING_FILE, PROMPTS_FILE = "1_Pooling/config.json", "config_sentence_transform
 
 _NEEDS = (
     f"it needs {TOKENIZER_FILE}, and either a BERT's {SAFETENSORS_FILE} with {CONFIG_FILE}, or {ONNX_FILES[-1]} with"
-    " onnxruntime: pip install 'agent-infrastructure-platform[embed]'"
+    f" onnxruntime: {install_command('embed')}"
 )
 
 

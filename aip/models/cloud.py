@@ -27,6 +27,7 @@ from datetime import UTC, timedelta
 from typing import Any
 from urllib.parse import quote, urlencode, urlsplit
 
+from ..base.system.extras import install_command
 from ..errors import Denied, NotFound
 from .api_key import PAUSE_S, ApiKey, Token
 from .config import CLOUD_PREFIX, ModelConfig
@@ -155,7 +156,7 @@ def check_usable(name: str, base_url: str) -> None:
     if not all(map(_is_installed, CLOUDS[name].modules)):
         raise NotFound(
             f"{CLOUD_PREFIX}{name} needs the extra {name}, an optional dependency which is not installed",
-            hint=f"pip install 'agent-infrastructure-platform[{name}]'",
+            hint=install_command(name),
         )
 
 

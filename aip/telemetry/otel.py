@@ -33,6 +33,7 @@ from enum import IntEnum
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+from ..base.system.extras import install_command
 from ..errors import Unavailable, Undelivered, UsageError
 from ..runtime.transcripts.trace_context import SCOPE as SCOPE
 from ..runtime.transcripts.trace_context import WAIT_CODES
@@ -365,7 +366,7 @@ def export_spans(spans: Iterable[Span], resource: Mapping[str, Value], environme
     except ImportError as error:
         raise Unavailable(
             f"sending spans needs OpenTelemetry's exporter: {error}",
-            hint="pip install 'agent-infrastructure-platform[otel]'",
+            hint=install_command("otel"),
         ) from None
     # The user's OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES override AIP's resource attributes.
     whole = Resource.create(dict(resource)).merge(OTELResourceDetector().detect())

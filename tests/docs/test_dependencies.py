@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import json
 import re
+import runpy
 import sys
 import tomllib
 from collections import defaultdict
@@ -12,6 +13,7 @@ from collections.abc import Iterator
 from functools import cache
 from importlib import metadata
 from pathlib import Path
+from typing import Any
 
 import pytest
 from packaging import tags
@@ -22,7 +24,8 @@ from aip.base.system import extras
 
 ROOT = Path(__file__).parents[2]
 LOCKS = ROOT / "configs" / "locks"
-PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+PROJECT = PYPROJECT["project"]
 PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))
 GLIBC, MACOS = 34, (15, 0)  # The oldest, as docs/operate/install.md names them.
 SYSTEMS = [("Linux", "x86_64"), ("Linux", "aarch64"), ("Darwin", "arm64")]
@@ -168,6 +171,47 @@ def test_the_policy_engines_are_pinned_to_the_versions_that_the_certificates_nam
     certificates = [json.loads(path.read_text()) for path in (ROOT / "policies").rglob(".certificate.json")]
     assert {(one["engine"], one["reference"]) for one in certificates} == {
         (f"regorus {engine}", f"rego-cpp {reference}")
+    }
+
+
+# The slim distribution -----------------------------------------------------------------------------------------------------
+
+
+@cache
+def slim() -> dict[str, Any]:
+    return runpy.run_path(str(ROOT / "configs" / "slim" / "slim_backend.py"))["slim_project"](PYPROJECT)
+
+
+def added_by(extra: str) -> set[Requirement]:
+    """The requirements of an extra of the slim distribution, with those of the extras that it includes."""
+    listed = set(map(Requirement, slim()["optional-dependencies"][extra]))
+    own = {one for one in listed if one.name == extras.SLIM}
+    return (listed - own).union(*(added_by(name) for one in own for name in one.extras))
+
+
+def test_slim_with_all_requires_what_the_whole_distribution_does() -> None:
+    assert (PROJECT["name"], slim()["name"]) == (extras.WHOLE, extras.SLIM)
+    assert {*map(Requirement, slim()["dependencies"]), *added_by("all")} == set(declared().values())
+
+
+def test_slim_has_each_extra_of_the_whole_distribution_and_never_requires_that() -> None:
+    for extra in {*PROJECT["optional-dependencies"]} - {"dev"}:
+        assert added_by(extra) >= set(declared(extra).values())
+        assert extras.WHOLE not in {one.name for one in added_by(extra)}
+
+
+def test_each_module_that_slim_lacks_is_known_with_its_extra() -> None:
+    assert {*extras.SLIM_MODULES, "all", "embed"} == set(PYPROJECT["tool"]["aip"]["slim"])
+    known = set()
+    for extra, modules in extras.SLIM_MODULES.items():
+        packages = {provider_of(module) for module in modules}
+        assert packages <= {one.name for one in added_by(extra)}
+        known |= packages
+    # The first comes with httpx2. Modules of the others are looked up only after a known one has been imported.
+    assert {one.name for one in added_by("all")} & set(imported()) - known == {
+        "anyio",
+        "protobuf",
+        "wordllama",
     }
 
 

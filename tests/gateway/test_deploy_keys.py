@@ -64,6 +64,7 @@ async def test_only_a_deploy_key_sets_secrets_and_only_those_of_its_project(tmp_
     [
         (["Click>=8", "absent; python_version < '3'", "Agent_Infrastructure_Platform[otel]"], []),
         (["click", "absent==1", "agent-infrastructure-platform"], ["absent==1", "click"]),
+        (["click", "agent-infrastructure-platform-slim[ray]"], []),
         (["click<1"], ["click<1"]),
     ],
 )

@@ -392,8 +392,19 @@ def tcp_listeners(port: int) -> Iterator[tuple[str, int | None]]:
             yield address.ip, pid
 
 
+def keyring_note() -> str:
+    """Return a remark for the hint of a secret that was not found, or "" if the keyring was searched."""
+    from .extras import install_command, lacks
+
+    return f"; the keyring is searched only after {install_command('keys')}" if lacks("keys") else ""
+
+
 def from_keyring(name: str) -> str:
     """Return a secret from the system's keyring, or "" if it is unavailable."""
+    from .extras import lacks
+
+    if lacks("keys"):
+        return ""  # The caller's error says that the keyring was not searched.
     import keyring
     import keyring.errors
 

@@ -61,9 +61,11 @@ def dev(path: Path, inputs: tuple[tuple[str, str], ...], port: int | None, no_op
     broken edit the last good version keeps serving. Ctrl-C stops whatever this command started. While the command runs, a
     secret:NAME that is neither exported nor stored is read from the nearest .env in or above the folder.
     """
+    from ...base.system.extras import require
     from ...compute.inspection_server import serving
     from ...storage.settings.dev_records import offer
 
+    require("ray", "`aip dev`")
     session, file = current_session(), plan_file(path)
     collect_inputs(inputs)  # Reject invalid inputs before anything starts.
     with contextlib.suppress(KeyboardInterrupt), _ended_by_signals(), contextlib.ExitStack() as stack:

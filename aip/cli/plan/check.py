@@ -217,6 +217,7 @@ def manifests(
     plan: Plan, path: Path, client: Client, setup: Setup | None = None
 ) -> Mapping[str, Mapping[str, Any]]:
     """Return the manifest of each agent, which lists its capabilities, by the agent's name in the plan."""
+    _check_extras(plan, path, {})
     folder = path.absolute().parent
     contained = {name: agent for name, agent in plan.agents.items() if agent.isolation == "container"}
     others = {name: agent.use for name, agent in plan.agents.items() if name not in contained}
@@ -227,9 +228,19 @@ def manifests(
         by_image[image] = client.inspect_contained(folder, uses, image)
     setup = setup or _setup(plan, path)
     by_entry = client.inspect_code(folder, sorted(set(others.values())), setup) if others else {}
-    return {name: by_image[agent.image][agent.use] for name, agent in contained.items()} | {
+    by_agent = {name: by_image[agent.image][agent.use] for name, agent in contained.items()} | {
         name: by_entry[use] for name, use in others.items() if use in by_entry
     }
+    _check_extras(plan, path, by_agent)
+    return by_agent
+
+
+def _check_extras(plan: Plan, path: Path, known: Manifests) -> None:
+    """Raise `DrawnPlanInvalid` if the plan would run in this installation, and needs an extra that it lacks."""
+    from ...client.deployment.plan_extras import missing_extras
+
+    if (problems := missing_extras(plan, known)) and not current_session().is_remote:
+        raise refusal(path, "cannot run in this installation", problems)
 
 
 @click.command(
@@ -258,6 +269,7 @@ def check(session: Session, path: Path, no_code: bool, clean_env: bool = False) 
 
     if no_code:
         plan = parse_file(path)
+        _check_extras(plan, path, {})
         check_rules(plan, path, None)
     else:
         from ...compute.inspection import Setup

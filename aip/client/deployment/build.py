@@ -53,6 +53,7 @@ from ...storage.settings import DEFAULT_LIMITS, Home
 from .copy_warnings import copy_warnings
 from .demand import demand_of
 from .memory_settings import check_memories
+from .plan_extras import missing_extras
 from .plan_rules import checked_rules, inner_plans, warn_of_unused_rules
 
 if TYPE_CHECKING:
@@ -283,7 +284,10 @@ def _spec(
         from .dependencies import with_dependencies
 
         plan = with_dependencies(plan, bundle.root)
+    if lacking := missing_extras(plan, {}):
+        raise invalid(file, lacking)
     manifests = manifests_of(home, plan, bundle, owner.trusted)
+    problems += missing_extras(plan, manifests)
     problems += [*_check_once(plan, manifests), *_unknown_connectors(home, plan), *_misplaced(plan, bundle)]
     problems += _not_well_known(plan)
     problems += _unknown_councils(home, plan, owner.project)

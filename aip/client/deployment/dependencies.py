@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import tomllib
 from dataclasses import replace
 from importlib import metadata
@@ -14,11 +13,11 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from ...base.ids import OWN_CODE
+from ...base.system.extras import SLIM, WHOLE
+from ...base.system.requirements import is_met
 from ...errors import PlanInvalid
 from ...orchestration.plan import Isolation, Plan
 
-# Never pass this name to pip: we do not own it on any package index.
-PLATFORM = "agent-infrastructure-platform"
 INSTALLERS = frozenset({"pip", "uv", "conda", "py_executable", "image_uri"})
 
 
@@ -47,8 +46,9 @@ def to_install(file: Path) -> list[str]:
             pyproject.get("tool", {}).get("uv", {}).get("sources", {}),
         )
         listed = map(Requirement, _listed_in(project))
-        wanted = [needed for needed in listed if canonicalize_name(needed.name) != PLATFORM]
-        missing = {canonicalize_name(needed.name) for needed in wanted if not _is_met(needed)}
+        # Never pass AIP's names to pip: we do not own them on any package index.
+        wanted = [needed for needed in listed if canonicalize_name(needed.name) not in (WHOLE, SLIM)]
+        missing = {canonicalize_name(needed.name) for needed in wanted if not is_met(needed)}
         if private := missing.intersection(map(canonicalize_name, sources)):
             raise ValueError(
                 f"pip does not read tool.uv.sources, and would fetch a different package named {min(private)}"
@@ -71,37 +71,3 @@ def _listed_in(project: dict[str, Any]) -> list[str]:
         raise ValueError(
             "the dependencies are dynamic, and cannot be read because the project is not installed"
         ) from None
-
-
-def _is_met(wanted: Requirement, extra: str = "", entered: frozenset[tuple[str, str]] = frozenset()) -> bool:
-    """Return whether the requirement `wanted` is installed, in the right version, from the right URL and with its extras.
-
-    `extra` names the package extra that listed `wanted`, if any. `entered` holds the (package, extra) pairs already visited,
-    because extras may form a cycle.
-    """
-    if wanted.marker and not wanted.marker.evaluate({"extra": extra}):
-        return True
-    try:
-        installed = metadata.distribution(wanted.name)
-    except metadata.PackageNotFoundError:
-        return False
-    if not wanted.specifier.contains(installed.version, True):
-        return False
-    if wanted.url and wanted.url not in _urls_of(installed):
-        return False
-    extras = {(canonicalize_name(wanted.name), name) for name in wanted.extras} - entered
-    optional = (
-        [needed for needed in map(Requirement, installed.requires or ()) if needed.marker] if extras else []
-    )
-    return all(_is_met(needed, name, entered | extras) for _, name in extras for needed in optional)
-
-
-def _urls_of(installed: metadata.Distribution) -> set[str]:
-    """Return the equivalent forms of the URL from which a package was installed, per its direct_url.json (PEP 610)."""
-    origin = json.loads(installed.read_text("direct_url.json") or "{}")
-    url, vcs = origin.get("url", ""), origin.get("vcs_info")
-    fragment = f"#subdirectory={origin['subdirectory']}" if "subdirectory" in origin else ""
-    if vcs is None:
-        return {url + fragment}
-    requested = f"@{vcs['requested_revision']}" if "requested_revision" in vcs else ""
-    return {f"{vcs['vcs']}+{url}{revision}{fragment}" for revision in (requested, f"@{vcs['commit_id']}")}

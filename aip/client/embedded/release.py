@@ -26,6 +26,7 @@ from ...orchestration.plan import Plan
 from ...storage.settings import VERSION, Home
 from ..deployment import build
 from ..deployment.move_to_ray import unfinished_runs
+from ..deployment.plan_extras import missing_extras
 from ..deployment.plan_rules import BESIDE, inner_files
 from ..worker_roster import short_hash
 
@@ -124,6 +125,8 @@ def _select(
             )
     chosen, outside = Selection(str(folder), [".", "src"], [], [*files], []), list[Selection]()
     for path, each in _plans(plan, Path(name), folder, set()):
+        if lacking := missing_extras(each, {}):
+            raise build.invalid(str(path), lacking)
         names = [path.name, *BESIDE, *([each.rules.file] if each.rules and each.rules.file else [])]
         for agent in each.agents.values():
             module, served = agent.use.partition(":")[0], [agent.config.get(key) for key in SERVED_BY]

@@ -9,6 +9,7 @@ import contextlib
 import json
 from typing import Any
 
+from ...base.system.extras import install_command
 from ...errors import Unavailable
 from .claims import TDX, Claims, NotAttested, refuse_debug
 
@@ -81,6 +82,6 @@ def _library() -> Any:
     except ImportError:
         raise Unavailable(
             "cannot read Intel TDX quotes: the package dcap-qvl is not installed",
-            hint="pip install 'agent-infrastructure-platform[tee]'",
+            hint=install_command("tee"),
         ) from None
     return dcap_qvl

@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
+from ...base.system.extras import install_command
 from ...errors import PlatformUnavailable, Unavailable, UsageError
 from ...storage.at_rest.sealing import OWNER_KEY_CHARS_MIN, Seal
 from ...storage.settings import DATABASE_KEY, DATABASE_SCHEMA, DATABASE_URL
@@ -90,7 +91,7 @@ class Database:
         except ImportError as error:
             raise Unavailable(
                 f"a database needs the package psycopg, which cannot be imported: {error}",
-                hint='install AIP with the extra "postgres"',
+                hint=install_command("postgres"),
             ) from None
         with suppress(ProgrammingError):  # Its text may quote the password.
             if self.url.startswith(("postgresql://", "postgres://")):

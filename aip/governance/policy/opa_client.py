@@ -37,6 +37,7 @@ from urllib.parse import urlsplit
 import msgspec
 from pydantic import AfterValidator, Field, model_validator
 
+from ...base.system.extras import require
 from ...base.system.ownership import owned_client
 from ...errors import Refused, Unavailable
 from ...storage.settings import Home
@@ -207,6 +208,7 @@ async def connect(
         package: Any = importlib.import_module("opa_client")
         web: Any = importlib.import_module("aiohttp")  # aiohttp is installed as a dependency of `opa_client`.
     except ImportError as error:
+        require("opa", "the client of OPA")
         raise Unavailable("the client of OPA is not installed", hint=f"pip install {PACKAGE}") from error
     try:
         context = await asyncio.to_thread(ssl.create_default_context, cafile=settings.ca_file or None)

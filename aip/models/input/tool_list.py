@@ -19,7 +19,15 @@ from typing import Any
 from ...agent import Agent, Context, turn_of
 from ...agent.folders import agent_name, folders_of, workspace_of
 from ...base.ids import WORKSPACE
-from ...errors import AIPError, CircuitOpen, DeadlineExceeded, NotFound, UnknownCapability, UsageError
+from ...errors import (
+    AIPError,
+    CircuitOpen,
+    DeadlineExceeded,
+    ExtraMissing,
+    NotFound,
+    UnknownCapability,
+    UsageError,
+)
 from ...runtime.durable.attempt_bounds import SERVER_LOST
 from ...runtime.durable.playback import NotReplayed
 from ...runtime.durable.recorder import ENDS_THE_ATTEMPT
@@ -46,7 +54,9 @@ def is_server(agent: str | None) -> bool:
 
 def ends_the_ask(agent: str | None, error: AIPError) -> bool:
     """Return whether the error of a tool served by `agent` is raised to the caller, instead of being shown to the model."""
-    return isinstance(error, ENDS_THE_ATTEMPT) and not (is_server(agent) and error.code == SERVER_LOST)
+    return isinstance(error, (*ENDS_THE_ATTEMPT, ExtraMissing)) and not (
+        is_server(agent) and error.code == SERVER_LOST
+    )
 
 
 def _is_down(error: AIPError) -> bool:

@@ -36,7 +36,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 
-from ...base.system import from_keyring
+from ...base.system import from_keyring, keyring_note
 from ...base.system.private_file import locked, remove_path, write_private
 from ...errors import Corrupt, Denied, Unavailable
 from .. import stores
@@ -274,5 +274,5 @@ def _in_keyring(name: str) -> str:
         return value
     raise HomeKeyNeeded(
         f"the key of this data directory, {name}, is neither in the environment of this process nor in the keyring",
-        hint=f"export {name}, or keep it with `aip secret set {name} --keyring`, then repeat this",
+        hint=f"export {name}, or keep it with `aip secret set {name} --keyring`, then repeat this{keyring_note()}",
     )

@@ -32,6 +32,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from ....base.system.extras import install_command
 from ....errors import AIPError, Unavailable, UsageError
 from ....storage import stores
 from ....storage.settings import DEFAULT_LIMITS, Home
@@ -128,5 +129,5 @@ def require_tuf() -> None:
     if find_spec("tuf") is None:
         raise Unavailable(
             "signed releases need the `tuf` library of The Update Framework, which is not installed",
-            hint="pip install 'agent-infrastructure-platform[releases]'",
+            hint=install_command("releases"),
         )
