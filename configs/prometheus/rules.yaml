@@ -1,4 +1,4 @@
-# docs/operate/incidents.md has a runbook entry for each alert. `page`: act now; `ticket`: act today.
+# docs/operate/production.md says what to do for each alert. `page`: act now; `ticket`: act today.
 groups:
   - name: aip
     rules:

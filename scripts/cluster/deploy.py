@@ -66,7 +66,8 @@ def run_scenario(hosts: Hosts, place: Path) -> None:
         return done.stdout
 
     server, ci = hosts.add("server"), hosts.add("ci")
-    of_owner, of_ci = re.findall(r"```bash\n(.*?)```", (ROOT / "docs/operate/deploy.md").read_text(), re.S)
+    section = (ROOT / "docs/operate/production.md").read_text().partition("\n## Deploy from CI\n")[2]
+    of_owner, of_ci = re.findall(r"```bash\n(.*?)```", section.partition("\n## ")[0], re.S)
     run(server, "python -c 'import dateutil'", "ModuleNotFoundError", 1)
     run(server, f"{CERTIFICATE} -addext subjectAltName=DNS:{NAME} 2>&1")
     key = run(server, of_owner).split()[-1]

@@ -14,7 +14,7 @@ from aip.storage.settings import DEFAULT_LIMITS
 from aip.telemetry.metrics import metric_of
 
 ROOT = Path(__file__).parents[2]
-INCIDENTS = (ROOT / "docs" / "operate" / "incidents.md").read_text(encoding="utf-8")
+PRODUCTION = (ROOT / "docs" / "operate" / "production.md").read_text(encoding="utf-8")
 RULES = yaml.safe_load((ROOT / "configs/prometheus/rules.yaml").read_text())["groups"][0]["rules"]
 DASHBOARDS = sorted((ROOT / "configs/grafana").glob("*.json"))
 
@@ -46,7 +46,7 @@ def test_the_dashboards_are_as_their_script_writes_them(tmp_path: Path) -> None:
 
 
 def test_every_alert_says_what_to_do() -> None:
-    told = re.findall(r"^\| `(Aip\w+)` \| (\w+) \| .+ \| .+ \|$", INCIDENTS, re.M)
+    told = re.findall(r"^\| `(Aip\w+)` \| (\w+) \| .+ \| .+ \|$", PRODUCTION, re.M)
     assert told == [(rule["alert"], rule["labels"]["severity"]) for rule in RULES]
 
 
