@@ -37,6 +37,19 @@ def test_a_figure_appears_once_with_all_its_references_and_without_its_goal():
     ]
 
 
+def test_a_grid_has_a_column_for_each_host_and_reference_but_none_for_an_earlier_commit():
+    rows = [
+        row("5 a second, on Ray: CPU", 3.0, "peer", 4.0),
+        row("5 a second, on Ray: CPU", 3.0, "the earlier commit", 9.0),
+        row("5 a second, embedded: CPU", 2.0, "peer", 4.0),
+    ]
+    assert page("{{ grid b }}", rows, "").splitlines()[1:-2] == [
+        "| Measurement | AIP on Ray | AIP embedded | peer |",
+        "|---|--:|--:|--:|",
+        "| 5 a second: CPU | 3 µs | 2 µs | 4 µs |",
+    ]
+
+
 def test_a_run_that_lacks_a_benchmark_is_refused():
     with pytest.raises(click.ClickException, match="no rows of c"):
         page("{{ rows b c }}", [row("call", 1.0)], "")
