@@ -15,18 +15,19 @@ class TranscriptSummary(TypedDict):
     run: str
     task: str
     project: str
-    person: str
-    is_private: bool
-    state: str
+    person: str  # Empty for the platform's owner without a credential.
+    is_private: bool  # Whether the work is a conversation, or a conversation has asked for it.
+    state: str  # `running`, `waiting`, `interrupted`, `succeeded` or `failed`.
     error_code: str | None
-    started_at_s: float
+    started_at_s: float  # All times are seconds since 1970.
     updated_at_s: float
     kept_until_s: float | None
-    children: list[str]
+    children: list[str]  # The addresses to which the work has delegated.
     # The time from start to end, including waits, or None while the work is unfinished.
     duration_s: float | None
     steps_total: int
-    failed_tools: int
+    failed_tools: int  # Refused calls count too.
+    # The `input_tokens`, `output_tokens`, `cached_tokens`, `cache_write_tokens`, `tokens` and `usd_micro` of its own model calls.
     usage: dict[str, int]
     # The requests that bypassed the guard, each with `what`, `why`, `is_refused` and `at_s`.
     ungoverned: list[dict[str, Any]]
@@ -48,35 +49,39 @@ class TranscriptPage(TypedDict):
 class StepView(TypedDict):
     number: int
     parent: int | None  # The number of the enclosing step, whose function started this step, if any.
-    kind: str
+    kind: str  # `model`, `memory`, `call`, `tell`, `effect` or `step`.
     name: str
-    agent: str
+    agent: str  # This field and the next two name the callee.
     address: str
     capability: str
-    key: str
-    attempt: int
+    key: str  # The idempotency key.
+    attempt: int  # This field and the times describe the step's last try.
     tries: int
     started_at_s: float
     ended_at_s: float | None
-    state: str
-    dropped: bool
-    request: Any
+    state: str  # `open` (unanswered), `waiting`, `cancelled` by the code, `succeeded` or `failed`.
+    dropped: bool  # Whether a retry has asked the model again from here.
+    request: Any  # The arguments.
+    # Unless `whole` was requested, a model's request omits unchanged fields, and the first `messages` messages of this `step`.
     continues: dict[str, int] | None
     result: Any
     # The result, annotated with its Python types. None unless the `whole` transcript was requested.
     typed: Any
-    is_stream: bool
+    is_stream: bool  # Whether `result` lists the parts of a stream. A model's answer is whole instead.
     error: dict[str, Any] | None
     usage: dict[str, int] | None
     labels: list[str]
+    # Each has `question`, `approvers`, `asked_at_s`, `by`, the `comment` of a denial, and a `decision`: `waiting`, `approved`,
+    # `denied` or `expired`.
     approvals: list[dict[str, Any]]
 
 
 class TranscriptView(TranscriptSummary):
     version: int
     arguments: Any
-    result: Any
+    result: Any  # A stream has no result.
     error: dict[str, Any] | None
+    # Each has `number`, `state`, times, `error`, and `parted`: the step at which it diverged from the earlier records.
     attempts: list[dict[str, Any]]
     steps: list[StepView]
     rating: str  # `good` or `bad` if the turn's person has rated it, or else empty.
