@@ -163,6 +163,7 @@ def run_desk(aip: Callable[..., str], python: Path, folder: Path, environment: M
             (waiting,) = until(lambda: json.loads(aip("approve", "-o", "json")))
             aip("approve", waiting["id"])
             until(lambda: len(model.requests) == len(refunds) + 1)
+            aip("erase", "user:nobody", "--yes")
             aip("kill", "platform", "--reason", "a test")
     assert payments.read_text() == "A 9\nC 80\n"
     assert "huge" in model.requests[2]["messages"][-1]["content"]

@@ -249,6 +249,7 @@ def _require_extras(home: Home) -> None:
     for extra, path in (
         ("memory", stores.MEMORY.at(home)),
         ("memory", stores.OUTSIDE.at(home)),
+        ("mcp", stores.LOGINS.at(home)),
         ("keys", home.root / RECOVERY_RECORD),
     ):
         if path.exists():

@@ -261,8 +261,8 @@ class Aip(Root):
             from ..base.system.extras import extra_for, missing
             from ..runtime.journal.disk_space import typed
 
-            if extra := extra_for(error):
-                sys.exit(report_error(session, missing(extra, "this command")))
+            if lacking := extra_for(error):
+                sys.exit(report_error(session, missing(lacking, "this command")))
             if isinstance(full := typed(error), AIPError):
                 sys.exit(report_error(session, full))
             session.err.file.write(traceback.format_exc())

@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from itertools import product
 from typing import TYPE_CHECKING, Any
 
+from ..base.system.extras import lacks
 from aip.actors.base.run_log import erase_lines
 from aip.actors.records.run_spec import ownership
 from aip.actors.retention.artifacts import GRACE_S
@@ -202,6 +203,8 @@ class Erasure:
         self.look_for_mentions(vault)
 
     def _erase_logins(self, person: str) -> None:
+        if lacks("mcp") and not stores.LOGINS.at(self._platform.home).exists():
+            return
         from ..protocols.mcp.personal_login import erase_logins  # Imported here because it loads the MCP SDK.
 
         for url, is_confirmed in self._platform.get(erase_logins(self._platform.home, person)):
