@@ -69,6 +69,32 @@ from starlette.testclient import TestClient
 with aip.embed({"metadata": {"name": "desk"}, "agents": {"records": "aip.records:Records"}}):
     assert TestClient(aip.routes()).get("/v1/approvals").status_code == 401
 """,
+    "mcp": """
+import sys
+from pathlib import Path
+
+import aip
+
+Path("clock.py").write_text('''
+from mcp.server import MCPServer
+server = MCPServer("clock")
+@server.tool()
+def hour() -> str:
+    return "noon"
+server.run()
+''')
+tools = {"clock": {"command": [sys.executable, "clock.py"], "allow": ["*"]}}
+tasks = {"read": {"agent": "tools.clock", "capability": "hour"}}
+plan = {"apiVersion": "aip/v2", "kind": "Plan", "metadata": {"name": "desk"}, "tools": tools, "tasks": tasks}
+Path("plan.yaml").write_text(repr(plan | {"outputs": {"hour": "${{ tasks.read.output }}"}}))
+with aip.embed("plan.yaml") as platform:
+    assert "noon" in str(platform.result(platform.submit("plan.yaml", {})))
+""",
+    "a2a": """
+import aip
+
+aip.embed({"metadata": {"name": "desk"}, "agents": {"partner": "a2a://localhost:9/agent"}}).open()
+""",
     "memory": """
 import aip
 

@@ -16,13 +16,13 @@ from contextlib import contextmanager
 from itertools import product
 from typing import TYPE_CHECKING, Any
 
-from ..base.system.extras import lacks
 from aip.actors.base.run_log import erase_lines
 from aip.actors.records.run_spec import ownership
 from aip.actors.retention.artifacts import GRACE_S
 
 from ..base.ids import ANY, person_name, well_known
 from ..base.principals import is_same
+from ..base.system.extras import lacks
 from ..errors import AIPError
 from ..governance.audit.content import has_plain_content
 from ..governance.audit.entry import batch_by
