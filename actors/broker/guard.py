@@ -253,8 +253,10 @@ class BrokerGuard:
 
     def _opens_turn(self, message: Message, chat: str) -> bool:
         """Return whether a message brings a prompt, and nothing else, to the agent of the conversation whose work sends it."""
-        if message.capability not in OPENING or not described_type(message.recipient):
+        if message.capability not in OPENING or not (kind := described_type(message.recipient)):
             return False
+        if message.capability == "ask" and self._types.manifest(kind).get("own_ask"):
+            return False  # A turn runs `ask_stream`, and would skip the author's code.
         arguments, agent = codec.decode(message.payload), self.placement.addresses.public(message.recipient)
         is_prompt = list(arguments) == ["prompt"] and isinstance(arguments["prompt"], str)
         return is_prompt and unversioned(agent) == chat.partition(" ")[2]

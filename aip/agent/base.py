@@ -148,6 +148,7 @@ def _state_version(kind: type[Agent], given: str | None) -> None:
 
 def manifest(kind: type[Agent]) -> dict[str, Any]:
     """Return the public description of an agent class as plain JSON, for plans, the registry and discovery."""
+    ask = kind.capabilities.get("ask") if "ask_stream" in kind.capabilities else None
     return {
         "type": type_name(kind),
         "doc": _doc_of(kind),
@@ -155,6 +156,7 @@ def manifest(kind: type[Agent]) -> dict[str, Any]:
         "open_ended": kind.open_ended,
         **({"api_version": stated} if (stated := getattr(kind, STATED_VERSION, None)) else {}),
         **({"keeps_conversation": True} if kind.keeps_conversation else {}),
+        **({"own_ask": True} if ask and not _is_ours(ask.owner) else {}),
         **({"folders": folders} if (folders := folders_of(kind, {})) else {}),
         **({} if (workspace := workspace_of(kind, {})) is None else {"workspace": workspace}),
         **({"recalls": True} if recalls(getattr(kind, "memory", None)) else {}),

@@ -51,6 +51,16 @@ class Scholar(aip.Agent):
         await ctx.send(ctx.labels["sender"], f"All about {topic}", "ask")
 
 
+class Secretary(Helper):
+    @aip.capability
+    async def ask(self, prompt: str) -> str:
+        return f"filed {prompt}"
+
+    @aip.capability
+    async def announce(self, ctx: aip.Context) -> str:
+        return await ctx.send(ctx.agent, "Say it", "ask_stream", after="1h")
+
+
 class Spent(AIPError):
     code = "model.quota"
 
@@ -63,7 +73,7 @@ def helping(*script: Any, version: str = "aip/v2") -> Iterator[tuple[Any, Any, S
         "metadata": {"name": "home"},
         "models": {"writer": {"base_url": "http://127.0.0.1:1/v1", "model": "none"}},
         "limits": {"budget": {"per_person": {"per_day": {"tokens": 10}}}},
-        "agents": {"helper": Helper, "scholar": Scholar},
+        "agents": {"helper": Helper, "scholar": Scholar, "secretary": Secretary},
     }
     with application(model, plan=plan) as app:
         yield app, app.platform.as_user("ada", app="home").chat, model
@@ -181,6 +191,16 @@ def test_cancelling_the_message_stops_its_turn() -> None:
         opened = following(chat, conversation, turn)["turn"]
         app.platform.cancel_message(timer)
         app.wait_for(opened, "cancelled")
+
+
+def test_an_ask_of_the_agents_own_is_called_and_only_ask_stream_opens_a_turn() -> None:
+    with helping(*reminder(), tool_call("announce"), "Soon.", "Here it is.") as (app, chat, _):
+        conversation, _, timer = say(chat, "Remind me", agent="home.secretary")
+        app.skip("1h")
+        assert (app.wait_for(timer)["answer"], len(texts(chat, conversation))) == ("filed Tea", 2)
+        _, turn, _ = say(chat, "Announce it", conversation=conversation)
+        app.skip("1h")
+        assert following(chat, conversation, turn)["answer"] == "Here it is."
 
 
 def test_under_v1_a_message_to_ask_stays_outside_the_conversation() -> None:

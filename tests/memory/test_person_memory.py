@@ -2,8 +2,10 @@
 
 import json
 import logging
+import shutil
 import time
 import uuid
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -197,3 +199,21 @@ def test_a_memory_that_all_people_share_gets_a_warning(caplog):
     with caplog.at_level(logging.WARNING):
         check({"recall": 5, "name": "customers"})
     assert "all people who chat with support share the memory 'customers'" in caplog.text
+
+
+def test_the_strict_policy_lets_a_granted_memory_consolidate_and_forget(tmp_path):
+    shipped, policy = Path(__file__).parents[2] / "policies", tmp_path / "policy"
+    shutil.copytree(shipped, policy, ignore=shutil.ignore_patterns("strict", ".certificate.json", "*.py*"))
+    config = json.loads((shipped / "strict" / "config.json").read_text())
+    config["roles"]["notes"] = [{"kinds": ["*"], "types": ["memory", "models.*"], "capabilities": ["*"]}]
+    config["members"]["types"] = {"support": ["notes"], "memory": ["notes"]}
+    data = json.loads((policy / "data.json").read_text())
+    (policy / "data.json").write_text(json.dumps({**data, "aip": {**data["aip"], "config": config}}))
+    writer, noter = ScriptedModel("writer", "Noted."), ScriptedModel("noter", note)
+    plan = plan_with({"per_person": True, "consolidate": "noter"})
+    with application(writer, noter, plan=plan, policy=policy) as app:
+        shop = Shop(app, writer, noter)
+        conversation = shop.say("kim", "My dog is Biscuit")
+        assert shop.texts("kim", "fact") == ["Has a dog, Biscuit."]
+        shop.chat("kim").delete(conversation)
+        assert shop.chat("kim").memory() == []
