@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 
 from aip.errors import AIPError
@@ -14,6 +14,7 @@ from ..records.running import DRAIN_ASKED, sockets_of
 DRAIN_S = 20.0
 OTHER_STEPS_S = 25.0
 TELL_AFTER_S = 1.0  # The wait after which a progress message is shown.
+NAMED_MAX = 10  # The most agents that a progress message names.
 ASKED = DRAIN_ASKED
 
 
@@ -25,6 +26,11 @@ def was_asked(platform: PlatformRecord) -> bool:
 def mark_as_asked(platform: PlatformRecord) -> None:
     with suppress(OSError):  # A full disk must not prevent the shutdown.
         (sockets_of(platform) / ASKED).touch()
+
+
+def _listed(agents: Sequence[str]) -> str:
+    further = f" and {len(agents) - NAMED_MAX:,} more" if len(agents) > NAMED_MAX else ""
+    return ", ".join(agents[:NAMED_MAX]) + further
 
 
 def drain(platform: PlatformRecord, drain_s: float, on_progress: Callable[[str], None]) -> None:
@@ -69,6 +75,6 @@ def drain(platform: PlatformRecord, drain_s: float, on_progress: Callable[[str],
         on_progress("the orchestrator does not answer: agents end without on_stop")
     else:
         if drained.cut_off:
-            on_progress(f"cut off after {drain_s:g} s: {', '.join(drained.cut_off)}")
+            on_progress(f"cut off after {drain_s:g} s: {_listed(drained.cut_off)}")
         if drained.not_stopped:
-            on_progress(f"ended before on_stop was done: {', '.join(drained.not_stopped)}")
+            on_progress(f"ended before on_stop was done: {_listed(drained.not_stopped)}")

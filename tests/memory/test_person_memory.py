@@ -201,6 +201,7 @@ def test_a_memory_that_all_people_share_gets_a_warning(caplog):
     assert "all people who chat with support share the memory 'customers'" in caplog.text
 
 
+@pytest.mark.nightly
 def test_the_strict_policy_lets_a_granted_memory_consolidate_and_forget(tmp_path):
     shipped, policy = Path(__file__).parents[2] / "policies", tmp_path / "policy"
     shutil.copytree(shipped, policy, ignore=shutil.ignore_patterns("strict", ".certificate.json", "*.py*"))
