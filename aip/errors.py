@@ -284,7 +284,7 @@ class PlatformUnavailable(Undelivered):
 
 
 class NoMajority(PlatformUnavailable):
-    """Too few replicas of the data directory respond.
+    """Too few mirrors of the data directory respond.
 
     The request is stored on the control node, and may still take effect when enough replicas recover.
     """

@@ -52,8 +52,8 @@
 #      after_s: 30                        # How long the audit log may not answer. [more than 0, at most 86400]
 #      level: quarantine                  # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]
 #      rate: 1                            # The rate of a throttle, in turns a second. [more than 0]
-#    lost_quorum:                         # Triggers when a majority of the platform's replicas is no longer reachable. Work that needs durable writes cannot continue then. The kill order holds back all other work too, until the majority is restored.
-#      enabled: false                     # Whether this trigger is on; it needs several replicas.
+#    lost_quorum:                         # Triggers when a majority of the platform's mirrors is no longer reachable. Work that needs durable writes cannot continue then. The kill order holds back all other work too, until the majority is restored.
+#      enabled: false                     # Whether this trigger is on; it needs mirrors.
 #      after_s: 10                        # How long the majority may be lost. [more than 0, at most 86400]
 #      level: quarantine                  # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]
 #      rate: 1                            # The rate of a throttle, in turns a second. [more than 0]
@@ -166,8 +166,8 @@
 #  coinbase_key_id: ""                    # For Coinbase's facilitator: the id of a secret API key.
 #  coinbase_key: ""                       # That key, which signs a token for each request: secret:NAME.
 
-# Replicas of the data directory on other nodes. Changes apply from the next `aip up`.
+# Mirrors of the data directory on other nodes. Changes apply from the next `aip up`.
 #consensus:
 #  replicas: 1                            # 1, 3 or 5 nodes have the journals and files.
-#  folder: ""                             # The folder for each node's replica and key shares; empty: AIP_HOME.nodes.
+#  folder: ""                             # The folder for each node's mirror and key shares; empty: AIP_HOME.nodes.
 #  replace_after_s: 45                    # A member or key holder that is lost this long is replaced. [1 to 2592000]

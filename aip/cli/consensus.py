@@ -58,7 +58,7 @@ def consensus() -> None:
 
 @consensus.command("status", examples="aip consensus status -o json")
 def status(session: Session) -> None:
-    """Show whether a majority of the replicas responds, the state of each member, and the next planned change.
+    """Show whether a majority of the mirrors responds, the state of each member, and the next planned change.
 
     BEHIND is the member's lag in log entries; DISK is the duration of its last fsync. Exit code 7 if durable work has to wait.
     """

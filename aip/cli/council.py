@@ -100,7 +100,7 @@ def list_councils(session: Session) -> None:
 @click.argument("name")
 @click.argument("number", type=NUMBER, required=False)
 def show(session: Session, name: str, number: int | None) -> None:
-    """Show the replicas and questions of a council, or one question in full with its votes."""
+    """Show the voting processes and questions of a council, or one question in full with its votes."""
     _council(session, name)  # Check the name first, so that an unknown council does not start a platform.
     with session.started_platform() as platform:
         state = platform.council(name)

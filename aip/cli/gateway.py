@@ -140,7 +140,7 @@ def unbind(session: Session, person: str) -> None:
 
 @gateway.command("status", examples="aip gateway status -o json")
 def status(session: Session) -> None:
-    """Show the gateway's addresses and the state of its replicas. Exit code 7 if it is closed."""
+    """Show the gateway's addresses and the state of its processes. Exit code 7 if it is closed."""
     from aip.actors.serving import deployment as serving
 
     declared = serving.read(session.home)

@@ -91,13 +91,11 @@ if TYPE_CHECKING:
     type=click.Choice(["1", "3", "5"]),
     help="Keep journals and files on this many nodes (default: as in aip.yaml, else as last time, else 1).",
 )
-@click.option(
-    "--restore", is_flag=True, help="Restore a lost data directory from a majority of its replicas."
-)
+@click.option("--restore", is_flag=True, help="Restore a lost data directory from a majority of its mirrors.")
 @click.option(
     "--restore-if-lost",
     is_flag=True,
-    help="For start scripts: restore if the data directory is empty and the nodes have replicas; fail without its keys.",
+    help="For start scripts: restore if the data directory is empty and the nodes have mirrors; fail without its keys.",
 )
 def up(
     session: Session,

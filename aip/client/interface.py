@@ -762,7 +762,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """List the councils with their members and public keys (docs/advanced/councils.md)."""
 
     def council(self, name: str) -> CouncilView:
-        """Return the replicas, questions and votes of a council."""
+        """Return the voting processes, questions and votes of a council."""
 
     def council_vote(
         self, name: str, number: int, approve: bool, *, comment: str = "", member: str = "", by: str = ""

@@ -25,7 +25,7 @@ EMPTY = 1  # The checksum of empty data.
 
 
 class Superseded(AIPError):
-    """Another data directory has become the writer of this Raft group's replicas."""
+    """Another data directory has become the writer of this Raft group's mirrors."""
 
     code = "consensus.superseded"
     default_hint = "end this platform with `aip down`; `aip up --restore` sets its state aside and takes that of the replicas"

@@ -35,7 +35,7 @@ def _absolute(folder: str) -> str:
 
 
 class ConsensusSettings(Section):
-    """Replicas of the data directory on other nodes. Changes apply from the next `aip up`."""
+    """Mirrors of the data directory on other nodes. Changes apply from the next `aip up`."""
 
     replicas: Annotated[
         int, AfterValidator(_size), Field(description="1, 3 or 5 nodes have the journals and files.")
@@ -43,7 +43,7 @@ class ConsensusSettings(Section):
     folder: Annotated[
         str,
         AfterValidator(_absolute),
-        Field(description="The folder for each node's replica and key shares; empty: AIP_HOME.nodes."),
+        Field(description="The folder for each node's mirror and key shares; empty: AIP_HOME.nodes."),
     ] = ""
     replace_after_s: Annotated[
         float,

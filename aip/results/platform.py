@@ -134,7 +134,7 @@ class CouncilView(TypedDict):
 
 
 class DecisionView(TypedDict):
-    """A council's decision on a question, with the signature of each member's replica."""
+    """A council's decision on a question, with the signature of each member's voting process."""
 
     type: str
     council: str

@@ -41,7 +41,7 @@ class GatewayFull(PlatformUnavailable):
     """The gateway has too many requests in progress, and has not handled this one (503, with `Retry-After`)."""
 
     code = "platform.unavailable.full"
-    default_hint = "send it again after `Retry-After`; the platform's owner can add replicas: aip gateway up --replicas N"
+    default_hint = "send it again after `Retry-After`; the platform's owner can add processes: aip gateway up --replicas N"
 
 
 def is_urgent(scope: Scope) -> bool:

@@ -75,7 +75,7 @@ class AuditFailure(Section):
 
 
 class LostQuorum(Section):
-    """Triggers when a majority of the platform's replicas is no longer reachable.
+    """Triggers when a majority of the platform's mirrors is no longer reachable.
 
     Work that needs durable writes cannot continue then. The kill order holds back all other work too, until the majority is
     restored.
@@ -84,7 +84,7 @@ class LostQuorum(Section):
     # This default applies only if aip.yaml has a `lost_quorum` section. Without that section, `Triggers` sets `enabled` to
     # false.
     enabled: Annotated[
-        bool, Field(description="Whether this trigger is on; it needs several replicas.", examples=[False])
+        bool, Field(description="Whether this trigger is on; it needs mirrors.", examples=[False])
     ] = True
     after_s: Annotated[float, Field(gt=0, le=86_400, description="How long the majority may be lost.")] = 10.0
     level: Level = "quarantine"

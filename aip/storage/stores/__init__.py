@@ -595,9 +595,9 @@ GATEWAY = _note(
 GROUP = _note(
     "replicas",
     "state/consensus.json",
-    "the tie to the replicas",
+    "the tie to the mirrors",
     _LOCAL_FILE,
-    "one replica, until `aip up --restore`",
+    "no mirrors, until `aip up --restore`",
 )
 IN_FORCE = _note(
     "settings in force",

@@ -59,4 +59,4 @@ def _copies(store: Store) -> str:
         return "backup" if copies else "none"
     if copies <= of_keys:
         return "backup with keys"
-    return "backup, replicas" + ("; its keys only in a backup" if copies & of_keys else "")
+    return "backup, mirrors" + ("; its keys only in a backup" if copies & of_keys else "")

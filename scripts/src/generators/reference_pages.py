@@ -53,7 +53,7 @@ ERROR_SECTIONS = {
     ),
     "Sandboxes": ("aip.compute.sandbox", "aip.actors.sandboxed"),
     "Releases": ("aip.client.deployment.releases",),
-    "Replicas, keys and councils": (
+    "Mirrors, keys and councils": (
         "aip.consensus",
         "aip.identity.threshold",
         "aip.storage.at_rest",
@@ -191,7 +191,7 @@ These are all files of the data directory (`AIP_HOME`). A part of a path in capi
   [refuses a later one](../operate/upgrades.md#going-back).
 - *encrypted* holds with [encryption at rest](../operate/security.md#encryption-at-rest). Where it is *in part*, the content
   is encrypted, and indexes, references and public records are not. Kill orders stay readable beside their journal.
-- *copies* are [backups](../operate/backup.md) and [replicas](../advanced/replicas.md).
+- *copies* are [backups](../operate/backup.md) and [mirrors](../advanced/replicas.md).
 - *`aip erase`* is empty for a store that has nothing of people. The [command](../operate/retention.md#erase-a-person) lists
   what it leaves.
 - *expires* names a key of [`retention`](../operate/retention.md), or the rule of the store itself.

@@ -63,5 +63,5 @@ os.utime(note(new, "user:bob"), (1, 1))
 sweeper = Sweeper(SimpleNamespace(home=new, note=lambda *_: None), None, None, None)
 asyncio.run(sweeper._files(SweepReport(False, {}), load(new), time.time(), "user:ada"))
 assert [*new.root.rglob("*.txt")] == [note(new, "user:eve")]
-assert "| `notes/PROJECT/PERSON` | notes on people | 3 | yes | backup, replicas | in part |" in table.table()
+assert "| `notes/PROJECT/PERSON` | notes on people | 3 | yes | backup, mirrors | in part |" in table.table()
 print("every promise has reached it")
