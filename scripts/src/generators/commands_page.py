@@ -72,8 +72,9 @@ def _command(ctx: click.Context, shared: set[str | None]) -> Iterator[str]:
         yield from _options(ctx, shared)
     if isinstance(command, click.Group):
         for name, inner in command.commands.items():
-            if not inner.hidden:
-                yield from _command(click.Context(inner, info_name=f"{ctx.info_name} {name}"), shared)
+            # A hidden command is the default of its group, and is typed without its name.
+            typed = ctx.info_name if inner.hidden else f"{ctx.info_name} {name}"
+            yield from _command(click.Context(inner, info_name=typed), shared)
 
 
 def _options(ctx: click.Context, shared: set[str | None]) -> Iterator[str]:
