@@ -1,4 +1,4 @@
-"""`File`: a user's file, which agents accept and return (docs/guides/files.md).
+"""`File`: a user's file, which agents accept and return (docs/guides/memory.md).
 
 A file has two forms. Between a caller and an agent it may travel as a message part of the type `blob`, which contains the
 bytes. In prompts, histories and records it is a link, `[invoice.pdf](aip-file:SHA256/invoice.pdf)`, and the broker stores the

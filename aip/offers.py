@@ -1,4 +1,4 @@
-"""An agent that buys calls from another project (docs/advanced/economy.md). A plan declares it like any other agent:
+"""An agent that buys calls from another project (docs/advanced.md). A plan declares it like any other agent:
 
     agents:
       translator: {use: "aip.offers:Offer", config: {offer: acme/translate, price_max: 0.005}}

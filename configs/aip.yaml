@@ -159,7 +159,7 @@
 #  by_name: []                            # Hosts of https URLs that the proxy resolves; for all others it gets a checked address.
 #  direct: []                             # Ranges of public addresses that are reached without it, as private ones are.
 
-# The credentials for the payment facilitator that gateway.yaml names (docs/advanced/economy.md). They are read again for each request to the facilitator.
+# The credentials for the payment facilitator that gateway.yaml names (docs/advanced.md). They are read again for each request to the facilitator.
 #facilitator:
 #  url: ""                                # The facilitator, as in gateway.yaml. No other gets this login.
 #  headers: {}                            # Sent with each request; values may contain secret:NAME.

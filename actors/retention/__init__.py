@@ -1,4 +1,4 @@
-"""Retention: the part of the orchestrator that removes old data (docs/operate/retention.md).
+"""Retention: the part of the orchestrator that removes old data (docs/operate/backup.md).
 
     catalog.py         records ended runs in the catalog, with their idempotency keys
     removal.py         removes runs and conversations, resuming after a crash; deletes the agents of ended services

@@ -85,7 +85,7 @@ class Context:
 
         Args:
             parts: The values that tell this effect or call from others.
-            across_runs: Whether the key holds in all messages, tasks and runs of this plan instead (docs/concepts/effects.md).
+            across_runs: Whether the key holds in all messages, tasks and runs of this plan instead (docs/concepts.md).
 
         Raises:
             UsageError: No part is given, or a part has a type whose string form may differ in the next attempt.
@@ -206,7 +206,7 @@ class Context:
 
         This method does not return the receiver's answer. The answer is stored with the message.
 
-        If a time is given, the message becomes a timer (docs/guides/schedules.md):
+        If a time is given, the message becomes a timer (docs/guides/messages.md):
 
             await ctx.send(ctx.agent, {"order": "A17"}, "remind", after="3d", key="A17")
             await ctx.send(ctx.agent, {}, "tidy", every="1h", key="tidy")       # repeating this call keeps the due time
@@ -446,7 +446,7 @@ class Context:
             if await ctx.patched("confirm-first"):
                 await ctx.effect("confirm", confirm, order)
 
-        A piece of work gets the same answer for a name at every place and in every attempt (docs/guides/changing-code.md).
+        A piece of work gets the same answer for a name at every place and in every attempt (docs/guides/durable.md).
 
         Args:
             name: The name of the change: 1 to 100 letters, digits and `_.:-`.
@@ -663,7 +663,7 @@ class Context:
             action: The request for the connector, or the function that performs the effect.
             args: The function's positional arguments. All arguments are recorded, and a retry stops if they differ.
             key: The idempotency key, as from `ctx.key`. This agent does not repeat an effect with the same key for 90 days.
-                Without a key, repeating the same name and arguments stops the message or task (docs/concepts/effects.md).
+                Without a key, repeating the same name and arguments stops the message or task (docs/concepts.md).
             idempotent: Whether the function may run again when its outcome is unknown.
             timeout_s: Seconds. By default the rest of this turn for a function, or `limits.call_timeout_s` (60) for a request.
             kwargs: The function's keyword arguments. A request takes none.
@@ -799,7 +799,7 @@ class Context:
 
             await ctx.note("mail.sent", {"template": "welcome"}, person="ada@example.org", personal={"name": "Ada Lovelace"})
 
-        A note has up to 16 KiB, and a sustained rate above ten a second is throttled (docs/operate/audit.md).
+        A note has up to 16 KiB, and a sustained rate above ten a second is throttled (docs/operate/security.md).
 
         Args:
             kind: A short name in lower case. `mail.sent` gives an entry of the kind `note.mail.sent`.

@@ -79,7 +79,7 @@ def capability(
         cost: Amounts by unit, charged to the caller's budget before each call starts.
         timeout_s: Seconds that a call may run. The caller's own deadline applies too.
         resource: A URI template, such as `notes://{name}`, whose variables are the method's arguments. MCP clients then see a
-            resource instead of a tool (docs/guides/mcp.md).
+            resource instead of a tool (docs/guides/tools.md).
         prompt: Offer the capability to MCP clients as a prompt. The method must return a text or messages for a model.
         durable: Record the results of the method's calls, effects and steps, so that a retry does not repeat them
             (docs/guides/durable.md). The default is false, but an override inherits the base class's setting.

@@ -104,7 +104,7 @@ FOUND_COLUMNS = (
 def find(session: Session, words: tuple[str, ...], capability: str, limit: int) -> None:
     """Find agents by what they do, including other platforms' agents that were announced here.
 
-    An agent's score is the product of its match with WORDS, its reputation and its liveness (docs/advanced/acp-anp.md).
+    An agent's score is the product of its match with WORDS, its reputation and its liveness (docs/advanced.md).
     """
     with session.platform() as platform:
         matches = platform.find_agents(" ".join(words), capability, limit)

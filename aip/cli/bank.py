@@ -1,4 +1,4 @@
-"""`aip bank`: manages the accounts that record payments between projects (docs/advanced/economy.md)."""
+"""`aip bank`: manages the accounts that record payments between projects (docs/advanced.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`aip consensus`: manages the Raft group that replicates the data directory (docs/advanced/replicas.md)."""
+"""`aip consensus`: manages the Raft group that replicates the data directory (docs/advanced.md)."""
 
 from __future__ import annotations
 

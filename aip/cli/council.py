@@ -1,4 +1,4 @@
-"""`aip council`: manages councils, which are groups of projects that vote on approval gates (docs/advanced/councils.md)."""
+"""`aip council`: manages councils, which are groups of projects that vote on approval gates (docs/advanced.md)."""
 
 from __future__ import annotations
 

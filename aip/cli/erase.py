@@ -1,4 +1,4 @@
-"""`aip erase`: erases a person's data in all projects, and reports what remains (docs/operate/retention.md)."""
+"""`aip erase`: erases a person's data in all projects, and reports what remains (docs/operate/backup.md)."""
 
 from __future__ import annotations
 

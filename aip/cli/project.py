@@ -484,7 +484,7 @@ def offer(
     within: float | None,
     withdraw: bool,
 ) -> None:
-    """Sell calls of a project's agents to other projects, or to anyone (docs/advanced/economy.md)."""
+    """Sell calls of a project's agents to other projects, or to anyone (docs/advanced.md)."""
     from ..base.ids import CAPABILITY, TYPE
     from ..gateway.settings import load
     from ..governance.projects.project import ANYONE, PENALTY_TIMES, Offer, check_name
@@ -521,7 +521,7 @@ def offer(
     show_value(session, _plain(updated)["offers"], lambda: session.say(f"{project}/{name} {outcome}"))
     if anyone and load(session.home).payments is None:
         session.say(
-            "anonymous clients can buy it when gateway.yaml has `payments` (docs/advanced/economy.md)"
+            "anonymous clients can buy it when gateway.yaml has `payments` (docs/advanced.md)"
         )
 
 

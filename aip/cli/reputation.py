@@ -1,4 +1,4 @@
-"""`aip reputation`: shows agents' reputation scores, and the runs that lowered them (docs/advanced/reputation.md)."""
+"""`aip reputation`: shows agents' reputation scores, and the runs that lowered them (docs/advanced.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`aip transcript list | show | test | replay`: reads agents' recorded model and tool calls (docs/guides/transcripts.md)."""
+"""`aip transcript list | show | test | replay`: reads agents' recorded model and tool calls (docs/guides/debugging.md)."""
 
 from __future__ import annotations
 

@@ -71,7 +71,7 @@ class AsyncPlatform:
     """An asyncio client for a platform on this machine or behind a gateway. Use it with `async with`.
 
     Read `stream`, `watch`, `events`, `logs` and `chat.events` with `async for`, and await the other methods. Cancelling `call` or
-    `stream` cancels the agent's work. A cancelled `send` or `submit` may still happen (docs/guides/python.md).
+    `stream` cancels the agent's work. A cancelled `send` or `submit` may still happen (docs/guides/project.md).
 
     Args:
         place: The `Place` of a gateway, or a data directory as for `aip.connect`; by default `AIP_HOME`.

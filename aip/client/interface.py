@@ -180,7 +180,7 @@ class TaskReader(RunReader, Protocol):
 
 
 class TranscriptSource(Protocol):
-    """Reads the transcripts of durable work (docs/guides/transcripts.md)."""
+    """Reads the transcripts of durable work (docs/guides/debugging.md)."""
 
     def transcripts(
         self,
@@ -533,7 +533,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
     def find_agents(self, words: str = "", capability: str = "", limit: int = 10) -> list[FoundAgent]:
         """Find local and external agents with a capability, ranked by `words`, reputation and liveness
-        (docs/advanced/acp-anp.md).
+        (docs/advanced.md).
         """
 
     def announce(self, card: Mapping[str, Any]) -> Announced:
@@ -555,7 +555,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """Return the state, cell and mailbox of an agent. Raises `NotFound` if the agent is not in memory."""
 
     def card(self, address: str) -> SignedCard:
-        """Return an agent's signed card, which describes the agent to third parties (docs/advanced/identity.md)."""
+        """Return an agent's signed card, which describes the agent to third parties (docs/advanced.md)."""
 
     def call(
         self,
@@ -759,7 +759,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """List the subscriptions to one topic, or to all topics."""
 
     def councils(self) -> list[CouncilRow]:
-        """List the councils with their members and public keys (docs/advanced/councils.md)."""
+        """List the councils with their members and public keys (docs/advanced.md)."""
 
     def council(self, name: str) -> CouncilView:
         """Return the voting processes, questions and votes of a council."""
@@ -781,7 +781,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """
 
     def statement(self, project: str = "", since: float = 0.0, until: float = 0.0) -> Statement:
-        """Return a project's balance, and the amounts that it has paid and received each day (docs/advanced/economy.md)."""
+        """Return a project's balance, and the amounts that it has paid and received each day (docs/advanced.md)."""
 
 
 class KillSwitch(Protocol):

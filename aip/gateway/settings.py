@@ -214,7 +214,7 @@ TOKENS = {
 
 
 class Payments(_Section):
-    """Settings for accepting payments from anonymous clients that call paid capabilities (docs/advanced/economy.md).
+    """Settings for accepting payments from anonymous clients that call paid capabilities (docs/advanced.md).
 
     Receiving a payment needs no wallet key.
     """

@@ -17,7 +17,7 @@ the same type name and project.
 
 One person counts as at most three observations per factor and agent, however many runs they have. If a person supplied an
 agent's code, evidence from that person's runs affects only their own view of the agent. So a reputation depends on the viewer,
-and nobody can boost their own agents without help. docs/advanced/reputation.md says how many people would have to collude.
+and nobody can boost their own agents without help. docs/advanced.md says how many people would have to collude.
 
 `Beta.sample` supports Thompson sampling: draw a sample for each agent, and choose the highest. An agent's chance of being
 chosen then equals its chance of being the best. So good agents get most tasks, and new agents still get some.

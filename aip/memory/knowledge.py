@@ -1,4 +1,4 @@
-"""`Knowledge`: the agent that lists, searches and opens a folder of documents (docs/guides/knowledge.md)."""
+"""`Knowledge`: the agent that lists, searches and opens a folder of documents (docs/guides/memory.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Result types for accounts, payments and sales (docs/advanced/economy.md). Amounts are integer micro-dollars."""
+"""Result types for accounts, payments and sales (docs/advanced.md). Amounts are integer micro-dollars."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Result types for signed cards, access keys, and the public keys of councils (docs/advanced/identity.md)."""
+"""Result types for signed cards, access keys, and the public keys of councils (docs/advanced.md)."""
 
 from __future__ import annotations
 

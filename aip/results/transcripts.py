@@ -1,4 +1,4 @@
-"""Result types for the transcripts of durable work (docs/guides/transcripts.md)."""
+"""Result types for the transcripts of durable work (docs/guides/debugging.md)."""
 
 from __future__ import annotations
 

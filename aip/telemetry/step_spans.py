@@ -1,4 +1,4 @@
-"""Converts the steps of transcripts (docs/guides/transcripts.md) to OpenTelemetry spans.
+"""Converts the steps of transcripts (docs/guides/debugging.md) to OpenTelemetry spans.
 
 A step may already have a span in the run's trace, because the audit log recorded its message. The step then adds its attributes
 to that span. Every other step becomes a new span below its attempt.

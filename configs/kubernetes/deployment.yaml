@@ -1,4 +1,4 @@
-# Three equal pods that are one platform, and answer at port 8000 (docs/operate/kubernetes.md).
+# Three equal pods that are one platform, and answer at port 8000 (docs/operate/cluster.md).
 #
 #   kubectl apply -f configs/kubernetes/deployment.yaml
 #

@@ -75,7 +75,7 @@ def remove(manifests: Path) -> None:
 
 
 def back_up_and_restore(manifests: Path) -> None:
-    """Replace the platform by a new deployment with its backup, by the commands of docs/operate/kubernetes.md."""
+    """Replace the platform by a new deployment with its backup, by the commands of docs/operate/cluster.md."""
     with tempfile.NamedTemporaryFile() as file:
         run("sh", "-c", f"kubectl exec {head()} -- aip backup - > {file.name}")
         remove(manifests)

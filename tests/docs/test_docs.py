@@ -40,6 +40,8 @@ DOCUMENTS = sorted(
     [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").glob("*/README.md")]
 )
 
+MOVED = "This page has moved"
+
 # Programs that documents may use beside `aip` and the scripts of this repository.
 OTHER_PROGRAMS = {
     "cat",
@@ -226,7 +228,25 @@ def test_links_lead_from_the_readme_to_every_page() -> None:
             reached.add(page)
             links = re.findall(r"\]\(([\w./-]+\.md)[)#]", page.read_text(encoding="utf-8"))
             todo += [(page.parent / link).resolve() for link in links]
-    assert {page.resolve() for page in (ROOT / "docs").rglob("*.md")} - reached == set()
+    pages = (page for page in (ROOT / "docs").rglob("*.md") if not page.read_text().startswith(MOVED))
+    assert {page.resolve() for page in pages} - reached == set()
+
+
+def test_no_link_leads_to_a_page_that_has_moved() -> None:
+    """Such a page stays only for the errors that earlier versions have stored."""
+    moved = {page.resolve() for page in DOCUMENTS if page.read_text().startswith(MOVED)}
+    for page in DOCUMENTS:
+        links = re.findall(r"\]\(([\w./-]+\.md)[)#]", page.read_text(encoding="utf-8"))
+        assert moved.isdisjoint((page.parent / link).resolve() for link in links), page
+
+
+def test_each_page_and_heading_that_the_source_names_exists() -> None:
+    files = [*ROOT.glob("aip/**/*.py"), *ROOT.glob("actors/**/*.py"), *ROOT.glob("configs/**/*.yaml")]
+    named = {link for file in files for link in re.findall(r"(docs/[\w/-]+\.md)#?([\w-]*)", file.read_text())}
+    assert len(named) > 20
+    for path, anchor in sorted(named):
+        assert not (ROOT / path).read_text().startswith(MOVED), path
+        assert anchor in {"", *anchors(ROOT / path)}, f"{path}#{anchor}"
 
 
 PATHS = r"`((?:aip|actors|configs|docs|examples|policies|scripts|tests)/[\w./*-]*)`"
@@ -288,7 +308,7 @@ def test_every_exit_code_is_listed(code: ExitCode) -> None:
 def test_every_key_of_a_plan_is_in_the_reference_plan() -> None:
     plan = max((block.text for block in blocks("yaml") if block.document.name == "plans.md"), key=len)
     # That plan runs another, so it cannot have limits by period, or the keys of a service.
-    guides = "budgets.md", "messages.md", "schedules.md", "triggers.md"
+    guides = "models.md", "messages.md", "limits.md"
     plan += "".join(block.text for block in blocks("yaml") if block.document.name in guides)
     used = set(re.findall(r"([\w$]+):", re.sub(r" #.*", "", plan)))
     assert {key for keys in tables().values() for key in keys} - used == set()

@@ -40,7 +40,7 @@ def refunding(paid, orders, body="pass"):
     def mail(order):
         raise ValueError("the mail has bounced")
 
-    refund = excerpt("concepts/effects.md", "def refund")
+    refund = excerpt("concepts.md", "def refund")
     return shop(body, refund, orders=orders, pay=lambda *payment: paid.append(payment), mail=mail)
 
 

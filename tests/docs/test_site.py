@@ -11,7 +11,11 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 CONFIG = ROOT / "configs" / "zensical.toml"
-PAGES = sorted(str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md"))
+PAGES = sorted(
+    str(page.relative_to(DOCS))
+    for page in DOCS.rglob("*.md")
+    if not page.read_text(encoding="utf-8").startswith("This page has moved")
+)
 
 
 def build(folder: Path) -> subprocess.CompletedProcess[str]:
@@ -29,6 +33,7 @@ def test_the_site_builds_without_a_broken_link_and_has_a_search(tmp_path: Path) 
     guides = [page.removesuffix(".md") for page in PAGES if page.startswith("guides/")]
     assert guides
     assert [guide for guide in guides if guide not in searched] == []
+    assert "../models/" in (tmp_path / "site/guides/budgets/index.html").read_text(encoding="utf-8")
 
 
 def test_a_link_to_a_missing_heading_fails_the_build(tmp_path: Path) -> None:

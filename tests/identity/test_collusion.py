@@ -58,6 +58,6 @@ def test_one_persons_agents_cannot_praise_each_other_to_the_top() -> None:
 
 @pytest.mark.parametrize(("accounts", "succeeds"), [(3, False), (10, True)])
 def test_collusion_needs_several_people_to_succeed(accounts: int, succeeds: bool) -> None:
-    """docs/advanced/reputation.md has these numbers: up to 3 people reach nothing, 10 take nearly all of the best 40 places."""
+    """docs/advanced.md has these numbers: up to 3 people reach nothing, 10 take nearly all of the best 40 places."""
     found = [ranked(seed, accounts)[0] for seed in range(3)]
     assert min(found) >= 35 if succeeds else max(found) == 0

@@ -13,7 +13,7 @@ from aip.storage.settings import Home
 pytestmark = pytest.mark.ray
 
 
-@pytest.mark.parametrize("page", ["concepts/effects.md", "reference/aip-v1.md"])
+@pytest.mark.parametrize("page", ["concepts.md", "reference/aip-v1.md"])
 def test_an_example_prints_what_its_page_shows(page: str, tmp_path: Path) -> None:
     (folder := tmp_path / "project").mkdir()
     reader = Reader(folder, Home(tmp_path / "home"))

@@ -30,7 +30,7 @@ def refuse_in_pod(words: Sequence[str], home: Home, lease: str) -> None:
             return
         raise UsageError(
             "this pod is not waiting for a backup, and a restore never replaces existing data",
-            hint='restore into a new deployment with AIP_AWAIT_RESTORE set to "yes": see docs/operate/kubernetes.md',
+            hint='restore into a new deployment with AIP_AWAIT_RESTORE set to "yes": see docs/operate/cluster.md',
         )
     if words[0] in OF_SUPERVISOR:
         raise UsageError(

@@ -1,7 +1,7 @@
 """Idempotency keys for submissions: a key identifies one submission, with its plans, Python code and inputs.
 
     a used key is sent with            result
-    the same submission again          returns the first run, as long as that is kept (docs/operate/retention.md)
+    the same submission again          returns the first run, as long as that is kept (docs/operate/backup.md)
     another submission                 raises `KeyReused`, which names what differs
 
 This follows draft-ietf-httpapi-idempotency-key-header-07, 2.4 and 2.7. That draft answers a concurrent duplicate with HTTP 409,

@@ -1,4 +1,4 @@
-"""`aip.embed` runs the platform inside the application's own process (docs/guides/embedded.md).
+"""`aip.embed` runs the platform inside the application's own process (docs/guides/application.md).
 
 Start with `Embedded`, which opens and closes the platform. `application.py` reads and deploys the application's plan. An
 application may have several worker processes, and `worker.py` runs the platform in one of them. `release.py` says which

@@ -1,4 +1,4 @@
-"""Workspaces: files on which a model runs commands (docs/guides/workspace.md).
+"""Workspaces: files on which a model runs commands (docs/guides/sandbox.md).
 
 **A command turns one stored tree of files into the next.** It has no network and no secrets, and no process outlives it. It is
 therefore not an effect: a command interrupted by a crash has changed nothing, and runs again.

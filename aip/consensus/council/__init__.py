@@ -1,4 +1,4 @@
-"""Councils, in which mutually distrusting projects vote on approval gates, using PBFT (docs/advanced/councils.md).
+"""Councils, in which mutually distrusting projects vote on approval gates, using PBFT (docs/advanced.md).
 
 members.py     the members of a council, their public keys, and the sizes of quorums
 messages.py    signed messages and certificates

@@ -337,7 +337,7 @@ class AgentApp:
                 methods |= route.methods or set()
         if methods:
             raise WrongMethod(request.method, path, sorted(methods))
-        raise NotFound(f"unknown path: there is no {path}", hint="see docs/advanced/a2a.md")
+        raise NotFound(f"unknown path: there is no {path}", hint="see docs/advanced.md")
 
 
 def check_type(request: Request) -> None:

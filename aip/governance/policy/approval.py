@@ -38,7 +38,7 @@ class UnclearApproval(PolicyError):
     """The required approval is impossible: its role does not exist, it has no approvers, or its duration is invalid."""
 
     code = "policy.approval"
-    default_hint = 'such as {"kind": "approval", "approvers": ["role:editor"], "expires": "24h"}; see docs/guides/policies.md'
+    default_hint = 'such as {"kind": "approval", "approvers": ["role:editor"], "expires": "24h"}; see docs/guides/rules.md'
 
 
 class ApprovalObligation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -239,7 +239,7 @@ class MethodsInvalid(PlanInvalid):
     """The planner's methods.yaml is invalid."""
 
     code = "plan.invalid.methods"
-    default_hint = "docs/guides/planning.md has every key of methods.yaml"
+    default_hint = "docs/guides/teams.md has every key of methods.yaml"
 
 
 def parse_methods(

@@ -1,6 +1,6 @@
 """Rehearsals run recorded turns again with changed code, in a sandbox, and compare the results with the records.
 
-docs/guides/rehearsals.md is the guide. This package holds the logic that does no I/O. A rehearsal uses these modules in order:
+docs/guides/debugging.md is the guide. This package holds the logic that does no I/O. A rehearsal uses these modules in order:
 
     aip/cli/rehearse.py             starts a rehearsal, as do `Platform.rehearse` and `aip/gateway/rest/transcript_routes.py`
     aip/client/deployment           `rehearsal.py` submits a run with one item per transcript, and later reads the results

@@ -1,6 +1,6 @@
 """Builds the report of a rehearsal (a replay of recorded turns with changed code), and checks it against thresholds.
 
-docs/guides/rehearsals.md is the guide. A live model's answers vary, so some turns are also replayed with unchanged code, as a
+docs/guides/debugging.md is the guide. A live model's answers vary, so some turns are also replayed with unchanged code, as a
 control sample. A difference counts as *noise*, and is ignored by the thresholds, if all of these hold:
 
     - The control sample shows the difference too. If it does not, even one affected turn counts against the thresholds.

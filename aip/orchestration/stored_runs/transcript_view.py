@@ -1,4 +1,4 @@
-"""A transcript as plain JSON, for commands, programs, the gateway and the console (docs/guides/transcripts.md). Pure."""
+"""A transcript as plain JSON, for commands, programs, the gateway and the console (docs/guides/debugging.md). Pure."""
 
 from __future__ import annotations
 

@@ -317,7 +317,7 @@ def create_app(problem: Problem, prefix: str) -> FastAPI:
             error = messages.invalid({**e, "loc": e["loc"][1:]} for e in error.errors())
         elif isinstance(error, HTTPException):
             error = NotFound(
-                f"there is no {request.method} {request.scope['path']}", hint="see docs/advanced/acp-anp.md"
+                f"there is no {request.method} {request.scope['path']}", hint="see docs/advanced.md"
             )
         elif not isinstance(error, AIPError):
             error = unexpected_error()

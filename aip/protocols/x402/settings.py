@@ -27,7 +27,7 @@ def _headers(headers: dict[str, str]) -> dict[str, str]:
 
 
 class FacilitatorSettings(Section):
-    """The credentials for the payment facilitator that gateway.yaml names (docs/advanced/economy.md).
+    """The credentials for the payment facilitator that gateway.yaml names (docs/advanced.md).
 
     They are read again for each request to the facilitator.
     """

@@ -17,7 +17,7 @@ from .time_outs import TimeOutLengths
 _log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
 DECLARE_THE_CHANGE = (
     'keep the old code for work that has begun, in the `else` of `if await ctx.patched("NAME")` '
-    "(docs/guides/changing-code.md); then `aip messages retry` or `aip retry --code current` continues work that has stopped"
+    "(docs/guides/durable.md); then `aip messages retry` or `aip retry --code current` continues work that has stopped"
 )
 # A new version does not prove that the edit is the cause, since the code may also read something that has changed.
 EDIT_OR_READ = (

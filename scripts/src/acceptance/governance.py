@@ -68,7 +68,7 @@ def kill_all_ends_a_running_gate(user: User) -> str:
 
 
 def tampering_with_the_log_is_named(user: User) -> str:
-    """Verify with a key and a checkpoint that were kept elsewhere, as docs/operate/audit.md recommends."""
+    """Verify with a key and a checkpoint that were kept elsewhere, as docs/operate/security.md recommends."""
     hello = user.checkout / "examples/hello/plan.yaml"
     key, kept = user.folder / "audit.vkey", user.folder / "kept.checkpoint"
     user.submit(4, environment=user.planted, output="audited")

@@ -20,7 +20,7 @@ from aip.public_api import MODULES, RESULTS, names_of
 HEAD = """\
 # Python API
 
-These names and the [errors](errors.md) are public; all others are internal. Begin with [the Python guide](../guides/python.md).
+These names and the [errors](errors.md) are public; all others are internal. Begin with [the Python guide](../guides/project.md).
 A name ends with its unit: `_s` is seconds, `at_s` seconds since the Unix epoch, `usd_micro` millionths of a dollar.
 `limits.NAME` is a [setting](settings.md#limits), unless it is said to be the plan's.
 

@@ -30,7 +30,7 @@ Every error has a stable `code`, a `hint` and JSON `details`. In every process, 
 own class does so where that is imported. *Retry* is its attribute
 `retryable`: whether another attempt can help. *Exit* is the [exit code](commands.md#exit-codes) of a command that ends with the
 error. A client that does not know a code uses the part before its last dot. The classes of the first table are in `aip.errors`;
-the others derive from them. [The Python API](../guides/python.md#errors) shows how to define your own.
+the others derive from them. [The Python API](../guides/project.md#handle-errors) shows how to define your own.
 """
 # The headings of errors.md, each with the modules whose errors it lists. The longest match counts.
 ERROR_SECTIONS = {
@@ -95,7 +95,7 @@ token, which also lets its holder run code on every node. On your own Ray, set t
 
 The platform's processes write warnings and errors to stderr as JSON lines, with `process`, `node`, `run`, `task` and `agent`.
 Log collectors find them in Ray's session folder (`logs/worker-*.err`), which `aip down` removes. `aip logs` shows what agents
-log. The [audit log](../operate/audit.md) records actions and refusals.
+log. The [audit log](../operate/security.md#read-the-audit-log) records actions and refusals.
 
 ## Metrics
 
@@ -130,7 +130,7 @@ cannot be set. The [gateway](../operate/gateway.md) and [effects](../guides/effe
 | `AIP_HOME` | the data directory, which holds the platform's state; also `--home` |
 | `AIP_PYTHON` | the Python with which `scripts/aip` makes its environment |
 | `AIP_VENV` | the folder of that environment; `.venv` in the checkout by default |
-| `AIP_CLOUD_ORIGINS` | further origins that may get [cloud credentials](../guides/models.md#azure-vertex-and-bedrock) |
+| `AIP_CLOUD_ORIGINS` | further origins that may get [cloud credentials](../guides/models.md#use-azure-vertex-or-bedrock) |
 | `NO_COLOR` | turns colours off |
 | `OTEL_EXPORTER_OTLP_ENDPOINT` and the other `OTEL_…` | where `aip run trace --export` [sends spans](../guides/debugging.md) |
 
@@ -191,10 +191,10 @@ These are all files of the data directory (`AIP_HOME`). A part of a path in capi
   [refuses a later one](../operate/upgrades.md#going-back).
 - *encrypted* holds with [encryption at rest](../operate/security.md#encryption-at-rest). Where it is *in part*, the content
   is encrypted, and indexes, references and public records are not. Kill orders stay readable beside their journal.
-- *copies* are [backups](../operate/backup.md) and [mirrors](../advanced/replicas.md).
-- *`aip erase`* is empty for a store that has nothing of people. The [command](../operate/retention.md#erase-a-person) lists
+- *copies* are [backups](../operate/backup.md) and [mirrors](../advanced.md#mirror-the-data-directory).
+- *`aip erase`* is empty for a store that has nothing of people. The [command](../operate/backup.md#erase-a-person) lists
   what it leaves.
-- *expires* names a key of [`retention`](../operate/retention.md), or the rule of the store itself.
+- *expires* names a key of [`retention`](../operate/backup.md#remove-old-data), or the rule of the store itself.
 - *quota* says whether it counts for a project's stored bytes.
 
 """
