@@ -12,8 +12,8 @@ Usually the framework calls the plan's model, and AIP reserves and charges the c
 A framework may instead use its own model client (`OwnModel`), whose requests AIP does not see. The author then declares a
 maximum cost, and AIP reserves that amount before the framework runs. Afterwards AIP charges the usage that the framework
 reports. Without a report, AIP charges the whole reservation. The framework is never stopped for exceeding the reservation, and
-the excess is charged too. If a budget limits money, the agent must declare its prices or it is refused (docs/guides/models.md,
-L5).
+the excess is charged too. If a budget limits money, the agent must declare its prices or it is refused (guarantee L5 in
+docs/reference/limits.md).
 """
 
 from __future__ import annotations

@@ -582,7 +582,7 @@ def _images(facts: Facts) -> Finding:
 def _opa(facts: Facts) -> Finding:
     """Check that the organisation's OPA server responds. If one is configured, every connector effect needs its decision."""
     if facts.opa_problem:
-        hint = "effects through connectors are refused until it answers: see docs/guides/rules.md"
+        hint = "effects through connectors are refused until it answers: see docs/guides/rules.md#ask-your-own-opa-server"
         return Finding("OPA server", Status.WARN, facts.opa_problem, hint)
     text = facts.opa or "no OPA server is configured: the active policy decides alone"
     return Finding("OPA server", Status.OK, text)

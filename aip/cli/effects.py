@@ -316,7 +316,7 @@ def _read_request(request: str) -> Any:
     except (ValueError, RecursionError) as error:
         raise UsageError(
             f"the request is not JSON: {error}",
-            hint="docs/guides/effects.md has an example for each connector",
+            hint="see docs/reference/limits.md#fields-of-connectors",
         ) from None
 
 

@@ -521,7 +521,7 @@ def offer(
     show_value(session, _plain(updated)["offers"], lambda: session.say(f"{project}/{name} {outcome}"))
     if anyone and load(session.home).payments is None:
         session.say(
-            "anonymous clients can buy it when gateway.yaml has `payments` (docs/advanced.md)"
+            "anonymous clients can buy it when gateway.yaml has `payments` (docs/advanced.md#sell-to-anyone)"
         )
 
 

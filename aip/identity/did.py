@@ -40,7 +40,7 @@ Keys = Mapping[str, Ed25519PublicKey]  # Public keys by the verification method 
 class ProofRefused(Refused):
     """A credential, presentation or signed document does not verify. `details["reason"]` has a stable word for the cause.
 
-    docs/advanced.md lists the words.
+    docs/reference/limits.md#credentials-and-their-refusals lists the words.
     """
 
     code = "refused.proof"

@@ -1,8 +1,8 @@
 """OpenAI's chat completions as values: requests, answers, and streamed answers. No I/O.
 
 The format follows OpenAI's API reference, "Chat Completions", as its many compatible servers implement it. Their answers are
-not trusted: a malformed answer raises `Garbage` here, never a `KeyError` elsewhere. docs/guides/models.md ("Endpoints that were
-tried") and `tests/models/vendors.py` list the differences between vendors. Callers use this format with every API:
+not trusted: a malformed answer raises `Garbage` here, never a `KeyError` elsewhere.
+`tests/models/vendors.py` lists the differences between vendors. Callers use this format with every API:
 `responses.py` and `messages.py` translate from a `Request` and to an `Answer`.
 
 **Streams.** A streamed answer is a sequence of server-sent events (WHATWG HTML, 9.2) with JSON chunks as data, ended by

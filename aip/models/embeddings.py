@@ -3,7 +3,7 @@
     answer = await ctx.model("search").embed(["a lamp", "a chair"])
     answer["vectors"], answer["usage"]["usd_micro"]
 
-One call is one request, under guarantees L1 to L5 (docs/guides/models.md). Only the texts are paid for, at the model's input
+One call is one request, under guarantees L1 to L5 (docs/reference/limits.md). Only the texts are paid for, at the model's input
 price.
 
 Google's models produce different vectors for queries and for documents. A request with such a `task`, or with a `title`, goes

@@ -242,7 +242,9 @@ def test_no_link_leads_to_a_page_that_has_moved() -> None:
 
 def test_each_page_and_heading_that_the_source_names_exists() -> None:
     files = [*ROOT.glob("aip/**/*.py"), *ROOT.glob("actors/**/*.py"), *ROOT.glob("configs/**/*.yaml")]
-    named = {link for file in files for link in re.findall(r"(docs/[\w/-]+\.md)#?([\w-]*)", file.read_text())}
+    named = {
+        link for file in files for link in re.findall(r"(?<!/)(docs/[\w/-]+\.md)#?([\w-]*)", file.read_text())
+    }
     assert len(named) > 20
     for path, anchor in sorted(named):
         assert not (ROOT / path).read_text().startswith(MOVED), path

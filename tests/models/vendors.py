@@ -4,7 +4,7 @@ Each row is one endpoint whose model is given a tool `add`, calls it twice in on
 read. `endpoint(vendor)` plays it, streamed or not, and refuses what that vendor refuses. `FAILURES` hold no answer.
 
 The forms are those of the vendors' own pages and source code, named in `source`, or of recorded answers. To try another endpoint,
-add a row, and name the vendor in docs/guides/models.md.
+add a row.
 """
 
 from __future__ import annotations

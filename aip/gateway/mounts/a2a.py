@@ -337,7 +337,9 @@ class AgentApp:
                 methods |= route.methods or set()
         if methods:
             raise WrongMethod(request.method, path, sorted(methods))
-        raise NotFound(f"unknown path: there is no {path}", hint="see docs/advanced.md")
+        raise NotFound(
+            f"unknown path: there is no {path}", hint="see docs/advanced.md#connect-agents-over-a2a"
+        )
 
 
 def check_type(request: Request) -> None:

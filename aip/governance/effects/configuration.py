@@ -50,7 +50,7 @@ class EffectsInvalid(UserError):
     """effects.yaml is invalid. `details["problems"]` lists every problem found."""
 
     code = "effects.invalid"
-    default_hint = "docs/guides/effects.md lists every field"
+    default_hint = "docs/reference/limits.md#fields-of-connectors lists every field"
 
 
 class EffectsConfig(BaseModel):

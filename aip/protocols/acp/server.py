@@ -317,7 +317,8 @@ def create_app(problem: Problem, prefix: str) -> FastAPI:
             error = messages.invalid({**e, "loc": e["loc"][1:]} for e in error.errors())
         elif isinstance(error, HTTPException):
             error = NotFound(
-                f"there is no {request.method} {request.scope['path']}", hint="see docs/advanced.md"
+                f"there is no {request.method} {request.scope['path']}",
+                hint="see docs/advanced.md#serve-acp-and-anp",
             )
         elif not isinstance(error, AIPError):
             error = unexpected_error()

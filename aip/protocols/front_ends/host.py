@@ -74,7 +74,9 @@ def parsed(kind: type[M], body: bytes) -> M:
         place = ".".join(map(str, first["loc"]))
         problem = f"{place}: {first['msg']}" if place else first["msg"]
         raise UsageError(
-            f"invalid request: {problem}", hint="see docs/guides/chat.md", param=place
+            f"invalid request: {problem}",
+            hint="see docs/reference/limits.md#requests-of-chat-front-ends",
+            param=place,
         ) from None
 
 

@@ -105,7 +105,7 @@ def _hook(name: str, module: ModuleType) -> None:
     except (AttributeError, ImportError, KeyError) as error:
         raise UsageError(
             f"AIP cannot guard this version of {name.partition('.')[0]}: {error}",
-            hint="install a version that docs/guides/adapters.md names",
+            hint="install AIP with this framework's extra, which chooses a version: see docs/operate/install.md",
         ) from error
 
 
