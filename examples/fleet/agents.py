@@ -30,3 +30,7 @@ class Depot(aip.Agent):
         """Send each truck of a city on a trip, and return all their trips so far."""
         trips = [ctx.call(f"truck/{city}-{number}", "drive") for number in range(trucks)]
         return sum(await asyncio.gather(*trips))
+
+    @aip.capability
+    async def add_up(self, trips: list[int]) -> int:
+        return sum(trips)

@@ -13,5 +13,9 @@ tasks:
     agent: depot
     capability: dispatch
     with: {city: "${{ item }}", trucks: "${{ inputs.trucks }}"}
+  total:
+    agent: depot
+    capability: add_up
+    with: {trips: "${{ tasks.dispatch.outputs }}"}
 outputs:
-  trips: "${{ tasks.dispatch.outputs }}"
+  trips: "${{ tasks.total.output }}"

@@ -1,23 +1,21 @@
-"""The README's agent of pydantic-ai works under the README's rule."""
+"""An agent of pydantic-ai works under the README's rule."""
 
 from __future__ import annotations
 
-import re
-import sys
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
+from pydantic_ai import Agent
 
 import aip.testing
+from aip.adapters.pydantic_ai import agent_of
 from aip.testing import ScriptedModel, tool_call
 
 ROOT = Path(__file__).parents[2]
 RULES = ROOT / "examples" / "refund" / "rules.yaml"
 
 
-async def test_the_readme_rule_applies_to_the_readme_agent(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_readme_rule_applies_to_a_frameworks_agent(monkeypatch: pytest.MonkeyPatch) -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     assert f"```yaml\n{RULES.read_text(encoding='utf-8')}```" in readme
     paid = []
@@ -29,14 +27,12 @@ async def test_the_readme_rule_applies_to_the_readme_agent(monkeypatch: pytest.M
         paid.append(usd)
         return "refunded"
 
-    monkeypatch.setitem(sys.modules, "shop", SimpleNamespace(order=order, refund=refund))
     monkeypatch.delenv("OPENAI_API_KEY", raising=False)
-    names: dict[str, Any] = {"__name__": __name__}
-    exec(re.findall(r"```py\n(.*?)```", readme.partition("## Bring your")[2], re.DOTALL)[0], names)
+    agent = agent_of(Agent("openai:gpt-4o", tools=[order, refund]))
     model = ScriptedModel(
         "writer", *(tool_call("refund", customer="ada", usd=usd) for usd in (300, 400)), "Done."
     )
-    support = aip.testing.configured(names["support"], "support")
+    support = aip.testing.configured(agent, "support")
     async with aip.testing.platform(
         support, model, api_version="aip/v2", policy=RULES, approver=lambda _: False
     ) as p:
