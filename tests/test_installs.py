@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pwd
+import secrets
 import shutil
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from pathlib import Path
 
 import httpx2
 import pytest
+from postgres_server import address, postgres_server
 from uv import find_uv_bin
 from wheel_kit import PIP, ROOT, clone, limit_files, run_assistant, run_desk
 
@@ -350,6 +352,13 @@ def test_the_command_in_an_error_completes_slim(project: Project, slim_wheel: Pa
         project.check_assistant(python.with_name("aip"))
     elif extra in ON_AN_EMBEDDED_PLATFORM:
         project.run(python, "-c", ON_AN_EMBEDDED_PLATFORM[extra])
+
+
+def test_slim_keeps_its_state_in_postgresql(project: Project, slim_wheel: Path) -> None:
+    python = project.add("uv", f"{SLIM}[postgres] @ {slim_wheel.as_uri()}")
+    with postgres_server() as port:
+        project.environment |= {"AIP_DATABASE_URL": address(port), "AIP_DATABASE_KEY": secrets.token_hex(32)}
+        project.check_desk(python)
 
 
 def test_the_doctor_warns_of_slim_beside_the_whole(project: Project, wheel: Path, slim_wheel: Path) -> None:

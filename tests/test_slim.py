@@ -141,7 +141,9 @@ def test_a_setting_that_needs_a_memory_is_refused(shell: Shell, agent: str, key:
 @pytest.mark.nightly
 def test_code_that_uses_a_memory_fails_and_stores_nothing(shell: Shell) -> None:
     shell.write_plan('agents:\n  clerk: {use: "agents:Clerk"}\n')
-    said = shell.error_of("with aip.embed('plan.yaml') as platform:\n    platform.call('desk.clerk', 'note')")
+    said = shell.error_of(
+        "with aip.embed('plan.yaml') as platform:\n    platform.call('desk.clerk/ada', 'note')"
+    )
     assert command_for("memory") in said
     assert not (shell.home / "memory").exists()
 

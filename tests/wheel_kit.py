@@ -155,8 +155,8 @@ def run_desk(aip: Callable[..., str], python: Path, folder: Path, environment: M
     with scripted(*(Say(calls=(call,)) for call in refunds), Say("Your money is on its way.")) as model:
         (folder / "desk.py").write_text(DESK)
         (folder / "plan.yaml").write_text(DESK_PLAN.replace("URL", model.url))
-        assert "no problem found" in aip("plan", "check", "plan.yaml")
         with application(python, folder, environment):
+            assert "no problem found" in aip("plan", "check", "plan.yaml")
             aip("chat", "desk.support", "Refund my three orders", code=WAITS_FOR_A_PERSON)
         assert payments.read_text() == "A 9\n"
         with application(python, folder, environment):
