@@ -33,11 +33,24 @@ EXAMPLES = {
     for heading, text in EXAMPLE.findall(page.read_text(encoding="utf-8"))
 }
 GATEWAY_PORT = "8700"
-# Each example takes about ten seconds, so CI follows these, and the night all.
-IN_CI = {f"{page}-a-first-example" for page in ("durable", "memory", "project", "sandbox", "teams")}
+# All examples take eight minutes, so CI follows these, and the night all.
+IN_CI = {
+    "application-a-first-example",
+    "chat-a-first-example",
+    "durable-a-first-example",
+    "memory-a-first-example",
+    "memory-a-tool-that-reads-a-file",
+    "messages-run-a-workflow-on-a-schedule",
+    "models-get-typed-output",
+    "project-a-first-example",
+    "project-run-a-plan-from-a-program",
+    "sandbox-a-first-example",
+    "teams-a-first-example",
+}
 
 
 def cases() -> Iterator[object]:
+    assert EXAMPLES.keys() >= IN_CI
     for name, text in EXAMPLES.items():
         is_sandboxed = any(word in text for word in ("sandbox", "workspace", "rehears"))
         marks = [contained] * is_sandboxed + [pytest.mark.nightly] * (name not in IN_CI)
