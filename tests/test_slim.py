@@ -195,6 +195,9 @@ def test_the_public_names_load_and_the_routes_name_their_extra(shell: Shell) -> 
 @pytest.mark.nightly
 def test_a_missing_secret_says_that_the_keyring_was_not_searched(shell: Shell) -> None:
     assert command_for("keys") in shell.error_of("import aip.secret\naip.secret.resolve('secret:ABSENT')")
+    shell.run("-c", "import aip.secret; aip.secret.keep_in_file('OLD', 'x')")
+    removed = shell.run("-m", "aip", "secret", "rm", "OLD")
+    assert command_for("keys") in " ".join((removed.stdout + removed.stderr).split())
 
 
 @pytest.mark.nightly

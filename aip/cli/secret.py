@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from .. import secret as secrets
+from ..base.system import keyring_note
 from ..errors import UsageError
 from .framework import text
 from .framework.command import CommandGroup
@@ -100,9 +101,8 @@ def remove_secret(session: Session, name: str) -> None:
             platform.remove_secret(secrets.check_name(name))
     places = [place.url] if place else secrets.forget(name, session.home)
     result = {"name": name, "removed_from": places}
-    show_value(
-        session, result, lambda: session.say(text.line(f"{name} is removed from {' and '.join(places)}"))
-    )
+    said = f"{name} is removed from {' and '.join(places)}{'' if place else keyring_note()}"
+    show_value(session, result, lambda: session.say(text.line(said)))
 
 
 def _gateway(place: Place) -> closing[RemotePlatform]:
