@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import json
+import logging
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -66,10 +67,26 @@ class ImportedCode:
         if entry in self.classes:
             return self.classes[entry]
         name, _, attribute = entry.partition(":")
-        if not hasattr(module := self._module(name), attribute):
+        module = self._module(name)
+        hiding = self._hiding(name, module)
+        if not hasattr(module, attribute):
             hint = "check the name after the colon; if that is not your module, give yours another name"
-            raise PlanInvalid(f"{entry}: {module!r} has no {attribute!r}", hint=hint)
+            raise PlanInvalid(f"{entry}: {hiding or f'{module!r} has no {attribute!r}'}", hint=hint)
+        if hiding:
+            logging.getLogger("aip.embedded").warning("%s: %s", entry, hiding)
         return agent_of(getattr(module, attribute))
+
+    def _hiding(self, name: str, module: ModuleType) -> str:
+        """Describe how `module` hides other code of that name beside the plan, which Ray and `aip plan check` would take."""
+        path, imported = name.replace(".", "/"), Path(getattr(module, "__file__", None) or "")
+        for relative in (f"{root}{path}{end}" for root in ("", "src/") for end in ("/__init__.py", ".py")):
+            if (own := self.folder / relative).is_file():
+                if imported.is_file() and imported.read_bytes() == own.read_bytes():
+                    break
+                return (
+                    f"this process imports {module!r}, and not {own} beside the plan; rename one of the two"
+                )
+        return ""
 
     def _module(self, name: str) -> ModuleType:
         # Avoid `import_module`, which would block if the module `name` is starting the platform during its own import.

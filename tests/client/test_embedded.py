@@ -28,6 +28,7 @@ from aip.actors.ipc import peers
 from aip.actors.nodes import agent as node_agent
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
+from aip.compute.imported_code import ImportedCode
 from aip.errors import AgentFailed, Killed, PlanInvalid, Unavailable, UsageError
 from aip.gateway import application_routes
 from aip.gateway.on_demand import OnDemand
@@ -324,6 +325,34 @@ def test_an_application_mounts_chat_and_webhooks(monkeypatch):
         assert not browser.post("/aip/hooks/kiosk/orders", content="[]", headers=signed).is_success
         assert browser.post("/aip/hooks/kiosk/orders", content="{}", headers=signed).is_success
         until(lambda: len(model.requests) == 2)
+
+
+def test_mounted_routes_leave_the_applications_logging_alone(tmp_path, caplog, monkeypatch):
+    caplog.set_level(logging.INFO, "uvicorn.access")
+    access, own = logging.getLogger("uvicorn.access"), logging.FileHandler(tmp_path / "app.log", "w")
+    monkeypatch.setattr(access, "handlers", [own])
+    (web := FastAPI()).mount("/aip", aip.routes())
+    with application(ScriptedModel("writer"), plan=PLAN), TestClient(web) as browser:
+        assert browser.post("/aip/v1/chat/turns", json={}).status_code == 401
+    access.info("a request of the application")
+    own.close()
+    assert (tmp_path / "app.log").read_text() == "a request of the application\n"
+
+
+def test_a_module_that_hides_the_one_beside_the_plan_is_named(tmp_path, monkeypatch, caplog):
+    text = "import aip\nclass Clerk(aip.Agent):\n    @aip.capability\n    def file(self) -> None: ...\n"
+    for folder in "application", "plan":
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "hidden_clerks.py").write_text(text)
+    monkeypatch.syspath_prepend(tmp_path / "application")
+    code, own = ImportedCode(tmp_path / "plan", "", tmp_path), tmp_path / "plan" / "hidden_clerks.py"
+    code.load("hidden_clerks:Clerk")
+    assert caplog.text == "", "an installed copy of the same code is no mistake"
+    own.write_text(f"{text}class Teller(aip.Agent): ...\n")
+    code.load("hidden_clerks:Clerk")
+    assert f"and not {own} beside the plan" in caplog.text
+    with pytest.raises(aip.errors.PlanInvalid, match="beside the plan; rename one"):
+        code.load("hidden_clerks:Teller")
 
 
 def test_mounted_routes_look_for_the_applications_own_platform_once(tmp_path, monkeypatch):

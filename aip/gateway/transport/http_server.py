@@ -29,6 +29,11 @@ FULL_PAUSE_S = 0.1
 CLIENT_CERTIFICATE = "client_certificate"  # The key in a request's `state`.
 
 
+class _Config(uvicorn.Config):
+    def configure_logging(self) -> None:
+        """Leave logging alone: the process may be an application's, and Uvicorn would close its handlers and reset its levels."""
+
+
 class Connection(AutoHTTPProtocol):  # type: ignore[misc,valid-type]  # Uvicorn picks the base class at import.
     """An HTTP connection that puts the client's certificate into the `state` of each request."""
 
@@ -36,6 +41,7 @@ class Connection(AutoHTTPProtocol):  # type: ignore[misc,valid-type]  # Uvicorn 
 
     def connection_made(self, transport: asyncio.Transport) -> None:
         super().connection_made(transport)
+        self.access_log = False
         self.made_at = time.monotonic()
         if certificate := transport.get_extra_info("peercert"):
             self.app_state = {**self.app_state, CLIENT_CERTIFICATE: certificate}
@@ -108,11 +114,9 @@ async def serving(
     app: ASGIApp, listener: socket.socket, connections_max: int, tls: ssl.SSLContext | None = None
 ) -> AsyncIterator[None]:
     """Serve while the context is open. Then close the listener, and give the requests in progress `LEAVE_S` to end."""
-    config = uvicorn.Config(
+    config = _Config(
         app,
         lifespan="off",  # This server is started from within the app's lifespan, and must not run it again.
-        log_level="warning",
-        access_log=False,
         server_header=False,
         timeout_keep_alive=KEEP_ALIVE_S,
         timeout_graceful_shutdown=LEAVE_S,
