@@ -208,6 +208,13 @@ def test_map_task_is_compensated_once_with_all_outputs() -> None:
     assert [one.arguments for one in world.dispatched if one.task == "m.compensate"] == [{"ids": [0, 1]}]
 
 
+def test_a_half_failed_map_task_says_that_its_items_stay() -> None:
+    world = World(plan(task("m", for_each=[1, 2, 3], compensate=undo(), retry=ONCE)))
+    world.run_through(lambda one: PERMANENT if one.unit == 2 else one.unit)
+    assert "m.compensate" not in started(world)
+    assert "does not undo the items that succeeded (2 of 3)" in world.finish.error.hint
+
+
 def test_retry_reruns_compensated_tasks() -> None:
     """R8."""
     world = World(saga())

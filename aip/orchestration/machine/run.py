@@ -751,7 +751,11 @@ class RunMachine:
                 self._count_votes(task, item)
         if task.units is not None and not task.units.running:
             if task.is_lost:
-                self._step.end(task, TaskState.FAILED, task.first_error)
+                error, done = task.first_error, task.units.done
+                if error and done and task.spec.compensate and task.votes is None:
+                    left = f"`compensate` does not undo the items that succeeded ({done:,} of {task.units.count:,})"
+                    error = msgspec.structs.replace(error, hint="; ".join(filter(None, [left, error.hint])))
+                self._step.end(task, TaskState.FAILED, error)
             elif task.units.ended:
                 self._step.end(task, TaskState.SUCCEEDED)
             elif self.run.ending:
