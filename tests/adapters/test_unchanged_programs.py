@@ -395,6 +395,13 @@ async def test_approvals_repeat_nothing(program: Any, tmp_path: Path) -> None:
 
 
 # CI crashes one program of each framework and the three together. The night crashes each program at every write.
+# A crash between a tool's record and its node's leaves out the stream events of that one tool (docs/guides/adapters.md).
+WITHOUT_ONE_TOOLS_EVENTS = {
+    streamed_graph: [{"custom": rest, "messages": "notedpaidnotedIt is done."} for rest in "AC"],
+    events_and_a_handler: [
+        [3, "It is done.", rest] for rest in (["pay", "note"], ["note", "note"], ["note", "pay"])
+    ],
+}
 CRASHED_IN_CI = (hooks, closure_and_usage, lasting_thread, side_by_side)
 
 
@@ -413,7 +420,7 @@ async def test_a_crash_repeats_only_what_it_cuts_off(program: Any, tmp_path: Pat
             found = await across(
                 p, crash, lambda: p.call("shop/a", "run", program=program.__name__, fields=fields)
             )
-        assert found == answer, writes
+        assert found in [answer, *WITHOUT_ONE_TOOLS_EVENTS.get(program, ())], writes
         assert Counter(ledger) >= Counter([*ORDERS, *more]), writes
         assert len(ledger) - len(ORDERS) - len(more) <= (3 if program is side_by_side else 1), writes
         return crash
