@@ -38,9 +38,9 @@ def test_a_seed_takes_the_same_steps_again() -> None:
 def answers_of_the_model_are_not_recorded(patch: pytest.MonkeyPatch) -> None:
     end = Recorder._end
 
-    async def forgetful(self, asked, *arguments, **options) -> None:
+    async def forgetful(self, slot, asked, *arguments, **options) -> None:
         if asked.kind != "model":
-            await end(self, asked, *arguments, **options)
+            await end(self, slot, asked, *arguments, **options)
 
     patch.setattr(Recorder, "_end", forgetful)
 
@@ -60,7 +60,7 @@ def an_effect_begins_before_its_steps_are_synced(patch: pytest.MonkeyPatch) -> N
 
 # With the rows that may notice it, and the seed that did when all were last searched in order.
 MUTANTS: list[tuple[Mutant, set[str], int]] = [
-    (answers_of_the_model_are_not_recorded, {"W1", "W2"}, 0),
+    (answers_of_the_model_are_not_recorded, {"W1", "W2"}, 1),
     (no_approval_is_demanded, {"W7"}, 0),
     (an_effect_in_doubt_is_repeated, {"E2"}, 0),
     (an_effect_begins_before_its_steps_are_synced, {"E2"}, 76),
