@@ -44,6 +44,7 @@ OF_ERROR: dict[str, ExitCode] = {
     "user.usage": _X.USAGE,
     "user.not_found": _X.USAGE,
     "user.unavailable": _X.USAGE,
+    "user.unavailable.extra": _X.USAGE,
     "payload.invalid": _X.USAGE,
     "capability.unknown": _X.USAGE,
     "plan.invalid": _X.PLAN_INVALID,
