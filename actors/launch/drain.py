@@ -29,7 +29,8 @@ def mark_as_asked(platform: PlatformRecord) -> None:
 
 
 def _listed(agents: Sequence[str]) -> str:
-    further = f" and {len(agents) - NAMED_MAX:,} more" if len(agents) > NAMED_MAX else ""
+    """Name the first agents. The count of the others is a lower bound, since each process reports only a sample."""
+    further = f" and at least {len(agents) - NAMED_MAX:,} more" if len(agents) > NAMED_MAX else ""
     return ", ".join(agents[:NAMED_MAX]) + further
 
 

@@ -494,10 +494,11 @@ def _exceeded(meter: Meter, spent: int, reserved: int, wanted: int) -> BudgetExc
     )
     if account.run:
         error.details.update(budget=meter.limit, renews_at_s=meter.ends_s)
-        wait = f"wait until {datetime.fromtimestamp(meter.ends_s, UTC):%Y-%m-%d} 00:00 UTC, or "
-        if wanted > meter.most:  # No waiting helps.
-            wait = "let a model reserve less with `max_output_tokens`, or " * (
-                unit in ("tokens", "usd_micro")
+        error.hint = f"raise the limit: aip resume {account.run} --budget {limit}=AMOUNT"
+        if wanted <= meter.most:
+            error.hint = (
+                f"wait until {datetime.fromtimestamp(meter.ends_s, UTC):%Y-%m-%d} 00:00 UTC, or {error.hint}"
             )
-        error.hint = f"{wait}raise the limit: aip resume {account.run} --budget {limit}=AMOUNT"
+        elif unit in ("tokens", "usd_micro"):
+            error.hint = f"let a model reserve less with `max_output_tokens`, or {error.hint}"
     return error

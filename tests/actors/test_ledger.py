@@ -139,6 +139,15 @@ async def test_a_lost_cells_hold_is_charged_but_not_its_unpriced_hold(desk):
     assert desk.keeper.state.spending.report("", T0)["total"]["usd_micro"] == 5
 
 
+async def test_the_hint_of_a_refusal_advises_waiting_only_if_the_call_would_ever_fit(desk):
+    await desk.spend("ada", 50)
+    for tokens, advice in (20, "wait until"), (61, "let a model reserve less"):
+        with pytest.raises(BudgetExceeded) as refused:
+            await desk.cell.spend(ACCOUNT, {"tokens": tokens}, "ada")
+        assert refused.value.hint.startswith(advice)
+        await desk.cell.close(ACCOUNT)
+
+
 async def test_a_persons_calls_wait_for_each_other_but_not_for_their_caller(desk):
     async def call(name, *callers, nested=False):
         CURRENT.set(SimpleNamespace(envelope=SimpleNamespace(id=name, chain=callers), agent=name))

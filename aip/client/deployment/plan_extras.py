@@ -47,7 +47,7 @@ def _needs(agent: AgentSpec, manifest: Mapping[str, Any] | None) -> Iterator[tup
         yield BY_CLASS[agent.use], ""
     if agent.use in MODEL_AGENTS and (key := agent.config.get("api_key")) in CLOUD_KEYS:
         yield key.partition(":")[2], ": `api_key`"
-    # Of AIP's classes, only an `LLMAgent` has the setting `knowledge`, and with it the setting `memory`.
+    # `LLMAgent` is the only class of AIP with the setting `knowledge`, and it also has the setting `memory`.
     if manifest and "knowledge" in (folders := manifest.get("folders", {})):
         from ...agent.folders import recalls  # Imported late: other plans are checked without `aip.agent`.
 
