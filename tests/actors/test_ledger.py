@@ -141,7 +141,7 @@ async def test_a_lost_cells_hold_is_charged_but_not_its_unpriced_hold(desk):
 
 async def test_the_hint_of_a_refusal_advises_waiting_only_if_the_call_would_ever_fit(desk):
     await desk.spend("ada", 50)
-    for tokens, advice in (20, "wait until"), (61, "let a model reserve less"):
+    for tokens, advice in (20, "wait until"), (101, "let a model reserve less"):
         with pytest.raises(BudgetExceeded) as refused:
             await desk.cell.spend(ACCOUNT, {"tokens": tokens}, "ada")
         assert refused.value.hint.startswith(advice)
