@@ -83,3 +83,20 @@ def test_an_agent_that_on_stop_wakes_is_stopped_too(is_circle: bool, monkeypatch
             assert Diary.stopped == ["diary/a", "diary/b"] * (STOPS_MAX if is_circle else 1)
 
     virtual(story, monkeypatch)
+
+
+def test_a_cell_that_starts_during_the_last_step_is_stopped_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`scripts/simulate lifecycle --verbose 252` found that its agents kept working, and that `on_stop` never ran."""
+    taken: dict[str, list[Step]] = {"cell-early": []}
+
+    async def ask(name: str, step: Step) -> Work:
+        taken[name].append(step)
+        if step is Step.FLUSH:
+            taken.setdefault("cell-late", [])
+        return Work()
+
+    async def story() -> None:
+        assert await Drain(lambda: dict.fromkeys(taken, Role.AGENTS), ask).run(20.0) == Drained()
+        assert taken["cell-late"][-2:] == [Step.STOP, Step.FLUSH]
+
+    virtual(story, monkeypatch)

@@ -42,6 +42,8 @@ NAMED_MAX = 20  # The maximum number of busy agents that one answer lists.
 POLL_S = 0.02
 # The maximum number of times that one agent is stopped, since `on_stop` handlers can restart each other's agents.
 STOPS_MAX = 3
+# The maximum number of times that STOP and FLUSH are taken. They are repeated for a cell that has started meanwhile.
+LAST_STEPS_MAX = 2
 
 
 class Step(IntEnum):
@@ -86,6 +88,7 @@ class Drain:
         self._ask = ask
         self._silent: set[str] = set()  # Processes that have not answered the last request in time.
         self._given_up: set[str] = set()
+        self._asked: set[str] = set()  # The processes of the last round.
 
     async def run(self, finish_s: float) -> Drained:
         """Drain the platform, giving running work `finish_s` to finish. The remaining steps take about 20 s at most."""
@@ -98,8 +101,12 @@ class Drain:
         self._given_up = silent & self._silent
         await self._round(finish, ANSWER_S)  # Go back to FINISH, so that `on_stop` can call other agents.
         await self._until_done({**finish, Role.AGENTS: Step.STOP}, STOP_S)
-        not_stopped = await self._until_done(dict.fromkeys(Role, Step.STOP), ANSWER_S)
-        await self._round(dict.fromkeys(Role, Step.FLUSH), ANSWER_S)
+        for _ in range(LAST_STEPS_MAX):
+            not_stopped = await self._until_done(dict.fromkeys(Role, Step.STOP), ANSWER_S)
+            stopped = self._asked | self._given_up
+            await self._round(dict.fromkeys(Role, Step.FLUSH), ANSWER_S)
+            if self._processes().keys() <= stopped:
+                break
         return Drained(cut_off, (*not_stopped, *sorted(self._given_up)))
 
     async def _until_done(self, steps: Mapping[Role, Step], within_s: float) -> tuple[str, ...]:
@@ -130,6 +137,7 @@ class Drain:
         requests = {
             name: steps[role] for name, role in living if role in steps and name not in self._given_up
         }
+        self._asked = set(requests)
         return dict(zip(requests, await asyncio.gather(*map(ask, requests, requests.values())), strict=True))
 
 

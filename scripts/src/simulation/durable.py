@@ -31,7 +31,7 @@ from aip.models import LLMAgent
 from aip.orchestration.expressions.conditions import holds
 from aip.runtime import codec
 from aip.runtime.batcher import Batcher
-from aip.runtime.delivery.frame_auth import BROKER
+from aip.runtime.delivery.frame_auth import BROKER, SenderNotAllowed
 from aip.runtime.guard import approval
 from aip.runtime.guard.question import encode_answers
 from aip.runtime.journal.replicated import commit_of, open_journal
@@ -148,17 +148,21 @@ class StepShard(CheckpointShard):
             self._step_journal.append(RECORD_KIND, step_log.encode_record(record))
             self._steps.apply(record)
 
-    async def serve(self, requests: Sequence[Any]) -> list[Any]:
+    async def serve(self, cell: str, requests: Sequence[Any]) -> list[Any]:
         """Open each `Work`, and append each entry, in their order."""
         answers: list[Any] = []
         for request in requests:
             try:
-                answers.append((self._open if isinstance(request[0], Work) else self._append)(*request))
+                is_open = isinstance(request[0], Work)
+                answers.append(self._open(cell, *request) if is_open else self._append(*request))
             except AIPError as error:
                 answers.append(error)
         return answers
 
-    def _open(self, work: Work, first: bytes) -> tuple[int, list[bytes]]:
+    def _open(self, cell: str, work: Work, first: bytes) -> tuple[int, list[bytes]]:
+        # The late request of a cell that has died must not supersede the attempt of the agent's next cell.
+        if self.table.holder(work.agent) != cell:
+            raise SenderNotAllowed(f"{cell} does not host {work.agent}")
         self._keep_steps(self._steps.decide_start(work, first, None, 0.0))
         log = self._steps.logs[work.id]
         return log.attempt, list(log.entries)
@@ -186,7 +190,7 @@ class ShardSteps(ShardCheckpoints):
         return self._requests.submit((id, attempt, number, entry, state))
 
     async def _send(self, requests: list[Any]) -> list[Any]:
-        return await self._ask(lambda shard: cast(StepShard, shard).serve(requests))
+        return await self._ask(lambda shard: cast(StepShard, shard).serve(self._owner.name, requests))
 
 
 class DurableWorld(World):
