@@ -12,7 +12,7 @@ jobs:
   nightly:
     name: ${{ matrix.part }}
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ matrix.part == 'growth' && 150 || 90 }}
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:

@@ -59,6 +59,9 @@ def _faults(_context: click.Context, _option: click.Parameter, given: Sequence[s
     help="The time in which growth is measured; 0 leaves that out. The last faults take half an hour more.",
 )
 @click.option(
+    "--growth-only", is_flag=True, help="Leave out the last faults, which `--minutes 0` runs alone."
+)
+@click.option(
     "--rate",
     default=1.0,
     show_default=True,
@@ -107,6 +110,7 @@ def _faults(_context: click.Context, _option: click.Parameter, given: Sequence[s
 @click.option("--keep", is_flag=True, help="Leave the folder behind, with all samples in work/samples.jsonl.")
 def main(
     minutes: float,
+    growth_only: bool,
     rate: float,
     seed: int,
     only: list[Fault],
@@ -120,6 +124,8 @@ def main(
 ) -> None:
     if sum(map(bool, (restores, life, machines, only))) > 1:
         raise click.UsageError("choose one of --restores, --life, --machines and --fault")
+    if growth_only and (not minutes or restores or life or machines or only):
+        raise click.UsageError("--growth-only needs --minutes above 0, and excludes the other forms")
     if (as_json or mutant) and not machines:
         raise click.UsageError("--json and --mutant need --machines")
     if embedded and not (restores or life):
@@ -137,7 +143,7 @@ def main(
                 passed = live(user, life, rate, seed, embedded)
         else:
             with fresh_user(here=True, keep=keep) as user:
-                passed = soak(user, 0.0 if only else minutes * 60, rate, seed, only)
+                passed = soak(user, 0.0 if only else minutes * 60, rate, seed, only, growth_only)
     except (Failed, subprocess.TimeoutExpired) as error:
         raise click.ClickException(str(error)) from None
     click.echo(f"{sum(passed)} of {len(passed)} checks passed", err=as_json)
@@ -165,7 +171,9 @@ def live(user: User, rounds: int, rate: float, seed: int, is_embedded: bool) -> 
     return [*passed, run_check(audit_log_verifies.__name__, audit_log_verifies, user)]
 
 
-def soak(user: User, duration_s: float, rate: float, seed: int, only: Sequence[Fault]) -> list[bool]:
+def soak(
+    user: User, duration_s: float, rate: float, seed: int, only: Sequence[Fault], growth_only: bool
+) -> list[bool]:
     samples: list[Sample] = []
     with _under_load(user, rate, seed) as faults:
         if duration_s:
@@ -181,7 +189,7 @@ def soak(user: User, duration_s: float, rate: float, seed: int, only: Sequence[F
             samples = meter.samples
         if only:
             faults.inject(only)
-        else:
+        elif not growth_only:
             faults.afterwards()
     click.echo(f"faults: {dict(Counter(one.kind for one in faults.done.elements()))}")
     click.echo(f"repeated requests: {dict(faults.load.repeats + faults.payables.repeats)}")
