@@ -113,7 +113,7 @@ async def _with_types(method: Any, /, **arguments: Any) -> Any:
         raise
     except Exception as error:
         vars(error).pop(PACKED_ERROR, None)
-        if len(packed := typed_values.pack_error(error).hex()) <= PACKED_ERROR_CHARS_MAX:
+        if len(packed := typed_values.pack_error(error, causes_max=0).hex()) <= PACKED_ERROR_CHARS_MAX:
             vars(error)[PACKED_ERROR] = packed
         raise
     try:

@@ -128,6 +128,15 @@ def test_an_exception_comes_back_with_its_class_and_text(error: Exception) -> No
     assert (type(again), str(again)) == (type(error), str(error))
 
 
+def test_an_exception_comes_back_with_its_causes() -> None:
+    error, cause = ValueError("outer"), KeyError("A17")
+    error.__cause__, cause.__cause__ = cause, error
+    data = pack_error(error)
+    again = unpack_error(data).__cause__
+    assert (type(again), again.args, type(again.__cause__)) == (KeyError, ("A17",), ValueError)
+    assert unpack_error(data.replace(b"KeyError", b"OldError")).__cause__ is None
+
+
 def test_a_validation_error_keeps_its_problems() -> None:
     with pytest.raises(pydantic.ValidationError) as raised:
         Order[int](Content="many")

@@ -37,6 +37,7 @@ BY, VALUE = b"by", b"value"
 # the step's function.
 ITEM = b"item"
 ATTRIBUTE_BYTES_MAX = 64 * 2**10  # The size limit of one recorded attribute of an exception.
+CAUSES_MAX = 4  # How many links of an exception's chain of `__cause__` are recorded.
 
 IsPlain = Callable[[type], bool]  # Selects further classes whose objects are recorded by their attributes.
 FindClass = Callable[[str], type]
@@ -340,8 +341,8 @@ class RecordedResponse:
         return json.loads(self.text)
 
 
-def pack_error(error: BaseException) -> bytes:
-    """Encode the class, the arguments and the recordable attributes of an exception."""
+def pack_error(error: BaseException, causes_max: int = CAUSES_MAX) -> bytes:
+    """Encode the class, the arguments and the recordable attributes of an exception, and those of its `__cause__`."""
     attributes, args = dict(vars(error)), list(error.args)
     if isinstance(error, OSError) and error.filename:
         attributes["filename"] = error.filename
@@ -367,6 +368,8 @@ def pack_error(error: BaseException) -> bytes:
             str(name): str(value) for name, value in headers.items() if "cookie" not in name.lower()
         }
         record["response"] = _recordable(parts) | {"headers": safe_headers}
+    if causes_max and error.__cause__ is not None:
+        record |= _recordable({"cause": pack_error(error.__cause__, causes_max - 1)})
     return msgspec.msgpack.encode(record)
 
 
@@ -382,6 +385,10 @@ def unpack_error(data: bytes) -> Exception:
         raise StepsDiverged(f"a recorded exception does not fit this code: {failure}") from None
     if "response" in record:
         vars(error)["response"] = RecordedResponse(record["response"])
+    if "cause" in record:
+        # Most causes are never read, so one whose class no longer fits does not stop the work.
+        with contextlib.suppress(AIPError):
+            error.__cause__ = unpack_error(record["cause"])
     return error
 
 
