@@ -32,7 +32,7 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
@@ -267,7 +267,7 @@ def checked_answer(
         raise broken_off(word, cost_unknown=bool(text or calls))
     return Answer(
         text=text,
-        tool_calls=calls,
+        tool_calls=tuple(_with_unique_ids(calls)),
         finish=word or ("tool_calls" if calls else "stop" if text or refusal else NO_REASON),
         usage=usage,
         refusal=refusal if isinstance(refusal, str) else "",
@@ -277,6 +277,17 @@ def checked_answer(
         has_reason=bool(word),
         fingerprint=as_text(document.get("system_fingerprint")),
     )
+
+
+def _with_unique_ids(calls: Iterable[ToolCall]) -> Iterator[ToolCall]:
+    """Rename each call whose id an earlier call of the answer has, since results find their calls by id."""
+    taken: set[str] = set()
+    for call in calls:
+        id = call.id
+        while id in taken:
+            id = f"{id}_{len(taken)}"
+        taken.add(id)
+        yield replace(call, id=id)
 
 
 def decoded(data: bytes) -> Mapping[str, Any]:
@@ -575,6 +586,9 @@ class StreamedAnswer(EventStream):
             raise Garbage(f"the endpoint's stream has a tool call at the invalid index {str(index)[:40]!r}")
         function = as_mapping(given.get("function")) or {}
         identity, name = str(given.get("id") or ""), str(function.get("name") or "")[:NAME_CHARS_MAX]
+        # Some endpoints give each fragment a new id. Arguments without a name never begin a call.
+        if not name and function.get("arguments") and all(call.id != identity for call in self._calls):
+            identity = ""
         call = self._call_of(index, identity, name)
         if call is None:
             if len(self._calls) >= TOOL_CALLS_MAX:

@@ -83,6 +83,21 @@ async def test_interleaved_pieces_go_to_their_own_calls():
     assert arguments_in(await answer_to(stream)) == [{"usd": 1}, {"usd": 2}]
 
 
+async def test_a_call_whose_pieces_have_new_ids_keeps_its_arguments():
+    """After github.com/poolsideai/pool/issues/9."""
+    stream = call_delta(0, "", id="a")
+    for id, arguments in ("b", '{"usd"'), ("c", ": 1}"):
+        piece = {"index": 0, "id": id, "function": {"arguments": arguments}}
+        stream += event({"choices": [{"delta": {"tool_calls": [piece]}}]})
+    assert arguments_in(await answer_to(stream + chunk("", "tool_calls"))) == [{"usd": 1}]
+
+
+async def test_calls_that_share_an_id_get_ids_of_their_own():
+    stream = b"".join(call_delta(index, "{}", id=id) for index, id in enumerate(["c_2", "c", "c"]))
+    calls = (await answer_to(stream + chunk("", "tool_calls")))["tool_calls"]
+    assert [call["id"] for call in calls] == ["c_2", "c", "c_2_2"]
+
+
 async def test_content_may_be_a_list_of_parts():
     """After github.com/livekit/agents/pull/6625."""
     thinking = {"type": "thinking", "thinking": [{"type": "text", "text": "Hm."}]}
