@@ -520,6 +520,62 @@ async def test_work_that_becomes_durable_keeps_what_it_has_done(is_fresh):
     assert len(book) == 1
 
 
+def declared(**marks):
+    """Return an agent that pays and then leaves its work unfinished, in the way of a capability with these marks."""
+
+    def pay():
+        note("paid")
+        raise EffectInDoubt("the bank's answer was lost")
+
+    class Payer(aip.Agent):
+        @aip.capability(**marks)
+        async def plain(self, ctx: aip.Context) -> None:
+            if marks.get("effect"):
+                pay()
+            await ctx.effect("pay", note, "paid")
+            await wait(ctx)
+
+    return Payer
+
+
+MARKS = {"plain": {}, "durable": {"durable": True}, "effect": {"effect": True}}
+
+
+@pytest.mark.parametrize(("before", "after"), list(itertools.product(MARKS, MARKS)))
+async def test_work_that_has_acted_does_not_pay_again_under_other_marks(before, after):
+    """W36."""
+    old, new = "account@000000000001", "account@000000000002"
+    kinds = configured(declared(**MARKS[before]), old), configured(declared(**MARKS[after]), new)
+    async with accounts(*kinds) as p:
+        with pytest.raises((InputNeeded, EffectInDoubt)) as unfinished:
+            await attempt(p, None, agent=f"{old}/ada")
+        table = p.checkpoints.table
+        table.apply(table.decide_release(f"{old}/ada", 1))
+        table.apply(table.decide_succeed(new, [old]))
+        with pytest.raises(unfinished.type if before == after else StepsDiverged):
+            await attempt(p, None, agent=f"{new}/ada")
+        assert book == ["paid"]
+        with pytest.raises((InputNeeded, EffectInDoubt)):
+            await attempt(p, None, key="other work", agent=f"{new}/ada")
+    assert book == ["paid", "paid"]
+
+
+async def test_an_order_on_the_name_of_an_effect_is_no_denial():
+    """K12: code that handles `Denied` must not take the order for the policy's last word."""
+
+    async def program(ctx):
+        with suppress(aip.errors.Denied):
+            return await ctx.effect("wire", note, "paid")
+
+    async with accounts() as p:
+        p.kill("capability:wire")
+        with pytest.raises(aip.errors.Killed):
+            await attempt(p, program, "durable")
+        p.lift("capability:wire")
+        assert await attempt(p, program, "durable") == "paid"
+    assert book == ["paid"]
+
+
 async def test_durable_work_spends_and_spawns_once():
     async def program(ctx):
         for _ in range(3):

@@ -150,6 +150,7 @@ class Recorder:
         self._cancel_place = 0.0  # The journal position at which the work was cancelled; 0 if it was not.
         self.has_cleaned_up = False  # True if a side effect has run since the work was cancelled.
         self.has_records = False
+        self.has_acted = False  # True once this attempt has come to a step that may have a side effect.
         self.words: frozenset[str] = frozenset()  # The words in the names of the recorded steps.
         # True if the work began in an older release, which did not record the handoffs, nodes and nested calls of frameworks.
         self.is_older = False
@@ -648,6 +649,7 @@ class Recorder:
         lane.has_steps = True
         self._write_timers(lane)
         lane.events.append(slot.start)
+        self.has_acted |= asked.kind in ACTS
         self.has_cleaned_up |= bool(self._cancel_place) and asked.kind in ACTS
         record = slot.record = lane.records.exact(slot.asked)
         if record is None:

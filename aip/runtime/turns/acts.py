@@ -94,7 +94,7 @@ class Acts:
         self._asked = itertools.count(1)
         self._counts: Counter[str] = Counter()
         self._has_moved = asyncio.Event()
-        self._is_used = False
+        self.is_used = False
 
     async def load(self) -> None:
         turn = self._turn
@@ -248,7 +248,7 @@ class Acts:
 
     def _use(self) -> None:
         activation, capability = self._turn.activation, self._turn.envelope.capability
-        self._is_used = True
+        self.is_used = True
         if capability not in activation.logging:
             activation.logging = (*activation.logging, capability)
 
@@ -281,7 +281,7 @@ class Acts:
     async def succeeded(self, answer: bytes) -> None:
         if self.is_durable or not self.writes_ahead or self.earlier.has_succeeded:
             return
-        if self._is_used or self._log.known:
+        if self.is_used or self._log.known:
             is_kept = len(answer) <= DATA_BYTES_MAX and self._turn.envelope.kind == Kind.CALL
             self._unwritten = [Act("succeeded", data=answer if is_kept else b"")]
             # Without this entry a further attempt stops where it might have answered.

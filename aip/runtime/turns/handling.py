@@ -7,7 +7,7 @@ import functools
 import inspect
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any, cast
 
 import msgspec
@@ -15,7 +15,7 @@ import msgspec
 from ...agent import Agent, Capability, Context, unknown_capability
 from ...agent.files import answer_with_files, load_files
 from ...agent.method_calls import admitted
-from ...errors import ApprovalNeeded, Cancelled, DeadlineExceeded
+from ...errors import AIPError, ApprovalNeeded, Cancelled, DeadlineExceeded
 from .. import codec
 from ..codec import all_parts
 from ..delivery.calls import receipt_check
@@ -33,6 +33,8 @@ from ..transcripts.transcript import AGAIN, PlatformSteps
 from ..waits import CANCEL, cancelled
 from .actions import Actions
 from .acts import acts_of, ids_as_twin
+from .declared_kind import check_kind, key_of_kind
+from .effect_attempts import count
 from .effect_keys import under_given_key
 from .own_effect import of_capability
 from .review import Review
@@ -166,6 +168,8 @@ async def _begin(
     if turn.activation.logging:
         await _load_acts(turn)
     try:
+        if turn.activation.logging:
+            await check_kind(turn, terms)
         if ONLY_CONTINUE in turn.envelope.labels:
             await _check_twin_has_begun(turn, sent)
         answer = await _attempt(turn, instance, spec, terms, sent)
@@ -176,9 +180,15 @@ async def _begin(
             acts.check_complete()
         await _cancel_calls(turn, acts.cancelled_calls())
     except BaseException as raised:
+        kind_key = key_of_kind(turn, terms)
         # Other asyncio tasks may go on, as those of a `gather` do. The next attempt must know their acts too.
         turn.has_failed = turn.runs_unrecorded
-        if turn.acts is None or turn.cell.tasks.ends(raised, turn.task):
+        if turn.cell.tasks.ends(raised, turn.task):
+            raise
+        if kind_key:
+            with suppress(AIPError):  # The attempt's own error matters more than a failure to write.
+                await count(turn, kind_key, 1)
+        if turn.acts is None:
             raise
         return bytes(await turn.acts.failed(raised))
     finally:

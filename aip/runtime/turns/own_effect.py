@@ -128,9 +128,7 @@ async def _perform(
     message = _as_message(turn, name, key)
     own_key = key or turn.idempotency_key
     key = f"{name}:{own_key}"
-    ruled = cell.guard.fence.effect(turn.envelope, cell.clock()) or cell.guard.check_effect(
-        message, cell.clock()
-    )
+    ruled = _fenced(turn, message) or cell.guard.check_effect(message, cell.clock())
     if not isinstance(ruled, AIPError) and turn.has_rules():
         ruled = (await review.refusal() if review else judge_effect(turn, message)) or ruled
     if isinstance(ruled, AIPError):
@@ -187,8 +185,7 @@ async def _perform(
     except (AIPError, asyncio.CancelledError):
         _finish(turn, end(None, "effect.failed", error="it was stopped before its action"))
         raise
-    refusal = cell.guard.fence.effect(turn.envelope, cell.clock())
-    if refusal is not None:
+    if (refusal := _fenced(turn, message)) is not None:
         # A kill order arrived while the intent was being written. Record that nothing was done.
         await end(None, "effect.refused", code=refusal.code)
         raise refusal
@@ -214,7 +211,7 @@ async def _perform(
     handled = sys.exception()
     try:
         with in_effect():
-            result = await _act(turn, action, timeout_s)
+            result = await _act(turn, message, action, timeout_s)
     except GeneratorExit:
         raise
     except asyncio.CancelledError:
@@ -452,10 +449,16 @@ def _as_message(turn: CellTurn, name: str, key: str | None) -> Envelope:
     )
 
 
-async def _act(turn: CellTurn, action: Callable[[], Any], timeout_s: float | None) -> Any:
+def _fenced(turn: CellTurn, effect: Envelope) -> AIPError | None:
+    """Return the refusal of a kill order on the turn's message, or on the name of its effect."""
+    fence, now = turn.cell.guard.fence, turn.cell.clock()
+    return fence.effect(turn.envelope, now) or fence.effect(effect, now)
+
+
+async def _act(turn: CellTurn, effect: Envelope, action: Callable[[], Any], timeout_s: float | None) -> Any:
     def check() -> None:
         # Check again after waiting for a thread, so that a kill order issued in the meantime still applies (K1).
-        if (refusal := turn.cell.guard.fence.effect(turn.envelope, turn.cell.clock())) is not None:
+        if (refusal := _fenced(turn, effect)) is not None:
             refusal.details[UNKNOWN] = False
             raise refusal
 
