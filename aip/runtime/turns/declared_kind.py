@@ -1,7 +1,7 @@
 """Stops unfinished work whose capability has got another `durable=` or `effect=` since it acted (`aip/v2`, semantics W36).
 
-Each kind of capability has its own records of what it has done: a durable one its steps, an effect its entry in the effect ledger,
-and any other its log of acts. Code of another kind would not find those records, and would pay again.
+Each kind of capability has its own records of what it has done: a durable one its steps, an effect its entry in the effect
+ledger, and any other its log of acts. Code of another kind would not find those records, and would pay again.
 
 So an attempt that has acted and does not succeed leaves a counter in the effect ledger, under the kind that it had. The counter's
 key has the form of a log's, and so the agent's `logging` lists the kind. Only work of a capability that has had another kind
