@@ -164,7 +164,14 @@ class _Recovery:
             self.outcome.reasons[re.sub(r"\b[mr]-\w+", "ID", reason)] += 1
             self.platform.decide_restored("resolve" if held[work] in self._ledgers() else "release", [work])
         self.user.until(self._has_all_ended, "restored work has not ended", DONE_WITHIN_S)
-        self._check_ledgers(owed | set(filter(None, held.values())))
+        doubted = {key for work, key in held.items() if self._answer(work, key) == "in doubt"}
+        self._check_ledgers((owed | set(filter(None, held.values()))) - doubted)
+
+    def _answer(self, work: str, key: str) -> object:
+        """Return what the clerk has answered. It goes on after an effect in doubt, which may then be missing from the ledger."""
+        if key.startswith("run-"):
+            return (self.platform.run(work)["outputs"] or {}).get("write")
+        return self.platform.message(work).get("answer") if key.startswith("message-") else None
 
     def _ledgers(self) -> list[str]:
         return _lines(self.load, self.payables)
