@@ -185,7 +185,11 @@ class RegistryResolver:
     async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
         await self._broker.release_events(work, waits)
 
-    async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
+    async def add_tasks(
+        self, run: str, attempt: str, tasks: Mapping[str, Any], may: Sequence[Sequence[str]], account: str
+    ) -> None:
         # The tasks come from an agent, so they must satisfy the same type and size limits as a message payload.
         plain = codec.decode(codec.encode({"tasks": tasks}))["tasks"]
-        await RunClient(self._peers, run, brings_back=True).add_tasks(attempt, plain)
+        await RunClient(self._peers, run, brings_back=True).add_tasks(
+            attempt, plain, [*map(list, may)], account
+        )

@@ -104,7 +104,9 @@ class RunClient(Client):
         """Return the plan's models, as `aip.models.profiles.serving.Served`."""
 
     @idempotent
-    async def add_tasks(self, attempt: str, tasks: dict[str, Any]) -> None:
+    async def add_tasks(
+        self, attempt: str, tasks: dict[str, Any], may: list[list[str]], account: str
+    ) -> None:
         """Durably add the tasks that an agent requests. If they are refused, the error lists all reasons."""
 
     @idempotent

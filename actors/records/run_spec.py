@@ -230,10 +230,15 @@ def submitter_of(home: Home, spec: RunSpec) -> Submitter | None:
     """
     if spec.submitter is not None or not spec.project:
         return spec.submitter
+    return Submitter(requester_of(home, spec), str(Role.OPERATOR))
+
+
+def requester_of(home: Home, spec: RunSpec) -> str:
+    """Return the `submitted_by` of a run, or for a child run that of its outermost ancestor. Raises `NotFound`."""
     by = spec.submitted_by
     while by.startswith("run/"):
         by = ownership(home, by.removeprefix("run/")).submitted_by
-    return Submitter(by, str(Role.OPERATOR))
+    return by
 
 
 def plans_of(spec: RunSpec, name: str) -> list[str]:

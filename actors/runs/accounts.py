@@ -17,6 +17,7 @@ from aip.orchestration.budget import MESSAGE_COST, Amounts, account_of, task_of
 from aip.orchestration.machine import run_messages as msg
 from aip.orchestration.machine.run_driver import RunDriver
 from aip.orchestration.machine.run_state import Run
+from aip.orchestration.machine.run_tasks import TaskRun
 from aip.orchestration.plan import Plan
 from aip.orchestration.platform_ledger import Account, Terms, is_low, plan_account
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
@@ -26,7 +27,7 @@ from aip.runtime.spending import MODEL_CALLS
 
 from ..clients.ledger import SHARED, Grant, PayerClient, PlatformLedgerClient, Release, Reserve
 from ..ipc.request import handles
-from .budget import RunLedger, cell_of
+from .budget import Pool, RunLedger, cell_of
 
 REPORT_AGAIN_S = 0.2
 
@@ -65,9 +66,27 @@ class RunAccounts:
         for call in run.calls_in_flight.values():
             account, task = self._account(call.account), run.tasks.get(task_of(call.account))
             if task is not None and not task.state.terminal:
-                self._ledger.begin(account, task.generation, task.budget_left())
+                self.begin(task)
             self._ledger.adopt(call.reservation, account, call.amounts)
         return self._ledger
+
+    def begin(self, task: TaskRun) -> str:
+        """Open the task's account, within the budgets of the tasks that have added it, and return the account's name."""
+        account = account_of(self._id, task.name)
+        if not self._ledger.is_open(account, task.generation):
+            sharing = [
+                other for other in task.lineage() if other.spec.budget and self._plan.limits.dynamic_tasks
+            ]
+            pools = [
+                Pool(
+                    account_of(self._id, f"{other.name}+added"),
+                    other.shared_budget_left(),
+                    other.started_at_s,
+                )
+                for other in reversed(sharing)
+            ]
+            self._ledger.begin(account, task.generation, task.budget_left(), pools)
+        return account
 
     def update(self, plan: Plan) -> None:
         """Switch to a service's updated plan, whose limits are already journaled."""
@@ -138,10 +157,6 @@ class RunAccounts:
         self._admit(account, holder)
         granted = self._ledger.draw(account, holder, spent, wanted, at_least)
         self._answered(at_least, granted.refusal)
-        # Also tell the cell about the plan's limits per period. A task with its own budget has a separate ledger, which lacks
-        # those limits.
-        if self._has_periods:
-            granted.left.update(self._plan_account(by_period=True).limits)
         return granted
 
     @handles(PayerClient.settle)
@@ -202,7 +217,7 @@ class RunAccounts:
         if name not in self._plan.serves and (task is None or task.state.terminal):
             raise NotFound(f"no task of {self._id} is using the account {account}")
         if task is not None and not self.has_budget:
-            self._ledger.begin(account_of(self._id, task.name), task.generation, {})
+            self.begin(task)
         self._ledger.split(account, part, limits)
 
     def _account(self, account: str) -> str:
@@ -215,7 +230,7 @@ class RunAccounts:
         # A task's account closes when the task ends, but the task's messages may still cost money. So reopen the account if it
         # is closed.
         if task is not None and not task.spec.budget:
-            self._ledger.begin(self._account(account), task.generation, {})
+            self.begin(task)
 
     def _unhold(self, name: str, account: str, spent: dict[str, int]) -> None:
         self._driver.flush()

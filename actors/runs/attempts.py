@@ -12,7 +12,16 @@ from typing import Any
 import msgspec
 
 from aip.base.ids import PLAN_RULES
-from aip.errors import AIPError, Cancelled, ErrorRecord, InputNeeded, from_record, plain, to_record
+from aip.errors import (
+    AIPError,
+    Cancelled,
+    ErrorRecord,
+    InputNeeded,
+    UsageError,
+    from_record,
+    plain,
+    to_record,
+)
 from aip.governance.policy.approval import refuse_unanswerable
 from aip.orchestration.machine import run_messages as msg
 from aip.orchestration.machine.added_tasks import added_specs, not_yet_added
@@ -22,16 +31,20 @@ from aip.orchestration.machine.run_tasks import MESSAGES_CLEAN_UP
 from aip.orchestration.parse import check
 from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.parse.problem import invalid
+from aip.orchestration.plan import TaskSpec
 from aip.runtime import codec
 from aip.runtime.delivery.calls import Listener
 from aip.runtime.delivery.router import Overtaken
 from aip.runtime.envelope import WAITED_S_MAX, causes_label
+from aip.runtime.guard.credential import NOBODY, Credential, CredentialInvalid, is_named
 from aip.runtime.guard.question import encode_answers, questions_in
+from aip.runtime.guard.sessions import with_data
 from aip.runtime.waits import CANCEL
 
 from ..clients.resolver import RegistryResolver
 from ..clients.run import RunClient
 from ..guard.plan_rules import current_label
+from ..guard.principal import names_of
 from ..ipc.request import handles
 from ..records.run_spec import RunSpec
 from .attempted_run import AttemptedRun
@@ -39,6 +52,7 @@ from .child_runs import ChildRuns
 from .full_disk import across_full_disk
 from .service_end import end_messages
 from .shared import Shared
+from .sub_run import inherited_session
 
 INPUT_CHARS_MAX = 2_000  # The maximum number of characters of an attempt's input that its error includes.
 
@@ -128,15 +142,16 @@ class RunAttempts:
             else dispatch.deadline_s - time.time()
         )
         task = active.machine.run.tasks[dispatch.task]
-        account = dispatch.budget_account if active.accounts.has_budget else ""
-        if account:
-            active.ledger.begin(account, task.generation, dispatch.budget)
+        is_limited = active.accounts.has_budget or any(other.spec.budget for other in task.lineage())
+        account = active.accounts.begin(task) if is_limited else ""
         fields: dict[str, Any] = {"answers": encode_answers(dispatch.answers)} if dispatch.answers else {}
         ends_at = time.time() + timeout_s
         if dispatch.deadline_s is None and active.calls_vendors:
             ends_at = fields["deadline_max"] = ends_at + WAITED_S_MAX
         of_task, attempt = dispatch.cancels or (dispatch.task, dispatch.attempt)
         labels = dispatch.labels
+        if active.spec.parent:
+            labels = with_data(labels, active.policy.labels.store.seen(inherited_session(active.run)))
         if active.spec.parent or active.spec.service:  # An update may have changed the inherited rules.
             rules = current_label(active.site.home, active.run)
             labels = {**labels, PLAN_RULES: rules} if rules or PLAN_RULES in labels else labels
@@ -205,16 +220,50 @@ class RunAttempts:
         return [grant.by for grant in grants if grant.digest == digest]
 
     @handles(RunClient.add_tasks)
-    async def _add_tasks(self, attempt: str, tasks: dict[str, Any]) -> None:
+    async def _add_tasks(
+        self, attempt: str, tasks: dict[str, Any], may: list[list[str]], account: str
+    ) -> None:
         active = self._active
+        for spec in _checked_new_tasks(active.machine.run, active.spec, attempt, added_source(tasks)):
+            if spec.gate is None and account.count("/") > 1:
+                raise UsageError(
+                    f"cannot add the task {spec.name}: it would spend outside {account}, which is this work's part of the budget",
+                    hint="add tasks with a context that is not from `ctx.split`, or call the agent instead",
+                )
+            if spec.gate is None and may:
+                tasks[spec.name]["may"] = self._narrowed(spec, [frozenset(patterns) for patterns in may])
         source = added_source(tasks)
-        _check_added_tasks(active.machine.run, active.spec, attempt, source)
         step = active.machine.handle(msg.AddTasks(attempt, source), time.time())
         active.driver.apply(step)
         if step.refusals:
             raise from_record(step.refusals[0].error)
         await active.driver.durable()
         active.feed.note("run.tasks_added", active.run, {"attempt": attempt, "tasks": sorted(tasks)})
+
+    def _narrowed(self, spec: TaskSpec, may: list[frozenset[str]]) -> list[str]:
+        """Return the `may` for a task that is added by work under the restrictions `may`.
+
+        Raises `CredentialInvalid` if that work could not make the task's calls itself.
+        """
+        agents = spec.vote.voters if spec.vote else spec.market.bidders if spec.market else (spec.agent,)
+        adder, capability = Credential(NOBODY.claims, may=tuple(may)), spec.capability or ""
+        for agent in agents:
+            names = names_of(self._active.agents.of(agent)) if agent else ("*",)
+            if not adder.allows(names, capability, by_agent=True):
+                raise CredentialInvalid(
+                    f"cannot add the task {spec.name}, which asks {agent or 'any agent'} for {capability}: "
+                    "the work that adds it was narrowed to other capabilities",
+                    hint="name the task's agent, and add its capability to `may` of the adding task or key, or to `ctx.only(…)`",
+                    reason="narrowed",
+                )
+        lists = [*may, frozenset(spec.may or ("*",))]
+        common = {
+            pattern
+            for pattern in frozenset().union(*lists)
+            if all(is_named(pattern, other) for other in lists)
+        }
+        # An empty `may` would allow everything, so it names the task's own call instead.
+        return sorted(common) or [f"{agents[0]}.{capability}"]
 
 
 def _with_input(error: AIPError, dispatch: msg.Dispatch | msg.StartRun) -> ErrorRecord:
@@ -226,18 +275,19 @@ def _with_input(error: AIPError, dispatch: msg.Dispatch | msg.StartRun) -> Error
     return to_record(error)
 
 
-def _check_added_tasks(run: Run, spec: RunSpec, attempt: str, source: bytes) -> None:
+def _checked_new_tasks(run: Run, spec: RunSpec, attempt: str, source: bytes) -> list[TaskSpec]:
     """Check tasks that an agent adds against the manifests of the plan's agents, as `aip plan check` does for those of a plan.
 
-    Raises `PlanInvalid`.
+    Return the tasks that the run does not have yet. Raises `PlanInvalid`.
     """
     adder = next((flight.task for flight in run.in_flight.values() if flight.id == attempt), None)
     fresh = None if adder is None else not_yet_added(run, adder, source)
     if adder is None or fresh is None:
         # The attempt has ended, or the tasks were already added. The state machine handles both cases.
-        return
+        return []
     added = added_specs(run, adder, fresh)
     siblings = {task.name: task.spec for task in adder.added}
     tasks = {**run.plan.tasks, **siblings, adder.name: adder.spec, **added}
     if problems := check(replace(run.plan, tasks=tasks), spec.manifests()):
         raise invalid(problems)
+    return list(added.values())

@@ -2,11 +2,11 @@
 
 The run's state machine sees only two moments. It reserves a task's whole budget at the start, and it learns an attempt's cost
 at the end. In between, agents in other processes spend from *leases*. A lease is a portion of the budget that a cell may spend
-without asking again. `LedgerClient` requests leases from the `RunLedger` in the run's process. Each task has an account:
+without asking again. `LedgerClient` requests leases from the `RunLedger` in the run's process.
 
-    kind of task          its account
-    with its own budget   It has a separate ledger. The plan's ledger reserves the whole budget, so no other task spends it.
-    any other             It is in the plan's ledger, under the plan's limits.
+Each task has an account under the plan's, so the plan's limits hold for it in every unit. If the task has its own budget, an
+*earmark* reserves the unused part of that budget, so that no other task spends it. The earmark is lifted during each request of
+its own task. A task that may add tasks shares its budget with them through a *pool*, which is an account above theirs.
 
 Some calls learn their price only afterwards (`ctx.reserve`). Such a call uses no lease. It gets a *hold*, which reserves its
 maximum cost in the ledger. The hold is journaled before the call begins. If the call's cell is lost, the hold is charged in
@@ -22,12 +22,12 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
 from aip.errors import BudgetExceeded, ErrorRecord, NotFound, UsageError, to_record
-from aip.orchestration.budget import Amounts, LeaseRequest, Ledger, check_amounts, parent_of
+from aip.orchestration.budget import Amounts, LeaseRequest, Ledger, check_amounts
 
 from ..clients.ledger import Grant, Reserve
 from ..clients.ledger import cell_of as cell_of
@@ -41,8 +41,15 @@ PARTS_KEPT_MAX = 10_000
 class Hold(NamedTuple):
     account: str
     amounts: Amounts
-    ledger: Ledger
     reservation: str
+
+
+class Pool(NamedTuple):
+    """The budget that a task shares with the tasks that it adds."""
+
+    account: str
+    left: Amounts
+    started_at_s: float | None  # The task's start. A person's retry changes it, and renews the budget.
 
 
 class RunLedger:
@@ -52,8 +59,9 @@ class RunLedger:
         self._spent_before = dict(spent)
         self._plan = Ledger()
         self._plan.open(run, {unit: max(0, limit - spent.get(unit, 0)) for unit, limit in limits.items()})
-        # For each task account with its own budget: its ledger, its generation, and its reservation's id in the plan's ledger.
-        self._own: dict[str, tuple[Ledger, int, str]] = {}
+        self._own: dict[str, int] = {}  # The generation of each task account that has its own budget.
+        self._earmarks: dict[str, str] = {}  # The id of each such account's earmark.
+        self._pools: dict[str, float | None] = {}  # The `started_at_s` of each open pool.
         self._reported: dict[str, dict[str, int]] = {}
         self._drawn_on: set[str] = set()  # Accounts that may have spent something since `newly_spent`.
         self._parts: dict[str, dict[str, None]] = {}  # Each account's parts, oldest first.
@@ -61,36 +69,69 @@ class RunLedger:
         self.queue = HoldQueue(self)
         self._cells: set[str] = set()  # The cells that may have leases or holds.
 
-    def begin(self, account: str, generation: int, budget: Amounts) -> None:
-        """Open the account of an attempt. `budget` is what the task's own budget still allows, if it has one."""
-        entry = self._own.get(account)
-        if entry is not None and entry[1] != generation:
-            self.end(account)
-        if account in self._reported:
+    def is_open(self, account: str, generation: int) -> bool:
+        return account in self._reported and self._own.get(account, generation) == generation
+
+    def begin(self, account: str, generation: int, budget: Amounts, pools: Sequence[Pool] = ()) -> None:
+        """Open the account of an attempt. `budget` is what the task's own budget still allows, if it has one.
+
+        `pools` are the pools above the account, with the outermost first.
+        """
+        if self.is_open(account, generation):
             return
+        self.end(account)
+        parent = self._run
+        for pool, left, started_at_s in pools:
+            if pool not in self._pools:
+                self._plan.open(pool, left, parent)
+            elif self._pools[pool] != started_at_s:
+                spent = self._plan.statement(pool).spent
+                self._plan.replace_limits(pool, {unit: left[unit] + spent.get(unit, 0) for unit in left})
+            parent, self._pools[pool] = pool, started_at_s
+        self._plan.open(account, budget, parent)
         self._reported[account] = {}
-        if not budget:
-            self._plan.open(account)
-            return
-        own = Ledger()
-        own.open(self._run)
-        own.open(account, budget)
-        earmark = self._plan.reserve(self._run, budget, holder=account)
-        self._own[account] = (own, generation, earmark.id if not isinstance(earmark, Exception) else "")
+        if budget:
+            self._own[account] = generation
+            self._earmark(account)
 
     def end(self, account: str) -> None:
-        """Close the account of a task that has its own budget, and return the unspent part of that budget to the plan."""
-        entry = self._own.pop(account, None)
-        if entry is not None:
-            self._parts.pop(account, None)
-            ledger, _, earmark = entry
-            if earmark:
-                self._plan.settle(earmark, ledger.statement(account).spent)
-            self._reported.pop(account, None)
-            self._drawn_on.discard(account)
-            for name, hold in list(self.holds.items()):
-                if hold.ledger is ledger:
-                    self.adopt(name, self._run, hold.amounts)
+        """Close the account of a task that has its own budget, and return the unspent part of that budget to the plan.
+
+        Calls that are still in progress move to the account above.
+        """
+        if self._own.pop(account, None) is None:
+            return
+        above = self._plan.lineage(account)[1]
+        self._earmarks.pop(account, None)
+        for held in self._plan.reservations():
+            if held.holder == account or f"{held.account}/".startswith(f"{account}/"):
+                self._plan.release(held)
+                if held.holder in self.holds:
+                    self._adopt(held.holder, above, held.amounts)
+        for part in (*reversed(self._parts.pop(account, {})), account):
+            self._plan.close(part)
+        del self._reported[account]
+        self._drawn_on.discard(account)
+
+    def _earmark(self, account: str) -> None:
+        units = self._plan.statement(account).limits
+        unused = {unit: self._plan.available(account, unit) or 0 for unit in units}
+        if not isinstance(earmark := self._plan.reserve(self._run, unused, holder=account), BudgetExceeded):
+            self._earmarks[account] = earmark.id
+
+    @contextlib.contextmanager
+    def _paying(self, account: str) -> Iterator[None]:
+        """Enclose a change to an account or to a part of it, during which its task's earmark is lifted."""
+        task = _task_account(account)
+        if task in self._reported:
+            self._drawn_on.add(task)
+        if earmark := self._earmarks.pop(task, ""):
+            self._plan.release(earmark)
+        try:
+            yield
+        finally:
+            if task in self._own:
+                self._earmark(task)
 
     def has(self, name: str) -> bool:
         return name in self.holds
@@ -99,27 +140,29 @@ class RunLedger:
         return self.hold(hold.name, hold.account, hold.amounts)
 
     def accounts_of(self, hold: Reserve) -> Iterator[str]:
-        account = hold.account
-        while account:
-            yield account
-            account = "" if account in self._own else parent_of(account)
+        with contextlib.suppress(NotFound):  # The account of an ended task is closed.
+            yield from self._plan.lineage(hold.account)
 
     def fillers(self, hold: Reserve, account: str, unit: str) -> Iterator[str]:
-        payer = self.payer_of(hold.account)
         for name, other in reversed(self.holds.items()):
-            if (
-                other.ledger is payer
-                and other.amounts.get(unit)
-                and f"{other.account}/".startswith(f"{account}/")
-            ):
-                yield name
+            if other.amounts.get(unit) and account in self._plan.lineage(other.account):
+                # What a call frees of its task's own budget goes back to the earmark, and not to the plan.
+                task = _task_account(other.account)
+                if (
+                    account != self._run
+                    or task not in self._own
+                    or unit not in self._plan.statement(task).limits
+                ):
+                    yield name
 
     def owned(self) -> list[str]:
         return list(self._own)
 
     def draw(self, account: str, holder: str, spent: Amounts, wanted: Amounts, at_least: Amounts) -> Grant:
         self._cells.add(holder)
-        drawn = self.payer_of(account).grant(LeaseRequest(account, holder, spent, wanted, at_least))
+        self._check_open(account)
+        with self._paying(account):
+            drawn = self._plan.grant(LeaseRequest(account, holder, spent, wanted, at_least))
         granted = drawn.reservation
         refusal = None if drawn.refusal is None else to_record(drawn.refusal)
         name = f"{self._life}:{granted.id}"
@@ -132,24 +175,26 @@ class RunLedger:
         The lease may date from before a restart of the run's process. Its total spending is charged in that case too.
         """
         life, _, name = reservation.partition(":")
-        ledger = self.payer_of(account)
-        if int(life) != self._life:
-            name = ledger.grant(LeaseRequest(account, holder, spent, {}, {})).reservation.id
-        try:
-            ledger.settle(name, spent)
-        except NotFound:
-            return False  # The lease was already settled, but the reply was lost.
+        self._check_open(account)
+        with self._paying(account):
+            if int(life) != self._life:
+                name = self._plan.grant(LeaseRequest(account, holder, spent, {}, {})).reservation.id
+            try:
+                self._plan.settle(name, spent)
+            except NotFound:
+                return False  # The lease was already settled, but the reply was lost.
         return True
 
     def hold(self, name: str, account: str, amounts: Amounts) -> ErrorRecord | None:
         """Reserve the maximum cost of one call, or return the refusal. Idempotent."""
         if name not in self.holds:
-            ledger = self.payer_of(account)
+            self._check_open(account)
             self._cells.add(cell_of(name))
-            reserved = ledger.reserve(account, amounts, holder=name)
+            with self._paying(account):
+                reserved = self._plan.reserve(account, amounts, holder=name)
             if isinstance(reserved, BudgetExceeded):
                 return to_record(reserved)
-            self.holds[name] = Hold(account, amounts, ledger, reserved.id)
+            self.holds[name] = Hold(account, amounts, reserved.id)
         return None
 
     def adopt(self, name: str, account: str, amounts: Amounts) -> None:
@@ -157,39 +202,40 @@ class RunLedger:
 
         If `account` is not open, the plan's account pays.
         """
-        ledger, account = (
-            (self.payer_of(account), account) if account in self._reported else (self._plan, self._run)
-        )
-        opened = ledger.grant(LeaseRequest(account, name, {}, amounts, amounts))
-        self.holds[name] = Hold(account, amounts, ledger, opened.reservation.id)
+        with self._paying(account):
+            self._adopt(name, account if account in self._reported else self._run, amounts)
+
+    def _adopt(self, name: str, account: str, amounts: Amounts) -> None:
+        opened = self._plan.grant(LeaseRequest(account, name, {}, amounts, amounts))
+        self.holds[name] = Hold(account, amounts, opened.reservation.id)
 
     def limits(self, name: str, unit: str) -> bool:
         """Return whether `unit` is limited by the plan, or by an account that pays for the reservation `name`."""
         hold = self.holds.get(name)
-        payers = [
-            (self._plan, self._run),
-            *([(hold.ledger, hold.ledger.reservation(hold.reservation).account)] if hold else ()),
-        ]
-        return any(ledger.available(account, unit) is not None for ledger, account in payers)
+        return self._plan.available(hold.account if hold else self._run, unit) is not None
 
     def unhold(self, name: str, account: str, spent: Amounts) -> None:
         """Close the budget reservation `name` of one call: charge the actual cost `spent`, and release the rest. Idempotent."""
         check_amounts(spent)
         if (hold := self.holds.pop(name, None)) is not None:
-            hold.ledger.settle(hold.reservation, spent)
+            with self._paying(hold.account):
+                self._plan.settle(hold.reservation, spent)
         self.queue.ended(name)
 
     def charge(self, account: str, holder: str, spent: Amounts) -> None:
         """Charge `account` with the total that the ended child run `holder` has spent."""
-        ledger = self.payer_of(account)
-        ledger.settle(ledger.grant(LeaseRequest(account, holder, spent, {}, {})).reservation.id, spent)
+        self._check_open(account)
+        with self._paying(account):
+            self._plan.settle(
+                self._plan.grant(LeaseRequest(account, holder, spent, {}, {})).reservation, spent
+            )
 
     def newly_spent(self, account: str) -> dict[str, int]:
         """Return what the account has spent since the last call of this method."""
         reported = self._reported.get(account)
         if reported is None:
             return {}
-        spent = dict(self.payer_of(account).statement(account).spent)
+        spent = dict(self._plan.statement(account).spent)
         self._reported[account] = spent
         self._drawn_on.discard(account)
         return dict(Counter(spent) - Counter(reported))
@@ -204,8 +250,7 @@ class RunLedger:
         reported = self._reported.get(account)
         if reported is None:
             return {}
-        entry = self._own.get(account)
-        total = (self._plan if entry is None else entry[0]).statement(account).spent
+        total = self._plan.statement(account).spent
         return dict((Counter(total) - Counter(reported)) & Counter(spent))
 
     def drawn_on(self) -> list[str]:
@@ -214,10 +259,7 @@ class RunLedger:
 
     def spent(self) -> dict[str, int]:
         """Return what the run has spent since this ledger was opened, including by running tasks."""
-        total = Counter(self._plan.statement(self._run).spent)
-        for account, (own, _, _) in self._own.items():
-            total.update(own.statement(account).spent)
-        return dict(total)
+        return dict(self._plan.statement(self._run).spent)
 
     def taken(self, unit: str) -> tuple[int, int]:
         """Return the amount of `unit` that is spent or reserved, and the part of that which is settled."""
@@ -258,9 +300,9 @@ class RunLedger:
 
     def split(self, account: str, part: str, limits: Amounts) -> None:
         """Open a sub-account for an agent to which work is delegated. It closes with its parent account."""
-        self.payer_of(account).part(account, part, limits)
-        run, task, *_ = account.split("/")
-        self._parts.setdefault(f"{run}/{task}", {})[part] = None
+        self._check_open(account)
+        self._plan.part(account, part, limits)
+        self._parts.setdefault(_task_account(account), {})[part] = None
 
     def close_parts(self, account: str, most: int) -> None:
         """Close an account's oldest sub-accounts until `most` remain, except those in use. Their spending still counts."""
@@ -269,18 +311,14 @@ class RunLedger:
             return
         for part in list(islice(parts, len(parts) - most)):
             with contextlib.suppress(UsageError):  # A sub-account that is still in use refuses to close.
-                self.payer_of(account).close(part)
+                self._plan.close(part)
                 del parts[part]
 
-    def payer_of(self, account: str) -> Ledger:
-        """Return the ledger that pays for an account or for a part of it. Raises `NotFound` if the account is not open."""
-        above = account
-        while above not in self._reported:
-            above = parent_of(above)
-            if not above:
-                raise NotFound(
-                    f"budget account not open: no work of {self._run} is using the account {account}"
-                )
-        self._drawn_on.add(above)
-        entry = self._own.get(above)
-        return self._plan if entry is None else entry[0]
+    def _check_open(self, account: str) -> None:
+        if _task_account(account) not in self._reported:
+            raise NotFound(f"budget account not open: no work of {self._run} is using the account {account}")
+
+
+def _task_account(account: str) -> str:
+    """Return a task's account, given either that account or one of its parts."""
+    return "/".join(account.split("/")[:2])

@@ -37,7 +37,7 @@ from aip.orchestration.parse import parse
 from aip.orchestration.stored_runs import has_begun, last_view
 from aip.results.runs import RunView
 from aip.runtime import codec
-from aip.runtime.guard.sessions import PLAN_SETTING
+from aip.runtime.guard.sessions import PLAN_SETTING, declared_data
 from aip.runtime.journal.disk_space import with_room
 from aip.storage.settings import DEFAULT_LIMITS
 
@@ -48,7 +48,7 @@ from ..records.run_spec import RunSpec, child_id, child_numbers, read_spec
 from .attempted_run import AttemptedRun
 from .family import IS_ALL_UNDONE, ask_relative
 from .shared import Shared
-from .sub_run import AWAY_S, LentBudgets, child_spec, outcome, outputs_of, stored_view
+from .sub_run import AWAY_S, LentBudgets, child_spec, inherited_session, outcome, outputs_of, stored_view
 
 VIEW_WAIT_S = 0.02  # A run stores its last view a moment after it has shown its end.
 
@@ -67,7 +67,7 @@ class ChildRuns:
         active = self._active
         generation = active.machine.run.tasks[start.task].generation
         if active.accounts.has_budget:
-            active.ledger.begin(start.budget_account, generation, start.budget)
+            active.accounts.begin(active.machine.run.tasks[start.task])
         await self._until_begun(start)
         if start.cancels:
             return await self._clean_up(start, spent)
@@ -227,12 +227,19 @@ class ChildRuns:
         spec = child_spec(active.spec, start.plan, f"{start.idempotency_key}#{number}", start.arguments)
         return msgspec.structs.replace(spec, untrusted=active.plan.labels.get(PLAN_SETTING, ""))
 
+    def _pass_labels(self, start: msg.StartRun, child: str) -> None:
+        """Give `child` the data labels that this run has seen, and those that the messages of its task would carry."""
+        run, labels = self._active.run, self._active.policy.labels
+        labels.pass_on(run, child)
+        labels.pass_on(inherited_session(run), inherited_session(child))
+        labels.add_to(inherited_session(child), declared_data(start.labels))
+
     async def _submit(self, start: msg.StartRun, number: int) -> str:
         active = self._active
         rules = stored_rules(active.site.home, active.run)[1]
         spec = self._spec(start, number)
         spec = msgspec.structs.replace(spec, budget=self._lend(start, spec.run), outer_rules=rules)
-        active.policy.labels.pass_on(active.run, spec.run)
+        self._pass_labels(start, spec.run)
 
         async def submit() -> None:
             await self._shared.gate.until_open()
@@ -248,7 +255,7 @@ class ChildRuns:
         active = self._active
         paid = -self._balance(start, child)
         budget = {unit: amount + paid[unit] for unit, amount in self._lend(start, child).items()}
-        active.policy.labels.pass_on(active.run, child)
+        self._pass_labels(start, child)
         attempt, resume = f"{start.attempt}#{start.round}", RunClient(active.peers, child).resume_child
         while not await ask_relative(
             self._shared, child, "retry", lambda: resume(attempt, budget, is_automatic)

@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from aip.base.principals import spelled_in
+from aip.errors import NotFound
 from aip.governance.policy.approval import ROLE
 from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.runtime.guard.credential import (
@@ -29,7 +30,7 @@ from aip.runtime.guard.credential import (
 )
 from aip.storage.settings import Home
 
-from ..records.run_spec import RunSpec, submitter_of
+from ..records.run_spec import RunSpec, requester_of, submitter_of
 
 Members = Callable[[], Mapping[str, Sequence[str]]]  # Returns each person's roles in the active policy.
 
@@ -48,6 +49,10 @@ class RunPeople:
         self._credentials = credentials
         self._members = members
         self._epoch = epoch
+        try:
+            self.requester = requester_of(home, spec)
+        except NotFound:  # An ancestor of this child run has been removed.
+            self.requester = self.person
 
     @property
     def person(self) -> str:

@@ -266,6 +266,7 @@ class ActiveRun:
             restore=(restore := last_restore(self.site.home)),
         )
         self.machine = self.driver.machine
+        self.machine.run.requester = self.people.requester
         if step is None:
             source = self.spec.plan_source.decode()
             inputs = self.values.store_if_large(self.spec.inputs)

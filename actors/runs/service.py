@@ -44,7 +44,7 @@ from aip.runtime.delivery.frame_auth import BROKER
 from aip.runtime.delivery.mailbox import PASSED_ON
 from aip.runtime.envelope import Envelope, ProgressUpdate, causes_label, work_ids
 from aip.runtime.guard.approval import APPROVED, Grants
-from aip.runtime.guard.sessions import PLAN_SETTING, RELAYED
+from aip.runtime.guard.sessions import PLAN_SETTING, RELAYED, declared_data, with_data
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.ports import Act, Activated, Attempted, EffectGrant
 from aip.runtime.terms import V2
@@ -128,7 +128,7 @@ def passed_labels(envelope: Envelope, of_plan: Mapping[str, str], agent: str) ->
     incoming = dict(envelope.labels)
     incoming.pop(PLAN_RULES, None)  # The policy rules of the caller's plan do not apply to this service.
     incoming.pop(ONLY_CONTINUE[0], None)
-    labels = {**incoming, **of_plan, "task": agent}
+    labels = {**incoming, **with_data(of_plan, declared_data(incoming)), "task": agent}
     if incoming.get(PLAN_SETTING) == "deny":  # The caller's `untrusted: deny` overrides the service's.
         labels[PLAN_SETTING] = "deny"
     if envelope.run:

@@ -71,6 +71,11 @@ def child_spec(parent: RunSpec, path: str, key: str, arguments: Any) -> RunSpec:
     )
 
 
+def inherited_session(run: str) -> str:
+    """Return the name under which the label store has the data labels that a child run's ancestors declare for it."""
+    return f"{run}/inherited labels"
+
+
 def plan_of(home: Home, spec: RunSpec) -> Plan:
     """Return the plan as the run executes it: within its budget, and with a label that identifies the run's rules."""
     plan = within_budget(parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS), spec)

@@ -769,9 +769,11 @@ class Context:
 
         The new tasks are durable when this returns. Other tasks may depend on the task that this turn executes. Those
         dependents also wait for the new tasks, and can read their outcomes as `tasks.NAME.added`. The plan's
-        `limits.dynamic_tasks` limits the number of added tasks. Adding the same tasks again changes nothing.
+        `limits.dynamic_tasks` limits the number of added tasks. Adding the same tasks again changes nothing. They stay within the
+        adding task's `may`, `budget` and data labels, and within `ctx.only`.
 
-        Raises `PlanInvalid`, which lists every mistake in `tasks`, or `UsageError` if the run accepts no more tasks.
+        Raises `PlanInvalid`, which lists every mistake in `tasks`, `Denied` if this turn may not call their capabilities, or
+        `UsageError` if the run accepts no more tasks or this turn spends from a part of a budget.
 
         Args:
             tasks: The new tasks by name, each written as in a plan's `tasks:`.

@@ -1,8 +1,8 @@
 """Budgets: a tree of accounts that hundreds of agents can share without overspending it.
 
-An account is a path, `plan/task/agent`. Its parent is the part before the last slash. An account may limit any unit (tokens,
-usd_micro, tool_calls, messages, …). If neither the account nor an ancestor limits a unit, spending of that unit is just
-counted. All amounts are integers.
+An account is a path, `plan/task/agent`. Its parent is the part before the last slash, unless `open` names another. An account
+may limit any unit (tokens, usd_micro, tool_calls, messages, …). If neither the account nor an ancestor limits a unit, spending
+of that unit is just counted. All amounts are integers.
 
 Each run has one `Ledger`, which is the authority. A cell reserves a part of an account at the ledger in advance, as a
 `BudgetLease`. The cell spends from that lease, so a message costs no round trip. `BudgetCheck` charges each message to the
@@ -165,6 +165,7 @@ class LeaseReturn:
 @dataclass(slots=True)
 class _Account:
     limits: dict[str, int]
+    parent: str
     children: int = 0
     holds: int = 0  # The number of open reservations on this account, excluding its sub-accounts.
     # The amounts spent by this account itself or by its closed children.
@@ -203,7 +204,7 @@ class Ledger:
 
     # Accounts
 
-    def open(self, account: str, limits: Amounts | None = None) -> None:
+    def open(self, account: str, limits: Amounts | None = None, parent: str = "") -> None:
         """Open an account under an open parent, or a root if the path has one name."""
         _check_path(account)
         self._admit(limits or {})
@@ -214,10 +215,9 @@ class Ledger:
                 f"too many accounts are open: the limit is {ACCOUNTS_MAX}",
                 hint="close those whose work has ended",
             )
-        parent = parent_of(account)
-        if parent:
+        if parent := parent or parent_of(account):
             self._account(parent).children += 1
-        self._accounts[account] = _Account(dict(limits or {}))
+        self._accounts[account] = _Account(dict(limits or {}), parent)
 
     def part(self, account: str, part: str, limits: Amounts) -> None:
         """Open the sub-account `part` of `account`. Raise `UsageError` if it is already open with different limits."""
@@ -241,7 +241,7 @@ class Ledger:
                 hint="close the children and settle the reservations first; call `lost` if a reservation's holder is gone",
             )
         del self._accounts[account]
-        parent = self._accounts.get(parent_of(account))
+        parent = self._accounts.get(node.parent)
         if parent is not None:
             parent.children -= 1
             add(parent.own, node.spent)
@@ -269,6 +269,10 @@ class Ledger:
 
     def accounts(self) -> Iterator[str]:
         return iter(self._accounts)
+
+    def lineage(self, account: str) -> list[str]:
+        """Return the names of the account and its ancestors, with the root last."""
+        return [name for name, _ in self._path(account)]
 
     def available(self, account: str, unit: str) -> int | None:
         """Return the amount that can be reserved under all limits up to the root, or None if the unit is unlimited."""
@@ -371,7 +375,7 @@ class Ledger:
         for hold in self._holds.values():
             add(reserved[hold.account], {unit: hold.outstanding(unit) for unit in hold.granted})
         for name in reversed(self._accounts):  # Children were opened after their parents.
-            if parent := parent_of(name):
+            if parent := self._accounts[name].parent:
                 add(spent[parent], spent[name])
                 add(reserved[parent], reserved[name])
         for name, node in self._accounts.items():
@@ -429,7 +433,7 @@ class Ledger:
     def _path(self, account: str) -> Path:
         """Return the account and its ancestors, with the root last."""
         path = [(account, self._account(account))]
-        while account := parent_of(account):
+        while account := path[-1][1].parent:
             path.append((account, self._accounts[account]))
         return path
 

@@ -257,8 +257,13 @@ class Resolver(Protocol):
     async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
         """Durably return the events claimed by these waits to their queues. Each wait is an (event name, wait id) pair."""
 
-    async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
-        """Add tasks to `run` on behalf of one of its attempts; durable when this returns."""
+    async def add_tasks(
+        self, run: str, attempt: str, tasks: Mapping[str, Any], may: Sequence[Sequence[str]], account: str
+    ) -> None:
+        """Add tasks to `run` on behalf of one of its attempts; durable when this returns.
+
+        `may` has the lists of capabilities to which the adding work is restricted, and `account` is the account that pays for it.
+        """
 
 
 class Budgets(Protocol):

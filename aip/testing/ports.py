@@ -261,7 +261,9 @@ class LocalResolver:
         for name, wait in waits:
             self._events.release(name, wait)
 
-    async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
+    async def add_tasks(
+        self, run: str, attempt: str, tasks: Mapping[str, Any], may: Sequence[Sequence[str]], account: str
+    ) -> None:
         self._added |= json.loads(added_source(tasks))
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from aip.actors.runs.budget import RunLedger
+from aip.actors.runs.budget import Pool, RunLedger
 from aip.errors import NotFound
 
 
@@ -42,6 +42,30 @@ def test_a_tasks_unspent_budget_returns_to_the_plan():
     ledger.begin("r/other", 1, {})
     assert drawn(ledger, "r/other", "c1", 90).refusal is None
     assert drawn(ledger, "r/other", "c2", 1).refusal is not None
+
+
+def test_a_call_that_outlasts_its_task_stays_reserved_in_the_plan():
+    ledger = RunLedger("r", 1, {"tokens": 100, "fuel": 10}, {})
+    ledger.begin("r/own", 1, {"tokens": 70})
+    ledger.split("r/own", "r/own/part", {"tokens": 50})
+    assert ledger.hold("c#1+1", "r/own/part", {"tokens": 40, "fuel": 8}) is None
+    assert ledger.hold("c#1+2", "r/own", {"fuel": 8}).details["account"] == "r"
+    assert ledger.taken("tokens")[0] == 70
+    ledger.end("r/own")
+    assert ledger.taken("tokens")[0] == 40
+    ledger.unhold("c#1+1", "r/own/part", {"tokens": 5})
+    assert (ledger.taken("tokens"), ledger.taken("fuel")) == ((5, 5), (0, 0))
+
+
+def test_a_pool_outlasts_its_task_and_is_renewed_by_a_retry():
+    ledger, pool = RunLedger("r", 1, {}, {}), Pool("r/a+added", {"tokens": 30}, 1.0)
+    ledger.begin("r/a", 1, {"tokens": 30}, [pool])
+    ledger.begin("r/added", 1, {}, [pool])
+    ledger.charge("r/a", "c1", {"tokens": 20})
+    ledger.end("r/a")
+    assert drawn(ledger, "r/added", "c2", 11).refusal is not None
+    ledger.begin("r/a", 2, {"tokens": 30}, [pool._replace(started_at_s=2.0)])
+    assert drawn(ledger, "r/added", "c2", 30).refusal is None
 
 
 def test_a_new_generation_of_a_task_begins_with_a_fresh_budget():

@@ -315,6 +315,14 @@ def _spec(
             plans[task.plan] = _spec(
                 home, run, inner, text, name, folder, code, (*outer, path), owner, before, is_local
             )
+        if not problem and task.budget:
+            # The task's budget limits the child run, which needs a share of it for each plan that it runs in turn.
+            inner = parse(plans[task.plan].plan_source, plans[task.plan].plan_file, DEFAULT_LIMITS)
+            problems += [
+                _problem("plan.subplan", nested.position, *short)
+                for nested in inner.tasks.values()
+                if nested.plan and (short := _missing_share(nested, task.budget))
+            ]
     here, root, serves = outer[-1].parent, outer[0].parent, plan.serves
     is_in_place = False
     if bundle.application_folder is not None:
@@ -528,8 +536,12 @@ def _sub_plan_problem(
             f"task {task.name} runs another plan, which this plan's limits by period would not cover",
             "move per_day, per_month and per_person to the inner plan",
         )
-    short = [unit for unit in plan.limits.budget if unit not in task.budget]
-    if short:
+    return _missing_share(task, plan.limits.budget)
+
+
+def _missing_share(task: TaskSpec, units: Iterable[str]) -> tuple[str, str] | None:
+    """Return an error message and a hint if a task that runs another plan has no budget in one of the limited `units`."""
+    if short := sorted(unit for unit in units if unit not in task.budget):
         return (
             f"task {task.name} runs another plan and has no share of the budget: {', '.join(short)}",
             f"set its share: tasks.{task.name}.budget",

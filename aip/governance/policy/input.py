@@ -21,13 +21,13 @@ from ...errors import InvalidPayload
 from ...runtime.envelope import Envelope
 from ...runtime.envelope import Kind as EnvelopeKind
 from ...runtime.guard.approval import APPROVED
+from ...runtime.guard.sessions import DATA_LABEL as DATA_LABEL
 
 # The maximum number of data labels on one message or session. A company typically has about a dozen classes of data.
 LABELS_MAX = 64
 ROLES_MAX = 256
 UNITS_MAX = 64
 NAMES_MAX = 8  # The maximum number of names of one agent, such as its class and its name in the plan.
-DATA_LABEL = "data"  # The envelope label that carries data labels, such as `data: secret,pii`.
 
 Kind = Literal["call", "tell", "stream", "effect", "spawn"]
 Isolation = Literal["cell", "process", "container"]

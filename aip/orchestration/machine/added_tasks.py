@@ -43,7 +43,10 @@ def not_yet_added(run: GrowingRun, adder: TaskRun, source: bytes) -> bytes | Non
     for name, entry in added_entries(source).items():
         if name not in added:
             new[name] = entry
-        elif json.loads(added[name].source) != entry:
+        # The stored `may` includes the restrictions of the work that added the task, so it is not compared.
+        elif not isinstance(entry, dict) or json.loads(added[name].source) | {"may": ()} != entry | {
+            "may": ()
+        }:
             raise UsageError(
                 f"{adder.name} cannot add the task {name!r}: it has added a task of that name with different content",
                 hint="make every attempt with the same arguments add the same tasks, or give the new task another name",

@@ -226,7 +226,7 @@ def wait_of(run: Run, task: TaskRun) -> AnyWait:
     assert gate is not None
     about: dict[str, Any] = {"run": run.id, "digest": "", "question": "", "approvers": gate.approvers}
     return (
-        ApprovalWait(**about, excluded=run.submitted_by if gate.exclude_requester else "")
+        ApprovalWait(**about, excluded=(run.requester or run.submitted_by) if gate.exclude_requester else "")
         if gate.schema is None
         else QuestionWait(**about, schema=dict(gate.schema))
     )

@@ -493,7 +493,10 @@ class RunMachine:
         # failure.
         out_of_budget = (
             error.code == BudgetExceeded.code
-            and not task.spec.budget
+            and (
+                error.details.get("account") == self.run.id
+                or not any(other.spec.budget for other in task.lineage())
+            )
             and task.spec.role in (Role.WORK, Role.BIDS)
         )
         if not final and self.run.ending is None and not task.is_lost:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from ...errors import AIPError, BudgetExceeded
 from ...runtime.guard.approval import Grants
+from ...runtime.guard.sessions import declared_data, with_data
 from .. import vote
 from ..budget import account_of
 from ..plan import CREDITS, Role
@@ -136,13 +138,22 @@ def _is_reserved(run: Run, unit: str) -> bool:
     return run.ledger.statement(run.id).reserved.get(unit, 0) > 0
 
 
+def _labels_of(run: Run, task: TaskRun) -> Mapping[str, str]:
+    """Return the labels of a task's messages. An added task inherits those of its adder, and cannot drop a data label."""
+    *added, declared = task.lineage()
+    labels = {**run.plan.labels, **declared.spec.labels} if declared.spec.labels else run.plan.labels
+    for other in reversed(added):
+        labels = with_data({**labels, **other.spec.labels}, declared_data(labels))
+    return labels
+
+
 def _start_command(
     run: Run, attempt: Attempt, arguments: Any, key: str, found: str
 ) -> msg.Dispatch | msg.StartRun:
     """Build the command that starts the attempt: either a message to an agent, or a run of another plan."""
     task, spec = attempt.task, attempt.task.spec
     account = account_of(run.id, task.name)
-    labels = {**run.plan.labels, **spec.labels} if spec.labels else run.plan.labels
+    labels = _labels_of(run, task)
     if spec.plan is not None:
         child = Child() if task.cleans else run.children.of(task, attempt.unit)
         return msg.StartRun(

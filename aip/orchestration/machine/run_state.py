@@ -102,6 +102,8 @@ class Run:
         )
         self.finished_at_s: float | None = None
         self.submitted_by = ""
+        # The `submitted_by` of a child run's outermost ancestor. It is not journaled: the run's process sets it.
+        self.requester = ""
         self.inputs: ev.Value = b""
         self.outputs: ev.Value | None = None
         self.error: ErrorRecord | None = None

@@ -417,6 +417,21 @@ class TaskRun:
         """Return what remains of the task's own budget, by unit."""
         return {unit: amount - self.spent.get(unit, 0) for unit, amount in self.spec.budget.items()}
 
+    def shared_budget_left(self) -> dict[str, int]:
+        """Return what remains of the task's own budget after its spending and that of all the tasks that it has added."""
+        left, family = Counter(self.spec.budget), [self]
+        for task in family:
+            left.subtract(task.spent)
+            family += task.added
+        return {unit: max(0, left[unit]) for unit in self.spec.budget}
+
+    def lineage(self) -> list[TaskRun]:
+        """Return this task, the task that has added it, and so on up to a task of the plan."""
+        tasks = [self]
+        while (adder := tasks[-1].adder) is not None:
+            tasks.append(adder)
+        return tasks
+
     # Agents
 
     def award(self, unit: int) -> Award | None:

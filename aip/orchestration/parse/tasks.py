@@ -580,7 +580,10 @@ GATE = map_of(
         ),
         "default": Key(choice(("approve", "deny")), "This decision applies if the gate expires.", "deny"),
         "exclude_requester": Key(
-            BOOLEAN, "With `true`, the person who submitted the run may not decide.", False
+            BOOLEAN,
+            "With `true`, the person who submitted the run, or its outermost parent, may not decide. "
+            "A scheduled run has no such person.",
+            False,
         ),
     }
 )

@@ -15,6 +15,7 @@ a shared agent got at its start. If a session's name begins with a run's id, the
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -24,6 +25,7 @@ from ..envelope import Envelope
 from .conversations import conversation_owner
 from .credential import person_of
 
+DATA_LABEL = "data"  # The envelope label that carries data labels, such as `data: secret,pii`.
 UNTRUSTED = "untrusted"  # The label of text that an outsider may have written.
 # A service sets this envelope label when it forwards a one-way message from an agent. Without the label, the message would look
 # like a person's call.
@@ -39,6 +41,18 @@ agent_session = lru_cache(AGENTS_MAX)(unversioned)
 class Sessions(NamedTuple):
     own: tuple[str, ...]  # The sessions that receive the labels of the data that the work reads.
     wider: tuple[str, ...] = ()  # Enclosing sessions, whose labels also apply to the work.
+
+
+def declared_data(labels: Mapping[str, str]) -> list[str]:
+    """Return the data labels among the labels of a plan, a task or a message."""
+    return [label for label in labels.get(DATA_LABEL, "").split(",") if label]
+
+
+def with_data(labels: Mapping[str, str], more: Sequence[str]) -> Mapping[str, str]:
+    """Return the labels of a message with the data labels `more` added."""
+    return (
+        {**labels, DATA_LABEL: ",".join(dict.fromkeys((*declared_data(labels), *more)))} if more else labels
+    )
 
 
 def sessions_of(envelope: Envelope) -> Sessions:

@@ -668,7 +668,7 @@ class Actions:
     async def add_tasks(self, tasks: Mapping[str, Any]) -> None:
         turn = self.turn
         turn.check_running()
-        await turn.cell.services.add_tasks(turn.run, turn.labels.get("attempt", ""), tasks)
+        await turn.cell.services.add_tasks(turn.envelope, turn.run, turn.labels.get("attempt", ""), tasks)
 
     async def note(
         self, kind: str, detail: Mapping[str, Any], person: str, personal: Mapping[str, Any]

@@ -76,6 +76,7 @@ RAISED_WARNING = (
 _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 # Record keys for an effect with arguments: their digest, and the result.
 _GIVEN, _RESULT = b"given", b"result"
+_TASK = b"task"  # The record key for the task and item for which an effect capability has run.
 _RAISED = b"raised"  # The record key for the error of an effect that raised.
 _encode = msgspec.msgpack.Encoder().encode
 # How long an effect waits for the outcome of an equal one at another replica. It is then held in doubt until that has one.
@@ -138,10 +139,12 @@ async def _perform(
         raise ruled
     turn.keys.effects_begun += 1
     key, grant, raised = await _begin(turn, name, key, await sharing(turn, own_key), idempotent)
+    # An attempt's id is `RUN/TASK/ITEM/NUMBER`.
+    task = turn.labels.get("attempt", "").rpartition("/")[0] if len(arguments) > DIGEST_BYTES else ""
     if grant.status == "done":
         if review:
             await review.note_done_before()
-        return _recorded(name, codec.decode(grant.result or b"\xc0"), arguments)
+        return _recorded(name, codec.decode(grant.result or b"\xc0"), arguments, task)
 
     def in_doubt(why: str) -> Coroutine[Any, Any, EffectInDoubt]:
         return report(cell.checkpoints, _doubt(turn, name, key, why, digest_of(message), review))
@@ -241,9 +244,8 @@ async def _perform(
     try:
         data = codec.encode(result, cell.limits)
         result = codec.decode(data)
-        await end(
-            _encode({_GIVEN: arguments, _RESULT: msgspec.Raw(data)}) if arguments else data, "effect.done"
-        )
+        record = {_GIVEN: arguments, _RESULT: msgspec.Raw(data), **({_TASK: task} if task else {})}
+        await end(_encode(record) if arguments else data, "effect.done")
     except Exception as error:
         raise await in_doubt(f"it has run, and its result could not be recorded: {_reason(error)}") from error
     return result
@@ -327,13 +329,16 @@ def speak_only_for(name: str, error: BaseException) -> None:
         error.details.setdefault(FAILED_EFFECT, name)
 
 
-def _recorded(name: str, result: Any, arguments: bytes) -> Any:
+def _recorded(name: str, result: Any, arguments: bytes, task: str) -> Any:
     if type(result) is not dict or _GIVEN not in result:
         return result
     given = result[_GIVEN]
     if len(arguments) > DIGEST_BYTES and len(given) > DIGEST_BYTES:
         # A call that is repeated under its key gets its result whatever its arguments are, since they may hold the time.
-        is_other = _SENT in (arguments[-1:], given[-1:]) and arguments[:-1] != given[:-1]
+        # A call for another task or item of the same run is no repetition.
+        first = result.get(_TASK, task)
+        is_sibling = first != task and first.partition("/")[0] == task.partition("/")[0]
+        is_other = (is_sibling or _SENT in (arguments[-1:], given[-1:])) and arguments[:-1] != given[:-1]
     else:
         is_other = len(arguments) == len(given) and arguments != given
     if is_other:

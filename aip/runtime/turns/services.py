@@ -204,13 +204,14 @@ class TurnServices:
         if self._resolver is not None:
             await self._resolver.release_events(work, waits)
 
-    async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
+    async def add_tasks(self, envelope: Envelope, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
         if not run or not attempt or self._resolver is None:
             raise UsageError(
                 "cannot add tasks: this turn is not part of a task of a run",
                 hint="run it as a task of a plan",
             )
-        await self._resolver.add_tasks(run, attempt, tasks)
+        may = () if self._credentials is None else self._credentials.of(envelope).may
+        await self._resolver.add_tasks(run, attempt, tasks, [*map(sorted, may)], envelope.budget)
 
     async def spend(self, envelope: Envelope, amounts: Mapping[str, int]) -> None:
         if account := envelope.budget:  # Work without an account has no budget.

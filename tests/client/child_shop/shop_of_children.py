@@ -88,6 +88,24 @@ class Clerk(aip.Agent):
         else:
             await ctx.send(other, {"order": order, "usd": usd}, "charge", after=0.2)
 
+    @aip.capability
+    async def burn(self, ctx: aip.Context, order: str) -> None:
+        await ctx.spend(fuel=10)
+        act(order, "burn")
+
+    @aip.capability
+    async def relay(self, ctx: aip.Context, order: str) -> None:
+        await ctx.call("porter", "charge", {"order": order})
+
+    @aip.capability
+    async def add(
+        self, ctx: aip.Context, order: str, task: dict, only: list[str] | None = None, part: int = 0
+    ) -> None:
+        adder = ctx.only(*only) if only else await ctx.split("part", fuel=part) if part else ctx
+        entry = {"agent": "clerk", "with": {"order": order}, "retry": {"attempts": 1}, **task}
+        for _ in range(2):  # The second addition is a repeat.
+            await adder.add_tasks({"added": entry})
+
 
 class Porter(aip.Agent):
     @aip.capability(effect=True)
