@@ -3,7 +3,9 @@
 import pytest
 from children_kit import CLERK, ORDER, call, opened, runs, until
 
+from aip.actors.runs.service import passed_labels
 from aip.errors import Denied, PlanInvalid
+from aip.runtime.envelope import Envelope, Kind
 
 AGENTS = {**CLERK, "porter": {"use": "shop_of_children:Porter"}}
 SECRET = {"data": "secret"}
@@ -97,3 +99,8 @@ def test_items_that_share_the_key_of_an_effect_must_have_the_same_arguments(shop
     arguments = {"with": {**ORDER, "usd": "${{ item }}"}, "idempotency_key": "${{ inputs.order }}"}
     plan = shop.plan({"charge": call("charge", for_each=amounts, **arguments)})
     assert outcome(shop, plan) == (state, ["charge"])
+
+
+def test_a_services_data_label_adds_to_that_of_its_caller():
+    sent = Envelope("m-1", Kind.CALL, "run/r-1", "desk/any", "ask", b"", labels=(("data", "secret"),))
+    assert dict(passed_labels(sent, {"data": "pii"}, "desk"))["data"] == "pii,secret"
