@@ -170,7 +170,7 @@ class _Recovery:
     def _answer(self, work: str, key: str) -> object:
         """Return what the clerk has answered. It goes on after an effect in doubt, which may then be missing from the ledger."""
         if key.startswith("run-"):
-            return (self.platform.run(work)["outputs"] or {}).get("write")
+            return (self.platform.run(work).get("outputs") or {}).get("write")
         return self.platform.message(work).get("answer") if key.startswith("message-") else None
 
     def _ledgers(self) -> list[str]:
